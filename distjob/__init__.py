@@ -45,13 +45,15 @@ from distjob.errors import (
 if TYPE_CHECKING:
     from distjob import aio
     from distjob.client import Client, connect
+    from distjob.history.rules import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
-    from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus
+    from distjob.limits.kind import PlaceStatus
+    from distjob.limits.status import ResourceStatus
+    from distjob.placement.rules import Claim, Placement
     from distjob.rules.delays import Delay
     from distjob.rules.fence import Fence
-    from distjob.rules.history import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
-    from distjob.rules.placement import Claim, Placement
+    from distjob.rules.status import JobStatus, VMStatus
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
 
     __version__: str
@@ -63,24 +65,24 @@ _LAZY_NAMES = {
     "Lease": "distjob.lease",
     "Leases": "distjob.lease",
     "ResourceLease": "distjob.lease",
-    "JobStatus": "distjob.protocol.status",
-    "PlaceStatus": "distjob.protocol.status",
-    "ResourceStatus": "distjob.protocol.status",
-    "VMStatus": "distjob.protocol.status",
+    "JobStatus": "distjob.rules.status",
+    "PlaceStatus": "distjob.limits.kind",
+    "ResourceStatus": "distjob.limits.status",
+    "VMStatus": "distjob.rules.status",
     "Delay": "distjob.rules.delays",
     "Fence": "distjob.rules.fence",
-    "History": "distjob.rules.history",
-    "HistoryBlocker": "distjob.rules.history",
-    "HistoryEntry": "distjob.rules.history",
-    "HistoryGap": "distjob.rules.history",
-    "Outcome": "distjob.rules.history",
+    "History": "distjob.history.rules",
+    "HistoryBlocker": "distjob.history.rules",
+    "HistoryEntry": "distjob.history.rules",
+    "HistoryGap": "distjob.history.rules",
+    "Outcome": "distjob.history.rules",
     "AgentJob": "distjob.rules.jobs",
     "AsyncJob": "distjob.rules.jobs",
     "Job": "distjob.rules.jobs",
     "OnOwnerLoss": "distjob.rules.jobs",
     "Slot": "distjob.rules.jobs",
-    "Claim": "distjob.rules.placement",
-    "Placement": "distjob.rules.placement",
+    "Claim": "distjob.placement.rules",
+    "Placement": "distjob.placement.rules",
     "AbortRequest": "distjob.rules.ticket",
     "Holder": "distjob.rules.ticket",
     "Left": "distjob.rules.ticket",

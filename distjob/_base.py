@@ -11,23 +11,24 @@ import logging
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from distjob.drivers.arguments import check_callback
 from distjob.errors import BadRequest, JobCancelled, LeaseLost
+from distjob.history.protocol import create_extension
+from distjob.limits.rules import terms_of
+from distjob.limits.stale import Resources
+from distjob.placement.rules import Placement
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.bound import STORE_ERRORS
 from distjob.protocol.effects import Op
-from distjob.protocol.state import ClientState, HeldJob
-from distjob.protocol.status import VMStatus
+from distjob.protocol.retry import STORE_ERRORS
+from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.labels import decode_labels
-from distjob.rules.messages import job_name
-from distjob.rules.placement import Placement
-from distjob.rules.reserved import public_name, subject
-from distjob.rules.resource import terms_of
+from distjob.rules.status import VMStatus
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.store import Guarantees
 
@@ -95,8 +96,8 @@ class BaseLease:
         if not self._held.ended:
             self._held.detaches = detach
             self._drop()
-        elif self._held.limited is not None and not self._runner.forked:
-            self._held.limited.note_interrupted(self._held)
+        elif self._held.dependency is not None and not self._runner.forked:
+            self._held.dependency.note_interrupted(self._held)
 
     def _note_failure(self, error: BaseException) -> None:
         """Record that ``error`` leaves the job's block, and decide whether to detach the job.
@@ -113,7 +114,7 @@ class BaseLease:
             log.warning(
                 "%s: detaching %s (token %d) after %s, because its work may continue."
                 " Adopt or discard it",
-                subject(held.vm),
+                held.key,
                 self.job,
                 self.token,
                 held.error,
@@ -139,7 +140,7 @@ class BaseLease:
         if held not in self._runner.state.holdings.dropped:
             held.end_note = "its lease was garbage-collected"
         if self._drop():
-            lease = f"{type(self).__name__} {self.job} of {subject(held.vm)}, token {self.token},"
+            lease = f"{type(self).__name__} {self.job} of {held.key}, token {self.token},"
             outcome = "detached" if held.detaches else "ended"
             message = (
                 f"{lease} was garbage-collected and was never ended: its job is {outcome} in the"
@@ -152,12 +153,12 @@ class BaseLease:
     @property
     def vm(self) -> str:
         """The name of the VM."""
-        return self._held.vm
+        return self._held.key.name
 
     @property
     def job(self) -> str:
         """The job's name, such as ``modify``, ``agent query`` or ``async migration out``."""
-        return job_name(self._held.ticket)
+        return self._held.name
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -255,7 +256,7 @@ class BaseLease:
 
     def __repr__(self) -> str:
         status = "ended" if self.ended else "lost" if self.lost else f"{self.remaining:.1f} s left"
-        name = f"{type(self).__name__} {self.job} of {subject(self._held.vm)}"
+        name = f"{type(self).__name__} {self.job} of {self._held.key}"
         return f"<{name}, token {self.token}, {status}>"
 
 
@@ -267,7 +268,7 @@ class BaseResourceLease(BaseLease):
     @property
     def name(self) -> str:
         """The name of the resource."""
-        return public_name(self._held.vm)
+        return self._held.key.name
 
     @property
     def vm(self) -> str:
@@ -523,6 +524,11 @@ class BaseClient:
                 " background. Call close(), or use the client as a context manager"
             )
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+
+
+def extensions(history: object) -> list[Callable[[ClientState], Extension]]:
+    """Return the features that each connection of a client has, given its ``history`` argument."""
+    return [partial(create_extension, setting=history), Resources]
 
 
 def merge_placements(per_shard: Iterable[Sequence[Placement]]) -> Sequence[Placement]:

@@ -16,34 +16,28 @@ from types import TracebackType
 from typing import Any, Literal, Never, Self, cast
 
 from distjob import clock
-from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
+from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
-from distjob.drivers import resources as resource_args
 from distjob.drivers.blocking import Cancellation, Connection, run_plan
 from distjob.errors import BadRequest, DistjobError
+from distjob.history import protocol as history_ops
+from distjob.history.rules import History, HistorySettings
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
-from distjob.protocol import history as history_ops
-from distjob.protocol import placement as placement_ops
-from distjob.protocol.begin_many import Part
+from distjob.limits import arguments as resource_args
+from distjob.limits import protocol as limits_ops
+from distjob.limits.kind import PlaceStatus
+from distjob.limits.status import ResourceStatus, resource, resources
+from distjob.placement import protocol as placement_ops
+from distjob.placement.rules import Placement, check_powered_off
+from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
-from distjob.protocol.limits import begin_limited
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import (
-    JobStatus,
-    PlaceStatus,
-    ResourceStatus,
-    VMStatus,
-    orphans,
-    resource,
-    resources,
-    status,
-    statuses,
-)
+from distjob.protocol.status import orphans, status, statuses
 from distjob.protocol.sweep import sweep
-from distjob.rules.history import History, HistorySettings
 from distjob.rules.jobs import (
     AgentJobLike,
     AnyJobLike,
@@ -52,8 +46,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
-from distjob.rules.placement import Placement
-from distjob.rules.reserved import RESOURCES
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
 from distjob.times import TimeLike, parse_period
@@ -113,7 +106,7 @@ class Client(BaseClient):
             "wait": wait,
             "max_queued": max_queued,
             "hooks": hooks,
-            "history": history,
+            "extensions": extensions(history),
         }
         if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
             self._router = ShardRouter(openers, **options | {"hooks": arguments.check_hooks(hooks)})
@@ -125,6 +118,7 @@ class Client(BaseClient):
         """Create a client for several shards. The arguments are those of `ShardRouter`."""
         client = cls.__new__(cls)
         client._limits = resource_args.check_limits(options.pop("limits", None))
+        options["extensions"] = extensions(options.pop("history", False))
         client._router = ShardRouter(openers, **options)
         return client
 
@@ -182,10 +176,10 @@ class Client(BaseClient):
             ClientClosed: The client is closed.
         """
         lease = Lease(self._router.route(vm).runner, self)
-        spec = arguments.sync_spec(vm, job, agent, api, labels=labels)
+        request = arguments.sync_request(vm, job, agent, api, labels=labels)
         if limits is not None:
-            return self._begin_parts([Part(check_vm(vm), spec)], wait, hold, cancel, limits)[vm]
-        return lease._begin(vm, spec, wait, hold, cancel)
+            return self._begin_items([Item(check_vm(vm), request)], wait, hold, cancel, limits)[vm]
+        return lease._begin(vm, request, wait, hold, cancel)
 
     def try_begin(
         self,
@@ -219,10 +213,10 @@ class Client(BaseClient):
         """
         connection = self._router.route(vm)
         lease = Lease(connection.runner, self)
-        spec = arguments.sync_spec(vm, job, agent, api, labels=labels).with_on_granted(
+        request = arguments.sync_request(vm, job, agent, api, labels=labels).with_on_granted(
             lease._attach
         )
-        lease._acquire(arguments.begin_now(connection.state, vm, spec, hold))
+        lease._acquire(arguments.begin_now(connection.state, vm, request, hold))
         return lease if lease._granted else None
 
     def begin_agent(
@@ -257,7 +251,7 @@ class Client(BaseClient):
         """
         lease = Lease(self._router.route(vm).runner, self)
         return lease._begin(
-            vm, arguments.agent_spec(vm, job, api, labels=labels), wait, hold, cancel
+            vm, arguments.agent_request(vm, job, api, labels=labels), wait, hold, cancel
         )
 
     def begin_async(
@@ -308,13 +302,13 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`. The job is not held.
         """
         lease = AsyncJobLease(self._router.route(vm).runner, self)
-        spec = arguments.async_spec(
+        request = arguments.async_request(
             vm, kind, mask, on_owner_loss, api, labels=labels, on_error=on_error
         )
         if limits is not None:
-            leases = self._begin_parts([Part(check_vm(vm), spec)], wait, hold, cancel, limits)
+            leases = self._begin_items([Item(check_vm(vm), request)], wait, hold, cancel, limits)
             return cast("AsyncJobLease", leases[vm])
-        return lease._begin(vm, spec, wait, hold, cancel)
+        return lease._begin(vm, request, wait, hold, cancel)
 
     def begin_many(
         self,
@@ -361,36 +355,40 @@ class Client(BaseClient):
             DistjobError: Any error of `begin`, for the VM that failed. JobTimeout and QueueFull
                 name that VM in ``vm`` and its holders in ``blockers``.
         """
-        parts = arguments.many_specs(jobs, api, labels, on_owner_loss)
-        leases = self._begin_parts(parts, wait, hold, cancel, limits)
+        items = arguments.many_requests(jobs, api, labels, on_owner_loss)
+        leases = self._begin_items(items, wait, hold, cancel, limits)
         return Leases({vm: leases[vm] for vm in jobs})
 
-    def _begin_parts(
+    def _begin_items(
         self,
-        parts: Sequence[Part],
+        items: Sequence[Item],
         wait: Seconds | None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
         limits: Limits | None = None,
     ) -> dict[str, Lease]:
-        """Begin all of ``parts``, which are sorted by VM name, with their places, or none."""
+        """Begin all of ``items``, which are sorted by VM name, with their places, or none."""
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
-        wanted = resource_args.place_parts(limits, self._limits, parts[0].spec.api)
-        places = [(self._router.route(name).runner, part) for name, part in wanted]
+        wanted = resource_args.permit_items(limits, self._limits, items[0].request.api)
+        places = [(self._router.route(item.name).runner, item) for item in wanted]
         leases: dict[str, Lease] = {}
         requests = []
-        for part in parts:
-            runner = self._router.route(part.vm).runner
-            lease_class = AsyncJobLease if part.spec.kind else Lease
-            lease = leases[part.vm] = lease_class(runner, self)
-            requests.append((runner, part.with_on_granted(lease._attach)))
-        cancellation = None if cancel is None else Cancellation.for_many(cancel, parts)
-        if cancel is not None and places and len(parts) == 1:
-            cancellation = Cancellation.for_job(cancel, *parts[0])
+        for item in items:
+            runner = self._router.route(item.name).runner
+            is_async = isinstance(item.request, JobRequest) and item.request.kind
+            lease_class = AsyncJobLease if is_async else Lease
+            lease = leases[item.name] = lease_class(runner, self)
+            requests.append((runner, item.with_on_granted(lease._attach)))
+        cancellation = None if cancel is None else Cancellation.for_many(cancel, items)
+        if cancel is not None and places and len(items) == 1:
+            cancellation = Cancellation.for_job(cancel, *items[0])
         try:
-            run_plan(begin_limited(places, requests, started, timeout, hold_limit), cancellation)
+            run_plan(
+                limits_ops.begin_limited(places, requests, started, timeout, hold_limit),
+                cancellation,
+            )
         except BaseException:
             drop_unreturned(leases.values())
             raise
@@ -433,8 +431,10 @@ class Client(BaseClient):
         """
         connection = self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        spec = arguments.adopt_spec(vm, kind, ticket, api, on_error).with_on_granted(lease._attach)
-        return lease._acquire(arguments.adopt(connection.state, vm, spec))
+        request = arguments.adopt_request(vm, kind, ticket, api, on_error).with_on_granted(
+            lease._attach
+        )
+        return lease._acquire(limits_ops.adopt(connection.state, check_vm(vm), request))
 
     def abort(
         self,
@@ -669,15 +669,15 @@ class Client(BaseClient):
             JobTimeout: The request was not granted in time. The error names the holders.
             DistjobError: Any other error of `begin`. ``max_queued`` does not apply.
         """
-        spec = resource_args.resource_spec(
+        request = resource_args.permit_request(
             name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
         )
         connection = self._router.route(name)
         lease = ResourceLease(connection.runner, self)
-        spec = spec.with_on_granted(lease._attach)
+        request = request.with_on_granted(lease._attach)
         return lease._acquire(
-            resource_args.acquire(connection.state, name, spec, wait),
-            None if cancel is None else Cancellation.for_job(cancel, RESOURCES.key_of(name), spec),
+            resource_args.acquire(connection.state, name, request, wait),
+            None if cancel is None else Cancellation.for_job(cancel, name, request),
         )
 
     def resource(self, name: str) -> ResourceStatus:
@@ -786,7 +786,7 @@ class Client(BaseClient):
                 stays off.
             RecordError: The placement cannot be read.
         """
-        host = arguments.check_powered_off(host, powered_off)
+        host = check_powered_off(host, powered_off)
         connection = self._router.route(vm)
         return connection.runner.run(placement_ops.release(connection.state, check_vm(vm), host))
 
@@ -805,7 +805,7 @@ class Client(BaseClient):
         Raises:
             DistjobError: Any error of `release_claim`. Some claims may have been removed.
         """
-        host = arguments.check_powered_off(host, powered_off)
+        host = check_powered_off(host, powered_off)
         return merge_placements(
             connection.runner.run(placement_ops.release_all(connection.state, host))
             for connection in self._router.open_all()

@@ -29,7 +29,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from distjob import _install_check
-from distjob._keys import RESOURCES
 
 if TYPE_CHECKING:
     from distjob.rules.delays import Delay
@@ -50,10 +49,9 @@ class _AboutJob(DistjobError):
     resource: bool
     """Whether the error concerns a resource (see `Client.acquire`). ``vm`` is then its name."""
 
-    def __init__(self, message: str, key: str = "") -> None:
+    def __init__(self, message: str, vm: str, resource: bool) -> None:
         super().__init__(message)
-        name = RESOURCES.name_of(key)
-        self.vm, self.resource = name or key, name is not None
+        self.vm, self.resource = vm, resource
 
 
 class _NotGranted(_AboutJob):
@@ -76,8 +74,9 @@ class _NotGranted(_AboutJob):
         job: str = "",
         blockers: tuple[Holder, ...] = (),
         libvirt_text: str = "",
+        resource: bool = False,
     ) -> None:
-        super().__init__(message, vm)
+        super().__init__(message, vm, resource)
         self.job = job
         self.blockers = blockers
         self.libvirt_text = libvirt_text
@@ -102,8 +101,11 @@ class JobTimeout(_NotGranted):
         blockers: tuple[Holder, ...] = (),
         libvirt_text: str = "",
         delays: tuple[Delay, ...] = (),
+        resource: bool = False,
     ) -> None:
-        super().__init__(message, vm=vm, job=job, blockers=blockers, libvirt_text=libvirt_text)
+        super().__init__(
+            message, vm=vm, job=job, blockers=blockers, libvirt_text=libvirt_text, resource=resource
+        )
         self.delays = delays
 
 
@@ -123,8 +125,9 @@ class JobEvicted(_NotGranted):
         job: str = "",
         by: Owner | None = None,
         reason: str = "",
+        resource: bool = False,
     ) -> None:
-        super().__init__(message, vm=vm, job=job)
+        super().__init__(message, vm=vm, job=job, resource=resource)
         self.by = by
         self.reason = reason
 
@@ -180,8 +183,10 @@ class LeaseLost(_AboutJob):
     token: int
     """The fencing token of the lost job."""
 
-    def __init__(self, message: str, *, vm: str = "", job: str = "", token: int = 0) -> None:
-        super().__init__(message, vm)
+    def __init__(
+        self, message: str, *, vm: str = "", job: str = "", token: int = 0, resource: bool = False
+    ) -> None:
+        super().__init__(message, vm, resource)
         self.job = job
         self.token = token
 
@@ -198,8 +203,10 @@ class OutcomeUnknown(_AboutJob):
     job: str
     """The job's name, as in `Lease.job`."""
 
-    def __init__(self, message: str, *, vm: str = "", job: str = "") -> None:
-        super().__init__(message, vm)
+    def __init__(
+        self, message: str, *, vm: str = "", job: str = "", resource: bool = False
+    ) -> None:
+        super().__init__(message, vm, resource)
         self.job = job
 
 

@@ -16,10 +16,10 @@ from distjob.drivers.blocking import Cancellation, Runner, run_plan
 from distjob.errors import DistjobError
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import end_many
 from distjob.protocol.effects import Op
-from distjob.protocol.update import GRACE
+from distjob.protocol.requests import JobRequest
+from distjob.protocol.retry import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
 from distjob.validation import Seconds, check_label, check_wait
@@ -45,14 +45,18 @@ class Lease(BaseLease):
     def _begin(
         self,
         vm: str,
-        spec: JobSpec,
+        request: JobRequest,
         wait: Seconds | None,
         hold: Seconds | None,
         cancel: threading.Event | None,
     ) -> Self:
-        """Request the job described by ``spec``, wait for the grant, and return this lease."""
-        op = arguments.begin(self._runner.state, vm, spec.with_on_granted(self._attach), wait, hold)
-        return self._acquire(op, None if cancel is None else Cancellation.for_job(cancel, vm, spec))
+        """Request the job described by ``request``, wait for the grant, and return this lease."""
+        op = arguments.begin(
+            self._runner.state, vm, request.with_on_granted(self._attach), wait, hold
+        )
+        return self._acquire(
+            op, None if cancel is None else Cancellation.for_job(cancel, vm, request)
+        )
 
     def _acquire(self, op: Op[Any], cancellation: Cancellation | None = None) -> Self:
         """Run ``op``, which acquires the job. If anything raises after the grant, end the job."""
@@ -179,9 +183,9 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
             DistjobError: Any error of `Client.begin`. The step is not held.
         """
         self._require_held()
-        spec = arguments.nested_spec(self._held, api)
+        request = arguments.nested_request(self._held, api)
         self._held.used = True
-        return Lease(self._runner, self)._begin(self.vm, spec, wait, hold, cancel)
+        return Lease(self._runner, self)._begin(self.vm, request, wait, hold, cancel)
 
     def allow(self, *jobs: JobLike) -> None:
         """Replace the mask, which lists the sync jobs that others can begin during this job.

@@ -12,8 +12,9 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob.protocol.status import JobStatus, ResourceStatus, VMStatus
+from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
 _Seconds = Annotated[

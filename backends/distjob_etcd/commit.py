@@ -17,6 +17,7 @@ import secrets
 from collections.abc import Collection
 from typing import NamedTuple
 
+from distjob._util.keys import describe_key
 from distjob.backend.settling import FIRST
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
@@ -88,8 +89,8 @@ class Commit(NamedTuple):
         """
         if self.value is not None and len(self.value) > MAX_VALUE_BYTES:
             msg = (
-                f"VM {self.vm!r}: the record would take {len(self.value)} bytes, but the limit on "
-                f"etcd is {MAX_VALUE_BYTES}; limit the number of waiters with job.max_queued"
+                f"{describe_key(self.vm)}: the record would take {len(self.value)} bytes, but the "
+                f"limit on etcd is {MAX_VALUE_BYTES}; limit the waiters with job.max_queued"
             )
             raise RecordError(msg, too_large=True)
         key, owner = self.layout.vm_key(self.vm), self.layout.owner_key(self.author)
@@ -174,7 +175,7 @@ class Commit(NamedTuple):
             return Gone(sessions=frozenset(gone))
         if self.layout.migrated and self.expected == ABSENT:
             raise OldKeyExists
-        msg = f"VM {self.vm!r}: etcd rejected a commit although all its conditions appear to hold"
+        msg = f"{describe_key(self.vm)}: etcd rejected a commit whose conditions appear to hold"
         raise RecordError(msg)
 
 

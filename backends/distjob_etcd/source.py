@@ -24,6 +24,7 @@ import secrets
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
+from distjob._util.keys import describe_key
 from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.migration import OldLayout
 from distjob.backend.settling import Numbers
@@ -211,7 +212,7 @@ class EtcdSource:
             if not fault.failure.request_too_large:
                 raise
             size = 0 if value is None else len(value)
-            msg = f"VM {vm!r}, record of {size} bytes, {len(wake)} to wake: {fault}"
+            msg = f"{describe_key(vm)}, record of {size} bytes, {len(wake)} to wake: {fault}"
             raise RecordError(msg, too_large=True) from fault
         # If the session was lost during the request, the outcome no longer matters.
         if author in self._lost_sessions:

@@ -29,6 +29,7 @@ from importlib.resources import files
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from distjob._util.keys import describe_key
 from distjob.backend.appending import appended
 from distjob.backend.settling import FIRST
 from distjob.errors import RecordError
@@ -222,8 +223,8 @@ def parse_value(stored: bytes | None, vm: str) -> Versioned:
 def foreign_data_error(vm: str, description: str) -> RecordError:
     """Return the error for a VM key that holds foreign data, described by ``description``."""
     return RecordError(
-        f"the Redis key of VM {vm!r} does not hold a record: {description}; delete the key when no "
-        "controller is working on the VM"
+        f"the Redis key of {describe_key(vm)} does not hold a record: {description}; delete the "
+        "key when no controller is working on the VM"
     )
 
 

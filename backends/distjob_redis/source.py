@@ -19,6 +19,7 @@ import secrets
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Any
 
+from distjob._util.keys import describe_key
 from distjob.backend.settling import Numbers
 from distjob.backend.source import Fault, Feed
 from distjob.backend.world import World
@@ -240,7 +241,7 @@ class RedisSource:
             script_reply = await self.router.finish_script(script, args, reply)
         except Fault as fault:
             if fault.why is FaultKind.DAMAGED:
-                raise RecordError(f"VM {vm!r}: {fault}") from fault.__cause__
+                raise RecordError(f"{describe_key(vm)}: {fault}") from fault.__cause__
             raise
         if isinstance(script_reply, list) and script_reply[0] == SETTLED:
             self._settle_numbers.learn(author, script_reply[1])

@@ -26,6 +26,7 @@ from typing import Any
 
 from kazoo.exceptions import NoNodeError, NotEmptyError
 
+from distjob._util.keys import describe_key
 from distjob.backend.source import Fault
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Versioned
@@ -150,12 +151,12 @@ class Commit:
         """
         if isinstance(failure.error, NotEmptyError) or current.version == self._expected:
             msg = (
-                f"VM {self._vm!r}: another program changed the children of the ZooKeeper node "
-                f"{self.path}; delete that node recursively while no job runs on the VM"
+                f"{describe_key(self._vm)}: another program changed the children of the ZooKeeper "
+                f"node {self.path}; delete that node recursively while no job runs on the VM"
             )
             raise RecordError(msg)
         if self.parent_missing(failure):
-            msg = f"VM {self._vm!r}: the parent of the ZooKeeper node {self.path} was deleted"
+            msg = f"{describe_key(self._vm)}: the parent of ZooKeeper node {self.path} was deleted"
             raise Fault(msg)
 
     def _checked_size(self) -> int:
@@ -171,8 +172,8 @@ class Commit:
         size += _deletion_size(self.path, self._old)
         if value_size > MAX_VALUE_BYTES or size > MAX_PACKET_BYTES:
             msg = (
-                f"VM {self._vm!r}: a commit of {size} bytes (a value of {value_size} bytes and "
-                f"{len(self.wake)} wake-ups) is too large; the limits on ZooKeeper are "
+                f"{describe_key(self._vm)}: a commit of {size} bytes (a value of {value_size} "
+                f"bytes and {len(self.wake)} wake-ups) is too large; the limits on ZooKeeper are "
                 f"{MAX_VALUE_BYTES} bytes per value and {MAX_PACKET_BYTES} per commit"
             )
             raise RecordError(msg, too_large=True)

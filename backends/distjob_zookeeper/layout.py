@@ -42,6 +42,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote, unquote, unquote_to_bytes
 
+from distjob._util.keys import describe_key
 from distjob.backend.appending import appended
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Versioned, Woken
@@ -168,8 +169,8 @@ class Layout:
         incarnation, equals, value = data.partition(b"=")
         if not incarnation or not equals or not incarnation.isascii():
             msg = (
-                f"the ZooKeeper node of VM {vm!r} does not contain a record: {data[:40]!r}; "
-                "delete the node recursively while no job runs on the VM"
+                f"the ZooKeeper node of {describe_key(vm)} does not contain a record: "
+                f"{data[:40]!r}; delete the node recursively while no job runs on the VM"
             )
             raise RecordError(msg)
         # cversion counts both the creations and the deletions of children, so the quotient is the

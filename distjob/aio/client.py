@@ -15,37 +15,30 @@ from typing import Any, Literal, Never, Self, cast
 
 from distjob import client as blocking
 from distjob import clock
-from distjob._base import BaseClient, drop_unreturned, merge_placements, merge_statuses
+from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
 from distjob.config import Settings, identities_of, load, open_backend_async
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
-from distjob.drivers import resources as resource_args
 from distjob.drivers.aio import AsyncConnection, run_plan
 from distjob.errors import DistjobError
+from distjob.history import protocol as history_ops
+from distjob.history.rules import History, HistorySettings
 from distjob.hooks import Hook
-from distjob.protocol import history as history_ops
-from distjob.protocol import placement as placement_ops
-from distjob.protocol.begin_many import Part
+from distjob.limits import arguments as resource_args
+from distjob.limits import protocol as limits_ops
+from distjob.limits.kind import PlaceStatus
+from distjob.limits.status import ResourceStatus, overview, resource, resources
+from distjob.placement import protocol as placement_ops
+from distjob.placement.rules import Placement, check_powered_off
+from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
-from distjob.protocol.limits import begin_limited
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import (
-    JobStatus,
-    PlaceStatus,
-    ResourceStatus,
-    VMStatus,
-    orphans,
-    overview,
-    resource,
-    resources,
-    status,
-    statuses,
-)
+from distjob.protocol.status import orphans, status, statuses
 from distjob.protocol.sweep import sweep
-from distjob.rules.history import History, HistorySettings
 from distjob.rules.jobs import (
     AgentJobLike,
     AnyJobLike,
@@ -54,7 +47,7 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
-from distjob.rules.placement import Placement
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.store import AsyncStore
 from distjob.times import TimeLike, parse_period
 from distjob.validation import Limits, Seconds, check_hold, check_vm, check_wait
@@ -109,7 +102,7 @@ class AsyncClient(BaseClient):
             "wait": wait,
             "max_queued": max_queued,
             "hooks": hooks,
-            "history": history,
+            "extensions": extensions(history),
         }
         if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
             self._router = AsyncShardRouter(
@@ -125,6 +118,7 @@ class AsyncClient(BaseClient):
         """Create a client for several shards. The arguments are those of `AsyncShardRouter`."""
         client = cls.__new__(cls)
         client._limits = resource_args.check_limits(options.pop("limits", None))
+        options["extensions"] = extensions(options.pop("history", False))
         client._router = AsyncShardRouter(openers, **options)
         return client
 
@@ -146,10 +140,10 @@ class AsyncClient(BaseClient):
     ) -> Lease:
         """Begin a sync job, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.sync_spec(vm, job, agent, api, labels=labels)
+        request = arguments.sync_request(vm, job, agent, api, labels=labels)
         if limits is not None:
-            return (await self._begin_parts([Part(check_vm(vm), spec)], wait, hold, limits))[vm]
-        return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
+            return (await self._begin_items([Item(check_vm(vm), request)], wait, hold, limits))[vm]
+        return await Lease(connection.runner, self)._begin(vm, request, wait, hold)
 
     @copy_doc(blocking.Client.try_begin)
     async def try_begin(
@@ -165,10 +159,10 @@ class AsyncClient(BaseClient):
         """Begin a sync job if it can start now, without waiting."""
         connection = await self._router.route(vm)
         lease = Lease(connection.runner, self)
-        spec = arguments.sync_spec(vm, job, agent, api, labels=labels).with_on_granted(
+        request = arguments.sync_request(vm, job, agent, api, labels=labels).with_on_granted(
             lease._attach
         )
-        await lease._acquire(arguments.begin_now(connection.state, vm, spec, hold))
+        await lease._acquire(arguments.begin_now(connection.state, vm, request, hold))
         return lease if lease._granted else None
 
     @returns_opening
@@ -185,8 +179,8 @@ class AsyncClient(BaseClient):
     ) -> Lease:
         """Begin a guest agent job, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.agent_spec(vm, job, api, labels=labels)
-        return await Lease(connection.runner, self)._begin(vm, spec, wait, hold)
+        request = arguments.agent_request(vm, job, api, labels=labels)
+        return await Lease(connection.runner, self)._begin(vm, request, wait, hold)
 
     @returns_opening
     @copy_doc(blocking.Client.begin_async)
@@ -206,13 +200,13 @@ class AsyncClient(BaseClient):
     ) -> AsyncJobLease:
         """Begin an async job, such as a migration, waiting until it is granted."""
         connection = await self._router.route(vm)
-        spec = arguments.async_spec(
+        request = arguments.async_request(
             vm, kind, mask, on_owner_loss, api, labels=labels, on_error=on_error
         )
         if limits is not None:
-            leases = await self._begin_parts([Part(check_vm(vm), spec)], wait, hold, limits)
+            leases = await self._begin_items([Item(check_vm(vm), request)], wait, hold, limits)
             return cast("AsyncJobLease", leases[vm])
-        return await AsyncJobLease(connection.runner, self)._begin(vm, spec, wait, hold)
+        return await AsyncJobLease(connection.runner, self)._begin(vm, request, wait, hold)
 
     @returns_opening
     @copy_doc(blocking.Client.begin_many)
@@ -228,32 +222,33 @@ class AsyncClient(BaseClient):
         hold: Seconds | None = None,
     ) -> Leases:
         """Begin one job on each of several VMs, either all of them or none."""
-        parts = arguments.many_specs(jobs, api, labels, on_owner_loss)
-        leases = await self._begin_parts(parts, wait, hold, limits)
+        items = arguments.many_requests(jobs, api, labels, on_owner_loss)
+        leases = await self._begin_items(items, wait, hold, limits)
         return Leases({vm: leases[vm] for vm in jobs})
 
-    async def _begin_parts(
+    async def _begin_items(
         self,
-        parts: Sequence[Part],
+        items: Sequence[Item],
         wait: Seconds | None,
         hold: Seconds | None,
         limits: Limits | None,
     ) -> dict[str, Lease]:
-        """Begin all of ``parts``, which are sorted by VM name, with their places, or none."""
+        """Begin all of ``items``, which are sorted by VM name, with their places, or none."""
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
-        wanted = resource_args.place_parts(limits, self._limits, parts[0].spec.api)
-        places = [((await self._router.route(name)).runner, part) for name, part in wanted]
+        wanted = resource_args.permit_items(limits, self._limits, items[0].request.api)
+        places = [((await self._router.route(item.name)).runner, item) for item in wanted]
         leases: dict[str, Lease] = {}
         requests = []
-        for part in parts:
-            runner = (await self._router.route(part.vm)).runner
-            lease_class = AsyncJobLease if part.spec.kind else Lease
-            lease = leases[part.vm] = lease_class(runner, self)
-            requests.append((runner, part.with_on_granted(lease._attach)))
+        for item in items:
+            runner = (await self._router.route(item.name)).runner
+            is_async = isinstance(item.request, JobRequest) and item.request.kind
+            lease_class = AsyncJobLease if is_async else Lease
+            lease = leases[item.name] = lease_class(runner, self)
+            requests.append((runner, item.with_on_granted(lease._attach)))
         try:
-            await run_plan(begin_limited(places, requests, started, timeout, hold_limit))
+            await run_plan(limits_ops.begin_limited(places, requests, started, timeout, hold_limit))
         except BaseException:
             drop_unreturned(leases.values())
             raise
@@ -275,8 +270,10 @@ class AsyncClient(BaseClient):
         """Take over an async job that was detached or whose owner has died."""
         connection = await self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        spec = arguments.adopt_spec(vm, kind, ticket, api, on_error).with_on_granted(lease._attach)
-        return await lease._acquire(arguments.adopt(connection.state, vm, spec))
+        request = arguments.adopt_request(vm, kind, ticket, api, on_error).with_on_granted(
+            lease._attach
+        )
+        return await lease._acquire(limits_ops.adopt(connection.state, check_vm(vm), request))
 
     @copy_doc(blocking.Client.abort)
     async def abort(
@@ -370,13 +367,13 @@ class AsyncClient(BaseClient):
         hold: Seconds | None = None,
     ) -> ResourceLease:
         """Take one place in a resource, or all of it, waiting until the request is granted."""
-        spec = resource_args.resource_spec(
+        request = resource_args.permit_request(
             name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
         )
         connection = await self._router.route(name)
         lease = ResourceLease(connection.runner, self)
-        spec = spec.with_on_granted(lease._attach)
-        return await lease._acquire(resource_args.acquire(connection.state, name, spec, wait))
+        request = request.with_on_granted(lease._attach)
+        return await lease._acquire(resource_args.acquire(connection.state, name, request, wait))
 
     @copy_doc(blocking.Client.resource)
     async def resource(self, name: str) -> ResourceStatus:
@@ -431,7 +428,7 @@ class AsyncClient(BaseClient):
     @copy_doc(blocking.Client.release_claim)
     async def release_claim(self, vm: str, host: str, *, powered_off: bool) -> bool:
         """Remove the claim of a powered-off host on a VM, so that another host can start it."""
-        host = arguments.check_powered_off(host, powered_off)
+        host = check_powered_off(host, powered_off)
         connection = await self._router.route(vm)
         operation = placement_ops.release(connection.state, check_vm(vm), host)
         return await connection.runner.run(operation)
@@ -439,7 +436,7 @@ class AsyncClient(BaseClient):
     @copy_doc(blocking.Client.release_claims)
     async def release_claims(self, host: str, *, powered_off: bool) -> Sequence[Placement]:
         """Remove all claims of a powered-off host, so that other hosts can start its guests."""
-        host = arguments.check_powered_off(host, powered_off)
+        host = check_powered_off(host, powered_off)
         results = [
             await connection.runner.run(placement_ops.release_all(connection.state, host))
             for connection in await self._router.open_all()

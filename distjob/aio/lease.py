@@ -16,10 +16,10 @@ from distjob.drivers.aio import AsyncRunner, run_plan
 from distjob.errors import DistjobError, LeaseLost
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.begin_many import end_many
 from distjob.protocol.effects import Op
-from distjob.protocol.update import GRACE
+from distjob.protocol.requests import JobRequest
+from distjob.protocol.retry import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
 from distjob.validation import Seconds, check_label, check_wait
@@ -44,10 +44,12 @@ class Lease(BaseLease):
         self._parent = keeps
 
     def _begin(
-        self, vm: str, spec: JobSpec, wait: Seconds | None, hold: Seconds | None
+        self, vm: str, request: JobRequest, wait: Seconds | None, hold: Seconds | None
     ) -> Awaitable[Self]:
-        """Request the job described by ``spec``, wait for the grant, and return this lease."""
-        op = arguments.begin(self._runner.state, vm, spec.with_on_granted(self._attach), wait, hold)
+        """Request the job described by ``request``, wait for the grant, and return this lease."""
+        op = arguments.begin(
+            self._runner.state, vm, request.with_on_granted(self._attach), wait, hold
+        )
         return self._acquire(op)
 
     async def _acquire(self, op: Op[Any]) -> Self:
@@ -157,9 +159,9 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
     ) -> Lease:
         """Begin a nested job, which is one step of this async job."""
         self._require_held()
-        spec = arguments.nested_spec(self._held, api)
+        request = arguments.nested_request(self._held, api)
         self._held.used = True
-        return await Lease(self._runner, self)._begin(self.vm, spec, wait, hold)
+        return await Lease(self._runner, self)._begin(self.vm, request, wait, hold)
 
     @copy_doc(blocking.AsyncJobLease.allow)
     async def allow(self, *jobs: JobLike) -> None:

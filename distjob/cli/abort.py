@@ -8,8 +8,8 @@ from distjob.cli.names import resolve
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import exit_on_signals, mute_controller_warnings, printable
 from distjob.client import connect
-from distjob.protocol.status import JobStatus
 from distjob.rules.messages import owner_name
+from distjob.rules.status import JobStatus
 
 
 @click.command()

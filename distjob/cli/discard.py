@@ -9,8 +9,8 @@ from distjob.cli.options import Source, store_options, ticket_option, vm_argumen
 from distjob.cli.output import exit_on_signals, mute_controller_warnings, mute_evictions, printable
 from distjob.cli.output.rows import describe_job
 from distjob.client import Client, connect
-from distjob.protocol.status import JobStatus
 from distjob.rules.labels import TWIN, as_label
+from distjob.rules.status import JobStatus
 
 
 @click.command()

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 
 from distjob import clock
+from distjob._util.keys import PLACEMENTS, RESOURCES
 from distjob.backend.findings import Finding
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (
@@ -30,10 +31,10 @@ from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, RecordError
-from distjob.protocol.status import decode_snapshot
+from distjob.limits.kind import RESOURCE
 from distjob.rules.jobs import Job
-from distjob.rules.placement import vm_of
-from distjob.store import Guarantees, Store
+from distjob.rules.vm import VM
+from distjob.store import Guarantees, Store, Unreadable
 
 _ROUND_TRIPS = 20
 _MAX_LISTED_RECORDS = 5
@@ -127,10 +128,14 @@ def _check_records(store: Store) -> Iterator[Finding]:
     """Yield a finding for each record that cannot be decoded."""
     errors: list[str] = []
     try:
-        for vm, stored in store.scan():
+        for key, stored in store.scan():
+            if PLACEMENTS.name_of(key) is not None:  # `distjob placement ls` reports these
+                continue
+            name = RESOURCES.name_of(key)
             try:
-                if vm_of(vm) is None:  # else the key is a placement; see `distjob placement ls`
-                    decode_snapshot(vm, stored)
+                if isinstance(stored, Unreadable):
+                    raise RecordError(stored.why)
+                (RESOURCE if name else VM).decode(name or key, stored.version, stored.value)
             except RecordError as error:
                 errors.append(str(error))
     except RecordError as error:  # the store itself is damaged

@@ -22,8 +22,8 @@ from distjob.cli.output import (
 )
 from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
-from distjob.protocol.status import JobStatus, VMStatus
 from distjob.rules.jobs import Slot
+from distjob.rules.status import JobStatus, VMStatus
 
 
 @click.command()

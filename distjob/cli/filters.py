@@ -18,9 +18,11 @@ from distjob.cli.names import resolve
 from distjob.cli.options import Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
-from distjob.drivers.resources import merge
 from distjob.errors import RecordError
-from distjob.protocol.status import ResourceStatus, VMStatus, overview, unreadable_status
+from distjob.limits.arguments import merge
+from distjob.limits.status import ResourceStatus, overview
+from distjob.protocol.status import unreadable_status
+from distjob.rules.status import VMStatus
 from distjob.store import ABSENT
 from distjob.validation import suggestion
 

@@ -25,7 +25,7 @@ from distjob.cli.output.json_format import history_json
 from distjob.cli.output.rows import Row
 from distjob.client import connect
 from distjob.config import load
-from distjob.rules.history import History, HistoryEntry, HistoryGap
+from distjob.history.rules import History, HistoryEntry, HistoryGap
 from distjob.times import parse_time
 
 COLUMNS = (

@@ -33,7 +33,7 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.client import connect
-from distjob.host import Host
+from distjob.placement.host import Host
 from distjob.store import Guarantees
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from shlex import quote
 
 from distjob.client import Client, connect
 from distjob.errors import ConfigError, DistjobError, RecordError, WrongHost
-from distjob.host import Host
-from distjob.protocol.status import JobStatus
+from distjob.placement.host import Host
+from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Left
 
 _OPERATIONS = ("start", "incoming", "reconnect", "release")

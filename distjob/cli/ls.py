@@ -37,7 +37,7 @@ from distjob.cli.output.rows import Status, job_rows
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
-from distjob.protocol.status import VMStatus
+from distjob.rules.status import VMStatus
 
 _MIN_INTERVAL, _MAX_INTERVAL = 0.1, 86_400.0
 Display = Callable[[Sequence[Status] | DistjobError], None]

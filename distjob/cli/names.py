@@ -25,8 +25,8 @@ from distjob.client import Client
 from distjob.drivers import arguments
 from distjob.errors import BackendUnavailable, BadRequest, RecordError
 from distjob.lease import AsyncJobLease
-from distjob.protocol.begin_many import Part
-from distjob.protocol.names import find_named
+from distjob.placement.names import find_named
+from distjob.protocol.begin_many import Item
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.labels import TWIN, as_label
 from distjob.sharded import ShardRouter
@@ -119,8 +119,10 @@ def begin_async_jobs(
     parts = []
     for vm in sorted(map(check_vm, labels)):
         policy = OnOwnerLoss.ORPHAN if vm in orphaning else OnOwnerLoss.RELEASE
-        parts.append(Part(vm, arguments.async_spec(vm, kind, mask, policy, api, labels=labels[vm])))
-    leases = client._begin_parts(parts, wait, limits=limits)  # noqa: SLF001
+        parts.append(
+            Item(vm, arguments.async_request(vm, kind, mask, policy, api, labels=labels[vm]))
+        )
+    leases = client._begin_items(parts, wait, limits=limits)  # noqa: SLF001
     return {vm: cast("AsyncJobLease", leases[vm]) for vm in labels}
 
 

@@ -18,9 +18,9 @@ import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
+from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
-from distjob.rules.reserved import HISTORIES, RESOURCES, is_reserved
 from distjob.validation import parse_duration, suggestion
 
 Source: TypeAlias = str | Path | None

@@ -21,8 +21,8 @@ from distjob.cli.output import (
 )
 from distjob.client import connect
 from distjob.config import load
-from distjob.host import format_time
-from distjob.rules.placement import Placement
+from distjob.placement.host import format_time
+from distjob.placement.rules import Placement
 
 _COLUMNS = ("vm", "name", "host", "since", "state")
 _json_option = click.option("--json", "json_", is_flag=True, help="Print a JSON array.")

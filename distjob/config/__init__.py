@@ -26,9 +26,9 @@ from distjob.config.build import FILE_SUFFIX, Builder
 from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
 from distjob.config.tree import Node, Source, child_path, read_python
 from distjob.errors import ConfigError
+from distjob.history.rules import HistorySettings
+from distjob.limits.rules import MAX_PERMITS
 from distjob.redact import redacted_repr
-from distjob.rules.history import HistorySettings
-from distjob.rules.resource import MAX_PLACES
 from distjob.store import AsyncStore, Store
 from distjob.validation import (
     MAX_LABEL,
@@ -133,7 +133,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     job: JobSettings = JobSettings()
     session: SessionSettings = SessionSettings()
     limits: Annotated[
-        dict[str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PLACES)]],
+        dict[str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PERMITS)]],
         msgspec.Meta(
             description="The number of places of each resource, by name or by shell pattern such "
             "as '*/out'. The smallest limit that matches applies."

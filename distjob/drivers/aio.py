@@ -36,8 +36,7 @@ from distjob.protocol.begin_many import Plan
 from distjob.protocol.effects import Op
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
-from distjob.protocol.state import ClientState, HeldJob
-from distjob.rules.history import HistorySettings
+from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.store import AsyncStore, Entry
 
 T = TypeVar("T")
@@ -268,7 +267,7 @@ class AsyncConnection:
         wait: float,
         max_queued: int,
         hooks: Iterable[Hook],
-        history: HistorySettings | bool = False,
+        extensions: Iterable[Callable[[ClientState], Extension]] = (),
     ) -> None:
         """Validate the arguments, which are those of `AsyncClient`. Sends nothing to the store."""
         if hasattr(store, "commit") and not hasattr(store, "settle"):  # a store for distjob 0.1
@@ -285,7 +284,7 @@ class AsyncConnection:
             wait=wait,
             max_queued=max_queued,
             has_hooks=bool(hooks),
-            history=history,
+            extensions=extensions,
         )
         self.runner = AsyncRunner(self.state, store, hooks)
         self._tasks: list[asyncio.Task[None]] = []
@@ -347,7 +346,7 @@ class AsyncConnection:
         """Run one background loop. Leases depend on it, so if it crashes they are all lost."""
         state = self.state
         try:
-            await self.runner.run(background_loops(state)[name](state))
+            await self.runner.run(background_loops(state)[name]())
         except asyncio.CancelledError:  # usually because the event loop is shutting down
             if not state.closing:
                 state.close()

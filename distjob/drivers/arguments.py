@@ -3,10 +3,6 @@
 The blocking and asyncio clients share this module. Its functions raise BadRequest for an invalid
 argument, before anything is sent to the store. They return operations without running them. Most
 take ``vm`` so that the error message can name it.
-
-A *ticket* argument is the id of one request for a job. ``hold`` is the longest time for which a job
-may be held. A *mask* lists the sync (short, exclusive) jobs that an async (long-running) job
-allows.
 """
 
 from __future__ import annotations
@@ -24,17 +20,15 @@ from distjob import clock, deadline
 from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
-from distjob.protocol import admin, limits
+from distjob.protocol import admin
 from distjob.protocol import begin as begin_ops
-from distjob.protocol.begin import JobSpec
-from distjob.protocol.begin_many import Part
+from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op, Signal
-from distjob.protocol.state import ClientState, HeldJob
-from distjob.protocol.status import JobStatus
-from distjob.rules.history import HistorySettings
+from distjob.protocol.requests import AdoptRequest, JobRequest
+from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_of
 from distjob.rules.labels import encode_labels
-from distjob.rules.reserved import subject
+from distjob.rules.status import JobStatus
 from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
 from distjob.store import Guarantees
 from distjob.validation import (
@@ -60,7 +54,7 @@ def client_state(
     wait: float,
     max_queued: int,
     has_hooks: bool,
-    history: object = False,
+    extensions: Iterable[Callable[[ClientState], Extension]] = (),
 ) -> ClientState:
     """Validate a client's options and create its protocol state.
 
@@ -68,9 +62,6 @@ def client_state(
     """
     if max_queued < 0:
         raise BadRequest(f"max_queued must be 0 (no limit) or more, got {max_queued}")
-    if not isinstance(history, HistorySettings | bool):
-        kind = type(history).__name__
-        raise BadRequest(f"history must be a bool or distjob.config.HistorySettings, got {kind}")
     host = socket.gethostname()
     return ClientState(
         Owner(check_label("controller", controller or host), host, os.getpid()),
@@ -79,11 +70,10 @@ def client_state(
         max_queued=max_queued,
         pushed=guarantees.wakes == "push",  # the store sends notifications without being polled
         pauses=guarantees.pauses,  # the store suspends grants after it may have lost writes
-        keeps_entries=guarantees.keeps_entries,
         clock=clock,
         signal=new_event,
         has_hooks=has_hooks,
-        history=HistorySettings() if history is True else history or None,
+        extensions=extensions,
         reports_ends=guarantees.ends == "told",  # the store notifies clients of ended sessions
         max_record_size=guarantees.largest_value or math.inf,
         set_deadline=deadline.wait_until,
@@ -124,22 +114,17 @@ def check_hooks(hooks: Iterable[Hook]) -> tuple[Hook, ...]:
 
 
 def begin(
-    state: ClientState, vm: str, spec: JobSpec, wait: Seconds | None, hold: Seconds | None
+    state: ClientState, vm: str, request: JobRequest, wait: Seconds | None, hold: Seconds | None
 ) -> Op[HeldJob]:
     """Build the operation that begins a job and waits ``wait`` seconds, or the client's default."""
-    return begin_ops.begin(state, check_vm(vm), _with_hold(spec, hold), _timeout(state, wait))
+    return begin_ops.begin(state, check_vm(vm), _with_hold(request, hold), _timeout(state, wait))
 
 
 def begin_now(
-    state: ClientState, vm: str, spec: JobSpec, hold: Seconds | None
+    state: ClientState, vm: str, request: JobRequest, hold: Seconds | None
 ) -> Op[HeldJob | None]:
     """Build the operation that begins a job without waiting, and returns None if it is blocked."""
-    return begin_ops.begin_now(state, check_vm(vm), _with_hold(spec, hold))
-
-
-def adopt(state: ClientState, vm: str, spec: JobSpec) -> Op[HeldJob]:
-    """Build the operation that takes over an async job without an owner."""
-    return limits.adopt(state, check_vm(vm), spec)
+    return begin_ops.begin_now(state, check_vm(vm), _with_hold(request, hold))
 
 
 def abort(state: ClientState, vm: str, reason: str, ticket: str | None) -> Op[JobStatus]:
@@ -150,31 +135,33 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str | None) -> Op[Jo
 
 def discard(state: ClientState, vm: str, ticket: str | None) -> Op[JobStatus]:
     """Build the operation that ends an async job without an owner."""
-    return admin.discard(state, check_vm(vm), _optional_ticket(vm, ticket), always_report=True)
+    return admin.discard(state, check_vm(vm), _optional_ticket(vm, ticket))
 
 
 def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> Op[list[JobStatus]]:
     """Build the operation that removes jobs and requests by force."""
     tickets, reason = check_tickets(vm, tickets), check_label("reason", reason)
-    return admin.evict(state, check_vm(vm), tickets, reason, always_report=True)
+    return admin.evict(state, check_vm(vm), tickets, reason)
 
 
-def _with_hold(spec: JobSpec, hold: Seconds | None) -> JobSpec:
-    return spec if hold is None else msgspec.structs.replace(spec, hold=check_hold(hold))
+def _with_hold(request: JobRequest, hold: Seconds | None) -> JobRequest:
+    return request if hold is None else msgspec.structs.replace(request, hold=check_hold(hold))
 
 
 def _timeout(state: ClientState, wait: Seconds | None) -> float:
     return state.wait if wait is None else check_wait(wait)
 
 
-# -- job specifications ----------------------------------------------------------------------------
+# -- requests --------------------------------------------------------------------------------------
 
 
-def sync_spec(vm: str, job: object, agent: object, api: str, *, labels: object = None) -> JobSpec:
+def sync_request(
+    vm: str, job: object, agent: object, api: str, *, labels: object = None
+) -> JobRequest:
     """Describe a sync job, combined with an agent job unless ``agent`` is None."""
     sync_job = parse_enum(Job, job, vm)
     agent_job = None if agent is None else parse_enum(AgentJob, agent, vm)
-    return JobSpec(
+    return JobRequest(
         check_label("api", api or sync_job),
         job=sync_job,
         agent=agent_job,
@@ -182,15 +169,15 @@ def sync_spec(vm: str, job: object, agent: object, api: str, *, labels: object =
     )
 
 
-def agent_spec(vm: str, job: object, api: str, *, labels: object = None) -> JobSpec:
+def agent_request(vm: str, job: object, api: str, *, labels: object = None) -> JobRequest:
     """Describe a guest agent job."""
     agent_job = parse_enum(AgentJob, job, vm)
-    return JobSpec(
+    return JobRequest(
         check_label("api", api or agent_job), agent=agent_job, more=parse_labels(vm, labels)
     )
 
 
-def async_spec(
+def async_request(
     vm: str,
     kind: object,
     mask: Iterable[object] | None,
@@ -199,12 +186,12 @@ def async_spec(
     *,
     labels: object = None,
     on_error: object = "end",
-) -> JobSpec:
+) -> JobRequest:
     """Describe an async job. If ``mask`` is None, the job gets the default mask."""
     kind = parse_enum(AsyncJob, kind, vm)
     policy = parse_enum(OnOwnerLoss, on_owner_loss, vm)
     allowed = None if mask is None else parse_mask(vm, mask)
-    return JobSpec(
+    return JobRequest(
         check_label("api", api or kind),
         job=Job.ASYNC,
         kind=kind,
@@ -215,19 +202,14 @@ def async_spec(
     )
 
 
-def adopt_spec(
+def adopt_request(
     vm: str, kind: object, ticket: str | None, api: str, on_error: object = "end"
-) -> JobSpec:
-    """Describe the adoption of an async job.
-
-    ``ticket`` becomes ``last_ticket``: adopt only the job whose last owner had this ticket id.
-    """
+) -> AdoptRequest:
+    """Describe the adoption of an async job whose last owner had ``ticket``, or of any."""
     kind, ticket = parse_enum(AsyncJob, kind, vm), _optional_ticket(vm, ticket)
-    return JobSpec(
+    return AdoptRequest(
         check_label("api", api or kind),
-        job=Job.ASYNC,
         kind=kind,
-        adopts=True,
         last_ticket=ticket,
         detaches_on_error=_detaches_on_error(vm, on_error),
     )
@@ -239,11 +221,11 @@ def _detaches_on_error(vm: str, on_error: object) -> bool | None:
     return True if on_error == "detach" else None
 
 
-def nested_spec(parent: HeldJob, api: str) -> JobSpec:
+def nested_request(parent: HeldJob, api: str) -> JobRequest:
     """Describe a nested job of the async job ``parent``."""
     kind = parent.ticket.kind
     api = check_label("api", api or f"{kind} step")
-    return JobSpec(
+    return JobRequest(
         api,
         job=Job.ASYNC_NESTED,
         kind=kind,
@@ -252,12 +234,12 @@ def nested_spec(parent: HeldJob, api: str) -> JobSpec:
     )
 
 
-def many_specs(
+def many_requests(
     jobs: Mapping[str, object],
     api: str,
     labels: object = None,
     on_owner_loss: object = OnOwnerLoss.RELEASE,
-) -> list[Part]:
+) -> list[Item]:
     """Describe the jobs of ``begin_many``, sorted by VM name: one order prevents deadlocks."""
     if not isinstance(jobs, Mapping):
         raise BadRequest(f"begin_many takes {{vm: job, ...}}, not {type(jobs).__name__}")
@@ -268,21 +250,23 @@ def many_specs(
         raise BadRequest("the labels of begin_many must be {vm: {key: value}}, for VMs in jobs")
     vms = sorted(map(check_vm, jobs))
     policy = parse_enum(OnOwnerLoss, on_owner_loss, vms[0])
-    return [Part(vm, _infer_spec(vm, jobs[vm], api, labels.get(vm), policy)) for vm in vms]
+    return [Item(vm, _infer_request(vm, jobs[vm], api, labels.get(vm), policy)) for vm in vms]
 
 
-def _infer_spec(vm: str, job: object, api: str, labels: object, policy: OnOwnerLoss) -> JobSpec:
+def _infer_request(
+    vm: str, job: object, api: str, labels: object, policy: OnOwnerLoss
+) -> JobRequest:
     """Describe one job of ``begin_many``. The type of ``job`` selects the kind of job."""
     match job:
         case AgentJob():
-            return agent_spec(vm, job, api, labels=labels)
+            return agent_request(vm, job, api, labels=labels)
         case (sync_job, agent_job):
-            return sync_spec(vm, sync_job, agent_job, api, labels=labels)
+            return sync_request(vm, sync_job, agent_job, api, labels=labels)
         case AsyncJob():
-            return async_spec(vm, job, None, policy, api, labels=labels)
+            return async_request(vm, job, None, policy, api, labels=labels)
         case str() if not isinstance(job, Enum) and job in {*AsyncJob}:
-            return async_spec(vm, job, None, policy, api, labels=labels)
-    return sync_spec(vm, job, None, api, labels=labels)
+            return async_request(vm, job, None, policy, api, labels=labels)
+    return sync_request(vm, job, None, api, labels=labels)
 
 
 # -- other arguments -------------------------------------------------------------------------------
@@ -295,24 +279,24 @@ def parse_mask(vm: str, jobs: Iterable[object]) -> Mask:
     return mask_of(parse_enum(Job, job, vm) for job in jobs)
 
 
-def parse_labels(vm: str, labels: object) -> msgspec.Raw:
+def parse_labels(vm: str, labels: object, noun: str = "VM") -> msgspec.Raw:
     """Convert a job's labels, or None, to the extension data of its ticket."""
     if labels is None:
         return NO_EXTENSION
     if not isinstance(labels, Mapping):
         raise BadRequest(
-            f"{subject(vm)}: labels must be a dict of str, got {type(labels).__name__}"
+            f"{noun} {vm!r}: labels must be a dict of str, got {type(labels).__name__}"
         )
     if len(labels) > MAX_LABELS:
-        raise BadRequest(f"{subject(vm)}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
+        raise BadRequest(f"{noun} {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
     for key, value in labels.items():
         if not (isinstance(key, str) and 0 < len(key) <= MAX_LABEL_KEY and is_label(key)):
             raise BadRequest(
-                f"{subject(vm)}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
+                f"{noun} {vm!r}: a label's key must be a str of 1 to {MAX_LABEL_KEY} printable"
                 f" characters, got {key!r:.80}"
             )
         if not (isinstance(value, str) and is_label(value)):  # build the message only if needed
-            check_label(f"{subject(vm)}: the label {key!r}", value)
+            check_label(f"{noun} {vm!r}: the label {key!r}", value)
     return encode_labels({str(key): str(value) for key, value in labels.items()})
 
 
@@ -326,13 +310,13 @@ def parse_progress(vm: str, done: float, total: float | None, unit: str) -> Prog
     return Progress(float(done), None if total is None else float(total), check_label("unit", unit))
 
 
-def check_tickets(vm: str, tickets: Iterable[str]) -> tuple[str, ...]:
-    """Return the ticket ids to evict. ``vm`` may also be the store key of a resource."""
+def check_tickets(vm: str, tickets: Iterable[str], noun: str = "VM") -> tuple[str, ...]:
+    """Return the ticket ids to evict. ``noun`` says what ``vm`` is the name of."""
     if isinstance(tickets, str) or not (tickets := tuple(tickets)):
         raise BadRequest(
-            f"{subject(vm)}: tickets must be a non-empty list, such as [holder.ticket]"
+            f"{noun} {vm!r}: tickets must be a non-empty list, such as [holder.ticket]"
         )
-    return tuple(_check_ticket(vm, ticket) for ticket in tickets)
+    return tuple(_check_ticket(vm, ticket, noun) for ticket in tickets)
 
 
 def _optional_ticket(vm: str, ticket: str | None) -> str:
@@ -340,27 +324,10 @@ def _optional_ticket(vm: str, ticket: str | None) -> str:
     return "" if ticket is None else _check_ticket(vm, ticket)
 
 
-def _check_ticket(vm: str, ticket: object) -> str:
+def _check_ticket(vm: str, ticket: object, noun: str = "VM") -> str:
     if isinstance(ticket, str) and ticket:
         return ticket
     raise BadRequest(
-        f"{subject(vm)}: a ticket must be a non-empty str, got {ticket!r:.60};"
+        f"{noun} {vm!r}: a ticket must be a non-empty str, got {ticket!r:.60};"
         " pass the .ticket of a holder or waiter in its status"
     )
-
-
-def check_host(host: object) -> str:
-    """Return ``host`` if it is a valid name of a host. Raise BadRequest otherwise."""
-    if not (name := check_label("a host's name", host)):
-        raise BadRequest("a host's name must not be empty")
-    return name
-
-
-def check_powered_off(host: object, powered_off: object) -> str:
-    """Return the host's name. Raise BadRequest unless the caller states that it is powered off."""
-    name = check_host(host)
-    if powered_off is not True:
-        raise BadRequest(
-            f"host {name!r} may still run its guests. Power it off, then pass powered_off=True"
-        )
-    return name

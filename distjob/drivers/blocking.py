@@ -38,15 +38,13 @@ from distjob.drivers.common import (
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
 from distjob.hooks import Hook
 from distjob.protocol import shutdown
-from distjob.protocol.begin import JobSpec
-from distjob.protocol.begin_many import Part, Plan
+from distjob.protocol.begin_many import Item, Plan
 from distjob.protocol.effects import DriverIO, Effect, Op, Receive, Wait
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
-from distjob.protocol.state import ClientState, HeldJob
-from distjob.rules.history import HistorySettings
-from distjob.rules.messages import job_name
-from distjob.rules.reserved import subject
+from distjob.protocol.requests import Request
+from distjob.protocol.state import ClientState, Extension, HeldJob
+from distjob.rules.keys import Key
 from distjob.store import Entry, Store
 
 T = TypeVar("T")
@@ -64,24 +62,22 @@ class Cancellation:
     for this. JobCancelled is raised only once, so that the operation's cleanup is not interrupted.
     """
 
-    def __init__(
-        self, event: threading.Event, message: str, *, vm: str = "", job: str = ""
-    ) -> None:
+    def __init__(self, event: threading.Event, message: str, **fields: Any) -> None:
         if not callable(getattr(event, "is_set", None)):
             raise BadRequest(f"cancel must be a threading.Event, got {type(event).__name__}")
         self._event = event
-        self._error: JobCancelled | None = JobCancelled(message, vm=vm, job=job)
+        self._error: JobCancelled | None = JobCancelled(message, **fields)
 
     @classmethod
-    def for_job(cls, event: threading.Event, vm: str, spec: JobSpec) -> Cancellation:
+    def for_job(cls, event: threading.Event, name: str, request: Request) -> Cancellation:
         """Create the cancellation for the begin of one job."""
-        job = job_name(spec)
-        return cls(event, f"{subject(vm)}: {job} {_CANCELLED}", vm=vm, job=job)
+        key, job = Key(request.record_kind, name), request.job_name()
+        return cls(event, f"{key}: {job} {_CANCELLED}", job=job, **key.fields)
 
     @classmethod
-    def for_many(cls, event: threading.Event, parts: Sequence[Part]) -> Cancellation:
+    def for_many(cls, event: threading.Event, items: Sequence[Item]) -> Cancellation:
         """Create the cancellation for a call of ``begin_many``."""
-        vms = ", ".join(repr(part.vm) for part in parts)
+        vms = ", ".join(repr(item.name) for item in items)
         return cls(event, f"VMs {vms}: the set of jobs {_CANCELLED}")
 
     def check(self) -> None:
@@ -323,7 +319,7 @@ class Connection:
         wait: float,
         max_queued: int,
         hooks: Iterable[Hook],
-        history: HistorySettings | bool = False,
+        extensions: Iterable[Callable[[ClientState], Extension]] = (),
     ) -> None:
         """Open a session, or close ``store`` and raise. The arguments are those of `Client`."""
         if hasattr(store, "commit") and not hasattr(store, "settle"):  # a store for distjob 0.1
@@ -343,7 +339,7 @@ class Connection:
                 wait=wait,
                 max_queued=max_queued,
                 has_hooks=bool(hooks),
-                history=history,
+                extensions=extensions,
             )
             self.runner = Runner(self.state, store, hooks)
             self.runner.run(open_first_session(self.state))
@@ -420,7 +416,7 @@ class Connection:
         """Run one background loop. Leases depend on it, so if it crashes they are all lost."""
         state = self.state
         try:
-            self.runner.run(background_loops(state)[name](state))
+            self.runner.run(background_loops(state)[name]())
         except BaseException:
             log.exception("distjob: %s has died; all leases of this client are lost", name)
             with self.runner.lock:

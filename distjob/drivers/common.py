@@ -8,6 +8,7 @@ import os
 import re
 import warnings
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from distjob import deadline
@@ -15,11 +16,9 @@ from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn
 from distjob.protocol.effects import Effect, OnShard, Op
-from distjob.protocol.history import history_loop
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
 from distjob.protocol.state import CLOSED, ClientState
-from distjob.rules.reserved import RESOURCES, without_key
 
 log = logging.getLogger("distjob")
 
@@ -31,11 +30,14 @@ BACKGROUND_LOOPS: dict[str, Callable[[ClientState], Op[None]]] = {
 """The loops that each connection runs in the background, by the name of their thread or task."""
 
 
-def background_loops(state: ClientState) -> dict[str, Callable[[ClientState], Op[None]]]:
-    """Return `BACKGROUND_LOOPS`, and the loop that writes the history if the client has one."""
-    if state.outbox.history is None:
-        return BACKGROUND_LOOPS
-    return BACKGROUND_LOOPS | {"distjob-history": history_loop}
+def background_loops(state: ClientState) -> dict[str, Callable[[], Op[None]]]:
+    """Return `BACKGROUND_LOOPS` for this client, and the loops of its extensions."""
+    loops: dict[str, Callable[[], Op[None]]] = {
+        name: partial(loop, state) for name, loop in BACKGROUND_LOOPS.items()
+    }
+    for extension in state.extensions:
+        loops |= extension.loops()
+    return loops
 
 
 def translate_error(state: ClientState, effect: Effect[Any], error: BaseException) -> BaseException:
@@ -44,8 +46,6 @@ def translate_error(state: ClientState, effect: Effect[Any], error: BaseExceptio
     An outage also emits a `StoreFailed` event. If the store is unavailable because the client has
     closed it, the result is ClientClosed instead, unless a change may have been applied.
     """
-    if isinstance(error, DistjobError) and RESOURCES.name_of(key := getattr(effect, "vm", "")):
-        error.args = (without_key(str(error), key),)
     # The connection of the other shard has translated and reported the error of an `OnShard`.
     if not isinstance(error, BackendUnavailable) or isinstance(effect, OnShard):
         return error

@@ -19,9 +19,9 @@ from distjob.libvirt.job_monitor import JobMonitor
 from distjob.libvirt.plan import Held
 from distjob.libvirt.runtime import result_of
 from distjob.libvirt.tracking import kind_of, placed_hosts
-from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import CALL, EXCLUSIVE, OWNER, SOURCE_ID, SOURCE_STATE, as_label
+from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Left
 
 _OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {

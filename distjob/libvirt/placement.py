@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 
 import libvirt
 
-from distjob.host import Host
-from distjob.rules.placement import Placement
+from distjob.placement.host import Host
+from distjob.placement.rules import Placement
 
 MAX_ROUNDS = 4
 """On a host whose guests start and stop all the time, the next sync does the remaining work."""

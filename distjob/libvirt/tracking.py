@@ -20,7 +20,6 @@ from distjob.libvirt.job_monitor import Progress
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, PlannedCall, is_connection
 from distjob.libvirt.runtime import Runtime, result_of
-from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import (
     CALL,
@@ -33,6 +32,7 @@ from distjob.rules.labels import (
     TARGET_ID,
     as_label,
 )
+from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
 

@@ -3,32 +3,32 @@
 Each one is a single commit by this client's current session. If that session ends meanwhile,
 `update_with_any_session` retries with a new one. The commit notifies the affected clients. If one
 of them later ends a job that it has lost, the record does not change.
-
-A ticket id identifies one request for a job. The *owner* of an async (long-running) job is the
-client that holds it, and the job's *mask* lists the job types that may run meanwhile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any, cast
 
 import msgspec
 
 from distjob.errors import JobTimeout, NotOwner, WrongJob
-from distjob.protocol.bound import free_places_of
 from distjob.protocol.effects import Op
-from distjob.protocol.history import report_removal
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import JobStatus, job_status, waiter_status
+from distjob.protocol.state.extension import Removal
+from distjob.protocol.status import job_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import find_async_job, request_abort, same_job
 from distjob.rules.eviction import evict_tickets
-from distjob.rules.history import Outcome
 from distjob.rules.jobs import Job, Slot
+from distjob.rules.keys import Key, RecordKind
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
+from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
+from distjob.rules.status import JobStatus
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Verdict
+from distjob.rules.vm import VM
 
 
 def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStatus]:
@@ -44,12 +44,13 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
         OutcomeUnknown: The request may have been written. Repeating the call is safe, because the
             first request stands.
     """
+    key = Key(VM, vm)
     read = yield from update_with_any_session(
-        state, vm, lambda record: (record, find_async_job(record, ticket))
+        state, key, lambda record: (record, find_async_job(record, ticket))
     )
     wall = state.clock.wall()
     if (target := read.result) is None:
-        raise WrongJob(absent_text(vm, read.snapshot.record.async_, ticket, "abort", wall))
+        raise WrongJob(absent_text(vm, _jobs(read).async_, ticket, "abort", wall))
     # `state.owner` identifies this client, not the job's owner.
     request = AbortRequest(state.owner, round(wall, 3), reason)
 
@@ -59,10 +60,10 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
         verdict, new = request_abort(record, request)
         return new, (verdict, record.async_ or target)
 
-    update = yield from update_with_any_session(state, vm, edit)
+    update = yield from update_with_any_session(state, key, edit)
     verdict, running = update.result
     if verdict is Verdict.WRONG_JOB:
-        successor = update.snapshot.record.async_
+        successor = _jobs(update).async_
         raise WrongJob(absent_text(vm, successor, target.ticket.id, "abort", wall))
     if verdict is Verdict.BUSY:
         text = f"cannot acquire state change lock (held by monitor={shown(running.ticket.api)})"
@@ -75,16 +76,13 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
         )
     if running.abort == request:  # written by an earlier attempt whose reply was lost
         running = msgspec.structs.replace(running, abort=None)
-    return job_status(running, Slot.ASYNC, wall, alive=not running.owner_gone)
+    return job_status(key, running, Slot.ASYNC, wall, alive=not running.owner_gone)
 
 
-def discard(
-    state: ClientState, vm: str, ticket: str = "", *, always_report: bool = False
-) -> Op[JobStatus]:
+def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
     """End an async job that has no owner, and its nested jobs. Return its last status.
 
-    ``ticket`` selects the job; empty means the one that is running. With ``always_report``, even
-    a client without the ``history`` setting reports to the VM's history; see `report_removal`.
+    ``ticket`` selects the job; empty means the one that is running.
 
     Raises:
         WrongJob: No async job is running, or a different one.
@@ -99,19 +97,18 @@ def discard(
             return record, record.async_
         return record.remove([running.ticket.id], wall=state.clock.wall()), running
 
+    key = Key(VM, vm)
     expired_job: AsyncHolder | None = None
     ended = NO_SESSIONS  # sessions known to have ended; the update removes or orphans their jobs
     while True:
-        update = yield from update_with_any_session(state, vm, edit, ended)
+        update = yield from update_with_any_session(state, key, edit, ended)
         running, wall = update.result, state.clock.wall()
         if removed := _discarded_job(update):
-            state.outbox.emit_evicted(vm, removed.ticket, removed.since, removed.token, "force")
-            if always_report or state.outbox.history:
-                yield from report_removal(state, vm, [removed], Outcome.DISCARDED)
-        if removed := removed or expired_job:
-            yield from free_places_of(state, vm, removed)
-            return job_status(removed, Slot.ASYNC, wall, alive=False)
-        if running is None or find_async_job(update.snapshot.record, ticket) is None:
+            state.outbox.emit_evicted(key, removed.ticket, removed.since, removed.token, "force")
+        if job := removed or expired_job:
+            yield from _notify(state, key, [job], "discarded" if removed else "expired")
+            return job_status(key, job, Slot.ASYNC, wall, alive=False)
+        if running is None or find_async_job(_jobs(update), ticket) is None:
             raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
         # The record still names an owner. Check whether its session has ended.
         ended, _ = yield from probe(state, frozenset((running.ticket.session,)))
@@ -143,49 +140,56 @@ def _discarded_job(update: UpdateResult[AsyncHolder | None]) -> AsyncHolder | No
 
 def evict(
     state: ClientState,
-    vm: str,
+    name: str,
     tickets: Collection[str],
     reason: str = "",
-    *,
-    always_report: bool = False,
+    kind: RecordKind = VM,
 ) -> Op[list[JobStatus]]:
     """Remove holders and waiters by force, and return the status of each removed job.
 
-    An evicted waiter learns which client has evicted it, and the ``reason``. For
-    ``always_report``, see `discard`.
+    An evicted waiter learns which client has evicted it, and the ``reason``.
 
     Raises:
         BackendUnavailable: The store is unreachable. Nothing was changed.
         OutcomeUnknown: The tickets may have been removed.
     """
 
-    def edit(record: JobRecord) -> tuple[JobRecord, dict[str, tuple[Holder, JobStatus]]]:
+    key = Key(kind, name)
+
+    def edit(record: Record) -> tuple[Record, dict[str, tuple[Holder, JobStatus]]]:
         wall = state.clock.wall()
         new = evict_tickets(record, tickets, state.owner, reason, wall=wall)
         remaining = {holder.ticket.id for _, holder in new.holders()}
         remaining.update(ticket.id for ticket in new.queue)
         removed = {
-            holder.ticket.id: (holder, job_status(holder, slot, wall, alive=True))
+            holder.ticket.id: (holder, job_status(key, holder, slot, wall, alive=True))
             for slot, holder in record.holders()
             if holder.ticket.id not in remaining
         }
         for ticket in record.queue:
             if ticket.id not in remaining:
-                status = waiter_status(ticket, wall, alive=True)
-                # A waiter has no grant: its event gets the request time and token 0.
-                removed[ticket.id] = (Holder(ticket, ticket.asked), status)
+                waiter = Holder(ticket, ticket.asked)  # it has no grant, so its token is 0
+                removed[ticket.id] = waiter, job_status(key, waiter, None, wall, alive=True)
         return new, removed
 
-    update = yield from update_with_any_session(state, vm, edit)
+    update = yield from update_with_any_session(state, key, edit)
     evicted: dict[str, tuple[Holder, JobStatus]] = {}
     # `maybe_applied`: earlier attempts whose reply was lost may have removed the tickets already.
     for result in (*update.maybe_applied, update.result):
         evicted |= result
     for holder, _ in evicted.values():
-        state.outbox.emit_evicted(vm, holder.ticket, holder.since, holder.token, "force")
-    if always_report or state.outbox.history:
-        holders = [holder for holder, _ in evicted.values()]
-        yield from report_removal(state, vm, holders, Outcome.EVICTED, reason)
-    for holder, _ in evicted.values():
-        yield from free_places_of(state, vm, holder)
+        state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
+    yield from _notify(state, key, [holder for holder, _ in evicted.values()], "evicted", reason)
     return [status for _, status in evicted.values()]
+
+
+def _notify(
+    state: ClientState, key: Key, jobs: list[Holder], how: Removal, reason: str = ""
+) -> Op[None]:
+    for extension in state.extensions if jobs else ():
+        yield from extension.jobs_removed(key, jobs, how, reason)
+
+
+def _jobs(update: UpdateResult[Any]) -> JobRecord:
+    """Return the record after the update of a VM, with its type."""
+    return cast("JobRecord", update.snapshot.record)

@@ -1,8 +1,4 @@
-"""Operations of an async job's owner: set mask, phase and progress, wait for an abort, detach.
-
-The *owner* is the client that holds the long-running job. The *mask* lists the sync jobs that may
-run meanwhile. *Housekeeping* is the client's background cleanup loop.
-"""
+"""Operations of an async job's owner: set mask, phase and progress, wait for an abort, detach."""
 
 from __future__ import annotations
 
@@ -13,10 +9,12 @@ import msgspec
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, RecordError
 from distjob.protocol.effects import KeepAlive, Op, Wait, perform
 from distjob.protocol.lease import check, not_held_error, release, require_held
+from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session
 from distjob.protocol.state import ClientState, HeldJob
-from distjob.protocol.update import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, update_record
-from distjob.rules.async_job import amend, detach
+from distjob.protocol.update import update_record
+from distjob.rules.async_job import amend
 from distjob.rules.jobs import Mask
+from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Progress
 
@@ -54,7 +52,7 @@ def update_job(
     # ended.
     held.used, progress = True, held.pending_progress
 
-    def edit(record: JobRecord) -> tuple[JobRecord, None]:
+    def edit(record: JobRecord) -> tuple[Record, None]:
         wall = state.clock.wall()
         new = amend(
             record, held.ticket.id, wall=wall, mask=mask, phase=phase, progress=progress, more=more
@@ -63,13 +61,13 @@ def update_job(
 
     deadline = min(state.clock.monotonic() + timeout, held.session.deadline)
     try:
-        update = yield from update_record(state, held.session, held.vm, edit, deadline=deadline)
+        update = yield from update_record(state, held.session, held.key, edit, deadline=deadline)
         if not update.snapshot.record.owned(held.ticket.id):
             # The job is gone. Find out whether the session has ended or the job was evicted.
             if not (yield from perform(KeepAlive(held.session.id))):
                 raise SessionEnded
             if held.ended:
-                raise NotOwner(f"VM {held.vm!r}: the async job was ended during this call")
+                raise NotOwner(f"{held.key}: the async job was ended during this call")
             state.holdings.mark_missing(held)
             raise not_held_error(held)
     except SessionEnded:
@@ -125,10 +123,10 @@ def detach_job(state: ClientState, held: HeldJob) -> Op[None]:
     """Write any pending progress and give up the job without ending it. Raises as `lease.end`."""
     progress = held.pending_progress
 
-    def edit(record: JobRecord) -> tuple[JobRecord, bool]:
+    def edit(record: JobRecord) -> tuple[Record, bool]:
         wall, found = state.clock.wall(), record.holder_of(held.ticket.id) is not None
         updated = amend(record, held.ticket.id, wall=wall, progress=progress) or record
-        return detach(updated, held.ticket.id, wall=wall) or record, found
+        return updated.detach(held.ticket.id, wall=wall) or record, found
 
     yield from release(state, held, edit, detaches=True)
 

@@ -5,8 +5,8 @@ VMs may be in different stores, each with its own client state. So the functions
 generators that yield an operation together with the runner that must run it, and receive its
 result.
 
-The order does not cover *steps*, the nested jobs of an async (long-running) job. A step needs its
-VM's sync slot, which holds one short job at a time, and its caller may already hold async jobs on
+The order does not cover steps. A step needs its
+VM's sync slot, and its caller may already hold async jobs on
 later VMs. So a plan that holds a sync job on a VM with an async job waits for other VMs only until
 `MAX_STEP_DELAY` has passed. Then it ends the sync job, waits for the busy VM, and requests the sync
 job again, this time without waiting, because it now holds a later VM.
@@ -23,8 +23,8 @@ from msgspec.structs import replace
 from distjob.errors import BackendUnavailable, DistjobError, JobTimeout, LeaseLost, OutcomeUnknown
 from distjob.protocol import begin, lease
 from distjob.protocol.async_job import detach_job
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
+from distjob.protocol.requests import Request
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.withdraw import clean_up_now
 from distjob.rules.jobs import Slot
@@ -50,19 +50,19 @@ With 0, plans that contend for the same VMs would keep exchanging their jobs and
 """
 
 
-class Part(NamedTuple):
-    """The request for one of the VMs."""
+class Item(NamedTuple):
+    """One request of a plan, with the name of the record that it is for."""
 
-    vm: str
-    spec: JobSpec
+    name: str
+    request: Request
 
-    def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> Part:
-        """Return a copy with this `JobSpec.on_granted` callback."""
-        return self._replace(spec=self.spec.with_on_granted(on_granted))
+    def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> Item:
+        """Return a copy with this `Request.on_granted` callback."""
+        return self._replace(request=self.request.with_on_granted(on_granted))
 
 
 def begin_many(
-    parts: Sequence[tuple[R, Part]], started_at: float, wait: float, hold: float = math.inf
+    items: Sequence[tuple[R, Item]], started_at: float, wait: float, hold: float = math.inf
 ) -> Plan[R, list[Held[R]]]:
     """Begin all jobs and return them in order. After any error, none is held.
 
@@ -70,22 +70,22 @@ def begin_many(
     must not wait while it holds a job that comes later in the order.
 
     Args:
-        parts: One request for each VM, in the global order.
+        items: One request for each VM, in the global order.
         started_at: When the call started, on the local clock.
         wait: The timeout for all jobs together, in seconds from ``started_at``.
         hold: The longest time to hold the jobs, in seconds from the moment at which all are held.
     """
-    held: dict[int, Held[R]] = {}  # by index in parts
+    held: dict[int, Held[R]] = {}  # by index in items
     deadline = started_at + wait
     try:
-        while len(held) < len(parts):
-            index = next(index for index in range(len(parts)) if index not in held)
-            vm = parts[index][1].vm
-            yield from _begin_next(parts[index], index, held, deadline)
+        while len(held) < len(items):
+            index = next(index for index in range(len(items)) if index not in held)
+            vm = items[index][1].name
+            yield from _begin_next(items[index], index, held, deadline)
             if (lost := _first_lost(held)) is None:
                 continue
             runner, job = held[lost]
-            vm, error = job.vm, lease.not_held_error(job)
+            vm, error = job.key.name, lease.not_held_error(job)
             if runner.state.clock.monotonic() >= deadline:
                 raise error
             yield from _release(held, [index for index in held if index >= lost])
@@ -95,16 +95,16 @@ def begin_many(
         raise
     except BaseException as error:
         all_ended = yield from roll_back(_in_order(held))
-        if isinstance(error, DistjobError) and len(parts) > 1:
-            elapsed = parts[0][0].state.clock.monotonic() - started_at
-            others = [job.vm for _, job in _in_order(held) if job.vm != vm]
-            error.add_note(_rollback_note(vm, others, len(parts), elapsed, all_ended=all_ended))
+        if isinstance(error, DistjobError) and len(items) > 1:
+            elapsed = items[0][0].state.clock.monotonic() - started_at
+            others = [job.key.name for _, job in _in_order(held) if job.key.name != vm]
+            error.add_note(_rollback_note(vm, others, len(items), elapsed, all_ended=all_ended))
         raise
     return _in_order(held)
 
 
 def _begin_next(
-    part: tuple[R, Part], index: int, held: dict[int, Held[R]], deadline: float
+    item: tuple[R, Item], index: int, held: dict[int, Held[R]], deadline: float
 ) -> Plan[R, None]:
     """Begin the job at ``index`` and add it to ``held``.
 
@@ -112,11 +112,11 @@ def _begin_next(
     are kept only if the new job is granted before their time in ``keep_until``. Otherwise they are
     ended, and the wait continues until ``deadline``.
     """
-    runner, (vm, spec) = part
+    runner, (vm, request) = item
 
-    def begin_by(limit: float, spec: JobSpec) -> Plan[R, None]:
+    def begin_by(limit: float, request: Request) -> Plan[R, None]:
         timeout = max(0.0, limit - runner.state.clock.monotonic())
-        held[index] = runner, (yield runner, begin.begin(runner.state, vm, spec, timeout))
+        held[index] = runner, (yield runner, begin.begin(runner.state, vm, request, timeout))
 
     # A job later in the order must not be held during any wait, so its time has passed (-inf).
     keep_until = {
@@ -127,11 +127,11 @@ def _begin_next(
     release_at = min(keep_until.values(), default=deadline)
     if max(release_at, runner.state.clock.monotonic()) < deadline:
         try:
-            return (yield from begin_by(release_at, replace(spec, brief=True)))
+            return (yield from begin_by(release_at, replace(request, brief=True)))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
             pass  # the caller's deadline has not passed: the request below waits until then
         yield from _release(held, keep_until)
-    return (yield from begin_by(deadline, spec))
+    return (yield from begin_by(deadline, request))
 
 
 def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
@@ -139,10 +139,8 @@ def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
 
     No async job starts while the sync slot is held, so a result of False stays valid.
     """
-    snapshot = state.cache.snapshots.get(job.vm)
-    return (
-        Slot.SYNC in job.fence.own and snapshot is not None and snapshot.record.async_ is not None
-    )
+    holders = state.cache.last(job.key).record.holders()
+    return Slot.SYNC in job.fence.own and any(slot is Slot.ASYNC for slot, _ in holders)
 
 
 def _release(held: dict[int, Held[R]], indexes: Collection[int]) -> Plan[R, None]:

@@ -12,15 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.retry import STORE_ERRORS, SessionEnded
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.locks import LockToken
-from distjob.protocol.update import SessionEnded
 
 T = TypeVar("T")
 
-SHARED_ERRORS = (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed, SessionEnded)
+SHARED_ERRORS = (*STORE_ERRORS, SessionEnded)
 """Errors that all callers of a run receive. Others, such as a cancellation, concern only one."""
 
 

@@ -15,6 +15,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
+from distjob.rules.keys import Key, Kind
 from distjob.store import AsyncStore, Entry, Event, Gone, Renewal, Reply, Settled, Store, Versioned
 
 T = TypeVar("T")
@@ -111,10 +112,10 @@ class Settle(Effect[None], frozen=True):
 
 
 class Read(Effect[Versioned], frozen=True):
-    vm: str
+    key: Key[Kind]
 
     def perform(self, io: DriverIO) -> Versioned | Awaitable[Versioned]:
-        return io.store.read(self.vm)
+        return io.store.read(self.key.stored)
 
 
 class Commit(Effect[Reply], frozen=True):
@@ -123,27 +124,27 @@ class Commit(Effect[Reply], frozen=True):
     ``author`` is the session that writes, and ``wake`` are the sessions to notify.
     """
 
-    vm: str
+    key: Key[Kind]
     expected: int
     value: bytes | None
     author: str
     wake: frozenset[str]
 
     def perform(self, io: DriverIO) -> Reply | Awaitable[Reply]:
-        return io.store.commit(self.vm, self.expected, self.value, self.author, self.wake)
+        return io.store.commit(self.key.stored, self.expected, self.value, self.author, self.wake)
 
 
 class Append(Effect[Versioned | Gone | Settled], frozen=True):
     """Append ``line`` to the record without a version check, as the session ``author``."""
 
-    vm: str
+    key: Key[Kind]
     line: bytes
     author: str
 
     def perform(
         self, io: DriverIO
     ) -> Versioned | Gone | Settled | Awaitable[Versioned | Gone | Settled]:
-        return io.store.append(self.vm, self.line, self.author)
+        return io.store.append(self.key.stored, self.line, self.author)
 
 
 class Remaining(Effect[Mapping[str, float]], frozen=True):
@@ -164,7 +165,7 @@ class Receive(Effect[Sequence[Event]], frozen=True):
 
 
 class Scan(Effect[Scanned], frozen=True):
-    """Read the values of all VMs."""
+    """Read all values, each with its store key."""
 
     def perform(self, io: DriverIO) -> Scanned | Awaitable[Scanned]:
         return io.scan()

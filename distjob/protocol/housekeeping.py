@@ -5,42 +5,35 @@ been evicted, starts sweeps, and receives messages while no waiter does. It surv
 task that hangs delays the other tasks, but never the keep-alive loop.
 
 User callbacks run in a loop of their own, because they may block.
-
-A *ticket* is a request's entry in a VM's record; it is *abandoned* if no caller owns it any more. A
-*sweep* removes the tickets of expired sessions from all VMs. A *hold limit* is the longest time for
-which a job may be held. The *receiver* is the one operation that reads the store's messages: a
-*waiter* (a call that waits for a job) or housekeeping.
 """
 
 from __future__ import annotations
 
 from math import inf
 
-from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
+from distjob.errors import BackendUnavailable, RecordError
 from distjob.protocol.async_job import flush_progress
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Call, Interrupt, Op, Receive, Report, Spawn, Wait, perform
 from distjob.protocol.lease import end_later, expire_hold_limits
-from distjob.protocol.places import review
+from distjob.protocol.retry import (
+    ENDED_BY_STORE,
+    GRACE,
+    STORE_ERRORS,
+    SessionEnded,
+    lose_session,
+    settle,
+)
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session
 from distjob.protocol.sweep import next_sweep, periodic_sweep
-from distjob.protocol.update import (
-    ENDED_BY_STORE,
-    GRACE,
-    SessionEnded,
-    lose_session,
-    read_record,
-    settle,
-)
+from distjob.protocol.update import read_record
 from distjob.protocol.wait import dispatch
 from distjob.protocol.withdraw import withdraw_tickets
 from distjob.store import Missed
 
 RECEIVER_CHECKS_PER_TTL = 20
 """While there are waiters, the client is without a receiver for at most TTL divided by this."""
-EXPECTED_ERRORS = (BackendUnavailable, OutcomeUnknown, RecordError, ClientClosed)
-"""Errors that do not indicate a bug. They are not logged, and the task is retried later."""
 
 
 def housekeeping_loop(state: ClientState) -> Op[None]:
@@ -57,7 +50,7 @@ def housekeeping_loop(state: ClientState) -> Op[None]:
             else:
                 yield from _run_round(state, session)
         except Exception as error:  # noqa: BLE001  the other tasks must go on after any error
-            if not isinstance(error, EXPECTED_ERRORS):
+            if not isinstance(error, STORE_ERRORS):
                 yield from perform(Report("background cleanup", error))
                 dispatch(state, Missed())  # a message may have been dropped: check all jobs again
             yield from perform(Wait(state.ttl / 20, wakeup))
@@ -75,7 +68,7 @@ def _run_round(state: ClientState, session: Session) -> Op[None]:
         state.cleanup.schedule_sweep(inf)  # the sweep schedules its successor when it finishes
         yield from perform(Spawn(periodic_sweep(state)))
     check_at = now + state.ttl / 3
-    if state.waiting.by_vm:
+    if state.waiting.by_key:
         check_at = state.waiting.next_check(state.ttl / RECEIVER_CHECKS_PER_TTL)
     due_times = [state.cleanup.sweep_at, check_at, now + expire_hold_limits(state)]
     # `released_at`: when a lost session may be closed in the store.
@@ -98,10 +91,10 @@ def _must_receive(state: ClientState) -> bool:
     Waiters receive for the whole client, unless they are stuck in requests that the store does not
     answer. A store that does not push its messages is polled only while this client holds a job.
     """
-    if state.waiting.by_vm:
+    if state.waiting.by_key:
         take_over_at = state.waiting.receive_stopped_at + state.ttl / RECEIVER_CHECKS_PER_TTL
         return state.clock.monotonic() >= take_over_at
-    return state.pushed or bool(state.holdings.by_vm)
+    return state.pushed or bool(state.holdings.by_key)
 
 
 def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
@@ -113,7 +106,7 @@ def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
     finally:
         state.waiting.receiver = None  # before any call, in which a signal handler could raise
         state.waiting.note_receive_stopped()
-        if state.waiting.by_vm:
+        if state.waiting.by_key:
             state.waiting.ensure_receiver()
 
 
@@ -124,10 +117,10 @@ def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
     session. Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails.
     """
     now = state.clock.monotonic()
-    for vm in state.cleanup.due_vms(now):
-        state.cleanup.postpone(vm, now + state.ttl / 20)  # the retry time, in case this one fails
+    for key in state.cleanup.due_keys(now):
+        state.cleanup.postpone(key, now + state.ttl / 20)  # the retry time, in case this one fails
         try:
-            yield from withdraw_tickets(state, session, vm, now, GRACE)
+            yield from withdraw_tickets(state, session, key, now, GRACE)
         except SessionEnded:
             yield from lose_session(state, session, ENDED_BY_STORE)
             return
@@ -139,17 +132,17 @@ def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
 
 def _check_held_jobs(state: ClientState) -> Op[None]:
     """Read the records in `Holdings.needs_read`, and report evictions and abort requests."""
-    for vm in list(state.holdings.needs_read):
-        jobs = state.holdings.by_vm.get(vm, ())
-        state.holdings.start_read(vm)
+    for key in list(state.holdings.needs_read):
+        jobs = state.holdings.by_key.get(key, ())
+        state.holdings.start_read(key)
         try:
-            snapshot = yield from read_record(state, vm)
+            snapshot = yield from read_record(state, key)
         except BackendUnavailable:
-            state.holdings.request_read(vm)
+            state.holdings.request_read(key)
             raise
         except RecordError:
             continue  # the next operation on this VM raises the error
-        state.holdings.apply_record(vm, snapshot.record, snapshot.version)
+        state.holdings.apply_record(key, snapshot.record, snapshot.version)
         # These jobs were granted before the read, so they must be in the record at any version.
         for held in jobs:
             if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
@@ -167,8 +160,10 @@ def callback_loop(state: ClientState) -> Op[None]:
         expire_hold_limits(state)
         while state.holdings.dropped:
             end_later(state, state.holdings.dropped.popleft())
-        if state.holdings.to_review:
-            yield from review(state)
+        to_review = state.holdings.to_review
+        for held in dict.fromkeys([to_review.popleft() for _ in range(len(to_review))]):
+            if held.dependency is not None:
+                yield from held.dependency.review(held)
         if (state.cleanup.pending or outbox.callbacks) and state.waiting.receiver is HOUSEKEEPING:
             yield from perform(Interrupt())  # wake housekeeping now: a callback below may hang
         yield from run_callbacks(state)

@@ -14,8 +14,8 @@ from distjob.errors import BackendUnavailable
 from distjob.hooks import RenewalFailed, Renewed
 from distjob.protocol.effects import KeepAlive, Op, OpenSession, Report, Wait, perform
 from distjob.protocol.recovery import verify
+from distjob.protocol.retry import ENDED_BY_STORE, lose_session, with_retries
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.update import ENDED_BY_STORE, lose_session, with_retries
 from distjob.store import Void
 
 

@@ -4,9 +4,6 @@ A job is lost when its session passes its local deadline, when it is evicted, or
 *hold limit*. The hold limit (``hold=`` of a begin) protects against code that hangs while the
 session is still being renewed. The holder is notified first, by its own clock, and the client ends
 the job in the store a tenth of the TTL later. The holder has the same margin when its session ends.
-
-To *detach* an async (long-running) job is to give it up without ending it. An *orphan* is an async
-job that has outlived its owner's session. *Housekeeping* is the client's background cleanup loop.
 """
 
 from __future__ import annotations
@@ -15,23 +12,11 @@ from collections.abc import Callable
 from functools import partial
 
 from distjob.errors import BackendUnavailable, ClientClosed, LeaseLost, NotOwner, OutcomeUnknown
-from distjob.protocol import places
 from distjob.protocol.effects import KeepAlive, Op, perform
-from distjob.protocol.shards import on_shard
+from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session
 from distjob.protocol.state import MARGIN, ClientState, HeldJob
-from distjob.protocol.update import (
-    ENDED_BY_STORE,
-    GRACE,
-    Edit,
-    SessionEnded,
-    UpdateResult,
-    lose_session,
-    read_record,
-    update_record,
-)
-from distjob.rules.messages import hold_expired_text, job_name, job_removed_text
-from distjob.rules.record import JobRecord
-from distjob.rules.reserved import noun, public_name, subject
+from distjob.protocol.update import Edit, UpdateResult, read_record, update_record
+from distjob.rules.queue import Record
 
 
 def check(state: ClientState, held: HeldJob) -> None:
@@ -61,25 +46,25 @@ def check_in_store(state: ClientState, held: HeldJob) -> Op[None]:
 
     Also raises `BackendUnavailable` or `RecordError` if the store cannot answer the question.
     """
-    yield from _refresh(state, held)
-    for place in held.limited.places if held.limited else ():
-        yield from on_shard(state, public_name(place.vm), partial(_refresh, held=place))
+    yield from refresh(state, held)
+    if held.dependency is not None:
+        yield from held.dependency.refresh()
     require_held(state, held)
 
 
-def _refresh(state: ClientState, held: HeldJob) -> Op[None]:
+def refresh(state: ClientState, held: HeldJob) -> Op[None]:
     """Mark the job as lost if the store no longer has it or its session."""
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     if not (yield from perform(KeepAlive(held.session.id))):
         yield from lose_session(state, held.session, ENDED_BY_STORE)
-    snapshot = yield from read_record(state, held.vm)
+    snapshot = yield from read_record(state, held.key)
     if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
         state.holdings.mark_missing(held)
 
 
 def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
     """Return the error that explains why the job is no longer held."""
-    name = f"{subject(held.vm)}: {job_name(held.ticket)} (token {held.token})"
+    name = f"{held.key}: {held.name} (token {held.token})"
     if held.ended:
         return NotOwner(f"{name} was ended already")
     # The cause "hold" is the hold limit; "closed" means that the client was closed.
@@ -89,38 +74,30 @@ def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
 
 
 def _lease_lost_error(held: HeldJob) -> LeaseLost:
-    session, job, cause = held.session, job_name(held.ticket), held.loss_cause
+    session, cause, dependency = held.session, held.loss_cause, held.dependency
+    noun, first = held.key.kind.space.noun, min(session.deadline, held.hold_until)
+    if cause is not None:  # the loss has been reported, which may have set a hold limit
+        first = session.deadline
     if held.evicted:
-        text = job_removed_text(held.vm, job, held.token)
-    elif place := _lost_place(held):
-        lost = place.session.loss_reason or place.session.timeout_reason
-        why = "it was evicted" if place.evicted else lost
         text = (
-            f"{subject(held.vm)}: the lease of {job} (token {held.token}) is lost with its place in"
-            f" {subject(place.vm)} ({why}). Stop working on the VM"
+            ": the job was removed by force (evicted by an operator, or discarded with its async"
+            " job), or the store lost it. Another client may hold it now"
         )
+    elif dependency is not None and cause != "hold" and dependency.deadline < first:
+        text = f" with {dependency.describe_loss()}. Stop working on the {noun}"
     elif cause == "hold" or (cause is None and held.hold_until <= session.deadline):
-        text = hold_expired_text(
-            held.vm, held.ticket, held.token, held.hold_until - held.granted_at
+        whose = "its own or its async job's" if held.ticket.nested else "its"
+        text = (
+            f": it reached {whose} time limit (hold={held.hold_until - held.granted_at:g}). The job"
+            " is being ended; another client may hold it now"
         )
     else:
-        reason = session.loss_reason or session.timeout_reason
         text = (
-            f"{subject(held.vm)}: the lease of {job} (token {held.token}) is lost: its session has"
-            f" ended ({reason}). Stop working on the {noun(held.vm)}: another controller may hold"
-            " the job"
+            f": its session has ended ({session.loss_reason or session.timeout_reason}). Stop"
+            f" working on the {noun}: another controller may hold the job"
         )
-    return LeaseLost(text, vm=held.vm, job=job, token=held.token)
-
-
-def _lost_place(held: HeldJob) -> HeldJob | None:
-    """Return the place whose loss has made the job invalid, if that came first."""
-    if held.limited is None or held.loss_cause == "hold":
-        return None
-    if held.loss_cause is None and held.hold_until <= held.limited.deadline:
-        return None
-    first = min(held.limited.places, key=held.limited.deadline_of, default=None)
-    return first if held.limited.deadline < held.session.deadline else None
+    text = f"{held.key}: the lease of {held.name} (token {held.token}) is lost{text}"
+    return LeaseLost(text, job=held.name, token=held.token, **held.key.fields)
 
 
 def on_lost(state: ClientState, held: HeldJob, callback: Callable[[], None]) -> Op[bool]:
@@ -138,13 +115,11 @@ def on_lost(state: ClientState, held: HeldJob, callback: Callable[[], None]) -> 
 
 
 def renew_every(state: ClientState, held: HeldJob, seconds: float) -> Op[None]:
-    """Renew the sessions of ``held`` and its places at least every ``seconds``, until they end."""
+    """Renew the sessions that ``held`` needs at least every ``seconds``, until they end."""
     yield from ()  # run as one atomic step
-    others = zip(held.limited.states, held.limited.places, strict=True) if held.limited else ()
-    for shard, each in ((state, held), *others):
-        if seconds < each.session.interval:
-            each.session.shorten_interval(seconds)
-            shard.sessions.keepalive_wakeup.set()
+    state.sessions.renew_every(held.session, seconds)
+    if held.dependency is not None:
+        held.dependency.renew_every(seconds)
 
 
 # -- ending a job ------------------------------------------------------------------------------
@@ -163,7 +138,7 @@ def end(state: ClientState, held: HeldJob) -> Op[None]:
     return release(state, held, partial(_end_edit, state, held.ticket.id), detaches=False)
 
 
-def _end_edit(state: ClientState, ticket_id: str, record: JobRecord) -> tuple[JobRecord, bool]:
+def _end_edit(state: ClientState, ticket_id: str, record: Record) -> tuple[Record, bool]:
     new = record.end(ticket_id, wall=state.clock.wall())
     return new, new is not record
 
@@ -184,21 +159,21 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
         if detaches:
             session.detached_tickets.append(ticket.id)
         held.loss_callbacks = ()  # from here on, this call reports a loss by raising
-        update = yield from update_record(state, session, held.vm, edit, deadline=deadline)
+        update = yield from update_record(state, session, held.key, edit, deadline=deadline)
         if not (update.committed and update.result):
             yield from _confirm_release(state, held, update)
     except SessionEnded:
         held.ended = False
         yield from lose_session(state, session, ENDED_BY_STORE)
         if held.may_orphan:
-            state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=True)
+            state.schedule_cleanup(held.key, ticket.id, detaches=detaches, may_orphan=True)
         raise not_held_error(held) from None
     except (BackendUnavailable, OutcomeUnknown) as error:
-        state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
+        state.schedule_cleanup(held.key, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
         held.end_note = "the store did not confirm it"
         raise _unconfirmed_end_error(state, held, error) from error
     except BaseException:  # the job was evicted, or the call was cancelled before its commit
-        state.schedule_cleanup(held.vm, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
+        state.schedule_cleanup(held.key, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
         raise
     finally:
         state.holdings.remove(held)
@@ -206,8 +181,8 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
             state.holdings.mark_lost(held, session.loss_reason, session.loss_cause)
         else:
             state.holdings.emit_ended(held, now)
-    if held.limited is not None:
-        yield from places.finish(state, held, held.limited, ended=not detaches)
+    if held.dependency is not None:
+        yield from held.dependency.release(held, ended=not detaches)
 
 
 def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[bool]) -> Op[None]:
@@ -233,7 +208,7 @@ def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[boo
 
 def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) -> OutcomeUnknown:
     """Return the error for an end that the store has not answered."""
-    job = job_name(held.ticket)
+    job = held.name
     name = f"{job} (token {held.token})"
     problem = f"it is not known whether {name} has ended"
     if isinstance(cause, BackendUnavailable):  # no commit can have been applied
@@ -244,18 +219,18 @@ def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) 
         else f"the job expires with the session, {state.ttl:g} s after the last renewal"
     )
     return OutcomeUnknown(
-        f"{subject(held.vm)}: {problem}: {cause}. Treat the job as not held. The client ends it"
+        f"{held.key}: {problem}: {cause}. Treat the job as not held. The client ends it"
         f" when the store responds, or {fallback}",
-        vm=held.vm,
+        **held.key.fields,
         job=job,
     )
 
 
 def end_later(state: ClientState, held: HeldJob) -> None:
     """Have housekeeping end the job, or detach it if `HeldJob.detaches`. No-op if not held."""
-    if state.holdings.abandon(held.vm, held.ticket.id):
+    if state.holdings.abandon(held.key, held.ticket.id):
         state.schedule_cleanup(
-            held.vm, held.ticket.id, detaches=held.detaches, may_orphan=held.may_orphan
+            held.key, held.ticket.id, detaches=held.detaches, may_orphan=held.may_orphan
         )
         state.holdings.emit_ended(held, state.clock.monotonic())
 
@@ -268,7 +243,7 @@ def expire_hold_limits(state: ClientState) -> float:
 
     def end_expired(held: HeldJob) -> None:
         state.holdings.remove(held)
-        state.schedule_cleanup(held.vm, held.ticket.id, detaches=held.may_orphan)
+        state.schedule_cleanup(held.key, held.ticket.id, detaches=held.may_orphan)
 
     now = state.clock.monotonic()
     state.holdings.expire_hold_limits(now, MARGIN * state.ttl, end_expired)

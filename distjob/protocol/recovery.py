@@ -13,7 +13,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.update import read_record
-from distjob.rules.reserved import subject
+from distjob.rules.keys import Key
 
 
 def verify(state: ClientState, session: Session) -> Op[None]:
@@ -24,15 +24,15 @@ def verify(state: ClientState, session: Session) -> Op[None]:
     """
     session.recoveries += 1  # makes each begin in progress verify its own grant
     # Each VM counts as failed until its record has been read.
-    errors = dict.fromkeys([*state.holdings.by_vm, *state.cache.snapshots], "no reply in time")
+    errors = dict.fromkeys([*state.holdings.by_key, *state.cache.snapshots], "no reply in time")
 
-    def verify_vm(vm: str) -> Op[None]:
-        jobs = state.holdings.by_vm.get(vm, ())
-        state.cache.reset(vm)  # a cached lost write would make the real record look outdated
+    def verify_record(key: Key) -> Op[None]:
+        jobs = state.holdings.by_key.get(key, ())
+        state.cache.reset(key)  # a cached lost write would make the real record look outdated
         try:
-            record = (yield from read_record(state, vm)).record
+            record = (yield from read_record(state, key)).record
         except (BackendUnavailable, ClientClosed) as error:
-            errors[vm] = str(error)
+            errors[key] = str(error)
             return
         except RecordError:
             pass  # no job is granted on a record that cannot be read
@@ -40,12 +40,12 @@ def verify(state: ClientState, session: Session) -> Op[None]:
             for held in jobs:
                 if not held.ended and record.holder_of(held.ticket.id) is None:
                     state.holdings.mark_missing(held)
-        state.waiting.request_read(vm)  # the store may also have lost this client's waiters
-        del errors[vm]
+        state.waiting.request_read(key)  # the store may also have lost this client's waiters
+        del errors[key]
 
     if errors:
-        yield from run_concurrently(state, map(verify_vm, list(errors)), session.deadline)
+        yield from run_concurrently(state, map(verify_record, list(errors)), session.deadline)
     if errors:
-        vm, cause = next(iter(errors.items()))
-        msg = f"the store may have lost writes; reading {subject(vm)} failed: {cause}"
+        key, cause = next(iter(errors.items()))
+        msg = f"the store may have lost writes; reading {key} failed: {cause}"
         raise BackendUnavailable(msg)

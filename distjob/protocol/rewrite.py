@@ -1,4 +1,4 @@
-"""The compare-and-set loop for records without jobs: placements and histories.
+"""The compare-and-set loop for values that have no queue.
 
 Unlike the loop in update.py, it caches nothing and wakes no session.
 """
@@ -8,14 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from distjob.protocol.effects import Commit, Op, Read, perform
+from distjob.protocol.retry import SessionEnded, settle
 from distjob.protocol.state import Session
-from distjob.protocol.update import SessionEnded, settle
+from distjob.rules.keys import Key, Kind
 from distjob.store import Committed, Gone, Reply, Versioned
 
 
 def rewrite(
     session: Session,
-    key: str,
+    key: Key[Kind],
     edit: Callable[[Versioned], bytes | None],
     send: Callable[[Commit], Op[Reply]] = perform,
 ) -> Op[bool]:
@@ -23,7 +24,7 @@ def rewrite(
 
     Args:
         session: The session in whose name the commit is sent.
-        key: The record's reserved name.
+        key: The value to replace.
         edit: Returns the new value, None to delete the record, or the stored value itself (the same
             object) to write nothing.
         send: Sends a commit and returns the reply.

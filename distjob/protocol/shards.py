@@ -1,6 +1,6 @@
 """Run an operation in another store than that of the calling operation.
 
-A job and its places in resources can be on different shards. Each shard has its own connection,
+Each shard has its own connection,
 with its own `ClientState`.
 """
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 def on_shard(state: ClientState, name: str, operation: Callable[[ClientState], Op[T]]) -> Op[T]:
-    """Run ``operation`` with the state of the shard that has the VM or resource ``name``.
+    """Run ``operation`` with the state of the shard that has the records of ``name``.
 
     Raises `BackendUnavailable` or `ClientClosed` if the client cannot connect to that shard.
     """

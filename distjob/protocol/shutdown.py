@@ -3,10 +3,6 @@
 With few records, the client first removes its tickets from each one and then closes the session.
 With many, it closes the session first, which frees all VMs at once. It then opens a temporary
 session to remove the leftover tickets concurrently.
-
-A *ticket* is a request's entry in a VM's record. An *async job* is a long job, such as a migration;
-it is unrelated to asyncio. An *orphan* is an async job that has outlived its owner's session. To
-*detach* an async job is to give it up without ending it.
 """
 
 from __future__ import annotations
@@ -20,14 +16,14 @@ from distjob.hooks import How
 from distjob.protocol.coalesce import SHARED_ERRORS
 from distjob.protocol.effects import CloseSession, Op, perform
 from distjob.protocol.fanout import run_concurrently
-from distjob.protocol.history import report_unwritten, write_at_close
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.lease import expire_hold_limits
-from distjob.protocol.places import may_remain
+from distjob.protocol.retry import GRACE, SessionEnded
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.update import GRACE, Edit, SessionEnded, no_edit, removal_edit, update_record
-from distjob.rules.async_job import release_atomically
-from distjob.rules.record import JobRecord
+from distjob.protocol.update import Edit, no_edit, removal_edit, update_record
+from distjob.rules.eviction import release_atomically
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
 
 MAX_SERIAL_RECORDS = 16
 """Up to this many records are updated one by one, before the session is closed."""
@@ -43,14 +39,13 @@ def close(
     Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The session then expires
     after its TTL.
     """
-    history = state.outbox.history
     try:
         yield from _end_session(state, reason, cause)
-        if history is not None:  # last, so that no waiter waits for it
-            yield from write_at_close(state, history)
+        for extension in state.extensions:  # last, so that no waiter waits for it
+            yield from extension.flush()
     finally:
-        if history is not None:
-            report_unwritten(state, history)
+        for extension in state.extensions:
+            extension.closed()
 
 
 def _end_session(state: ClientState, reason: str, cause: How) -> Op[None]:
@@ -69,15 +64,16 @@ def _end_session(state: ClientState, reason: str, cause: How) -> Op[None]:
     deadline = state.clock.monotonic() + state.ttl / 2
     # On these VMs, closing the session alone could leave an orphan that no caller knows about.
     # `in_doubt` has the VMs with a commit whose outcome is unknown.
-    urgent = dict.fromkeys([*unfinished, *session.in_doubt])
-    others = [vm for vm in snapshots if vm not in urgent]
-    others.sort(key=lambda vm: not snapshots[vm].record.queue)  # VMs with waiters first
+    in_doubt = (state.record_key(key.stored) for key in session.in_doubt)
+    urgent = dict.fromkeys([*unfinished, *filter(None, in_doubt)])
+    others = [key for key in snapshots if key not in urgent]
+    others.sort(key=lambda key: not snapshots[key].record.queue)  # VMs with waiters first
     close_first = len(others) > MAX_SERIAL_RECORDS
     try:
-        for vm in urgent if close_first else (*urgent, *others):
-            edit = _closing_edit(state, session, unfinished.get(vm, {}))
+        for key in urgent if close_first else (*urgent, *others):
+            edit = _closing_edit(state, session, unfinished.get(key, {}))
             try:
-                yield from update_record(state, session, vm, edit, deadline=deadline)
+                yield from update_record(state, session, key, edit, deadline=deadline)
             except RecordError:
                 continue  # the tickets end with the session anyway
     except SessionEnded:
@@ -87,23 +83,22 @@ def _end_session(state: ClientState, reason: str, cause: How) -> Op[None]:
         yield from _remove_closed_session(state, session, others, deadline)
 
 
-def _unfinished_tickets(state: ClientState) -> dict[str, dict[str, bool]]:
+def _unfinished_tickets(state: ClientState) -> dict[Key, dict[str, bool]]:
     """Return the tickets that are being begun, ended or cleaned up, by VM and ticket id.
 
     The value says whether the ticket's async job must be detached instead of ended.
     """
-    detaches = {key: entry.detaches for key, entry in state.cleanup.pending.items()}
+    detaches = {ids: entry.detaches for ids, entry in state.cleanup.pending.items()}
     detaches.update(state.cleanup.in_flight)  # the tickets of begin calls in progress
     for held in state.holdings.being_ended():  # the session may close before the end is committed
-        detaches[held.vm, held.ticket.id] = held.detaches
-    for held in state.holdings.jobs():  # with limits, these would otherwise outlive the session
-        is_unneeded_place = held.place_of is not None and not may_remain(held.place_of)
-        if is_unneeded_place or (held.limited is not None and held.limited.beginning):
-            detaches[held.vm, held.ticket.id] = False
-    by_vm: dict[str, dict[str, bool]] = {}
-    for (vm, ticket_id), detach in detaches.items():
-        by_vm.setdefault(vm, {})[ticket_id] = detach
-    return by_vm
+        detaches[held.key, held.ticket.id] = held.detaches
+    for held in state.holdings.jobs():
+        if (dependency := held.dependency or held.part_of) and dependency.ends_at_close(held):
+            detaches[held.key, held.ticket.id] = False
+    by_key: dict[Key, dict[str, bool]] = {}
+    for (key, ticket_id), detach in detaches.items():
+        by_key.setdefault(key, {})[ticket_id] = detach
+    return by_key
 
 
 def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bool]) -> Edit[None]:
@@ -113,13 +108,13 @@ def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bo
     Waiters are granted only after all removals, so that none overtakes an older one.
     """
 
-    def free_slots(record: JobRecord) -> JobRecord:
+    def free_slots(record: Record) -> Record:
         for ticket_id, detaches in unfinished.items():
             if record.lasting(ticket_id):
                 record, _ = removal_edit(state, ticket_id, detaches=detaches)(record)
         return record.evict((session.id,), wall=state.clock.wall())
 
-    def edit(record: JobRecord) -> tuple[JobRecord, None]:
+    def edit(record: Record) -> tuple[Record, None]:
         waiting = [ticket.id for ticket in record.queue if ticket.session == session.id]
         return release_atomically(record, free_slots, waiting, wall=state.clock.wall()), None
 
@@ -127,24 +122,24 @@ def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bo
 
 
 def _remove_closed_session(
-    state: ClientState, closed: Session, vms: Sequence[str], deadline: float
+    state: ClientState, closed: Session, keys: Sequence[Key], deadline: float
 ) -> Op[None]:
-    """Remove the tickets of the ``closed`` session from the records of ``vms``, in this order.
+    """Remove the tickets of the ``closed`` session from the records of ``keys``, in this order.
 
     Tickets that remain at ``deadline`` are removed by the next request for their VM, or by another
     client's periodic scan of all VMs.
     """
     ended = frozenset((closed.id,))
 
-    def remove(vm: str) -> Op[None]:
+    def remove(key: Key) -> Op[None]:
         # The update itself removes the tickets of the `ended` sessions, so it needs no edit.
         with suppress(*SHARED_ERRORS):  # errors of the store, the record or the session
-            yield from update_record(state, temporary, vm, no_edit, deadline=deadline, ended=ended)
+            yield from update_record(state, temporary, key, no_edit, deadline=deadline, ended=ended)
 
     with suppress(BackendUnavailable):
         sent_at = state.clock.monotonic()
         temporary = Session((yield from create_session(state)), state.ttl, sent_at)
-        yield from run_concurrently(state, map(remove, vms), deadline)
+        yield from run_concurrently(state, map(remove, keys), deadline)
         yield from perform(CloseSession(temporary.id))
 
 

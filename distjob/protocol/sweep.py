@@ -1,10 +1,10 @@
-"""Remove the tickets of expired sessions from VMs and resources that no client is using.
+"""Remove the tickets of expired sessions from records that no client is using.
 
-A *ticket* is a request's entry in a VM's record. Any request for a VM removes the expired ones. But
+Any request for a VM removes the expired tickets. But
 until then the VM looks busy, and the next request may never come. So one client in each namespace
 *sweeps* (scans all VMs and removes them) periodically: the one that holds the job of the reserved
 VM `SWEEPER`. It keeps that job while its session lives. The other clients try to get the job at
-longer intervals. A sweep also removes the history entries that are too old.
+longer intervals.
 
 A session that has ended never comes back. So a sweep cannot remove a live ticket, however old the
 records are that it has scanned.
@@ -13,23 +13,25 @@ records are that it has scanned.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping
 from contextlib import suppress
 from math import inf
 
 import msgspec
 
 from distjob.errors import DistjobError, RecordError
-from distjob.protocol.begin import JobSpec, begin_now
-from distjob.protocol.bound import clean_resource
-from distjob.protocol.effects import Op
-from distjob.protocol.history import remove_old_entries
-from distjob.protocol.state import SWEEPER, ClientState
-from distjob.protocol.status import JobStatus, VMStatus, scan_records
-from distjob.protocol.update import GRACE, no_edit, read_record, update_with_any_session
+from distjob.protocol.begin import begin_now
+from distjob.protocol.effects import Op, Scanned
+from distjob.protocol.requests import JobRequest
+from distjob.protocol.retry import GRACE
+from distjob.protocol.state import ClientState
+from distjob.protocol.status import busy, scan
+from distjob.protocol.update import no_edit, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
-from distjob.rules.reserved import RESOURCES, is_reserved
-from distjob.store import Entry
+from distjob.rules.keys import Key
+from distjob.rules.status import JobStatus, VMStatus
+from distjob.rules.vm import SWEEPER, VM
 
 PERIOD = 60.0
 """Minimum time between two sweeps, in seconds."""
@@ -37,35 +39,34 @@ PERIOD_IN_TTLS = 6
 """Minimum time between two sweeps, in session TTLs."""
 PERIOD_IN_SCANS = 100
 """Minimum time between two sweeps, in durations of the last scan: scans take at most 1 %."""
-_SWEEPER_SPEC = JobSpec("sweep", job=Job.MODIFY)
+_ELECTION = JobRequest("sweep", job=Job.MODIFY)
 
 
 def sweep(state: ClientState) -> Op[list[VMStatus]]:
     """Remove the tickets of all expired sessions. Return the affected VMs with only those tickets.
 
-    Resources are swept too, but not returned. An async job or a place that outlives its owner
+    Records of other kinds are swept too, but not returned. A job that outlives its owner
     stays, as an orphan. Unreadable records are skipped. Raises `BackendUnavailable`,
     `OutcomeUnknown` or `ClientClosed`.
     """
-    candidates, scanned = yield from _find_candidates(state)
-    yield from _remove_expired(state, candidates)
-    yield from remove_old_entries(state, scanned)
-    return [status for status in candidates if not (status.idle or is_reserved(status.vm))]
+    scanned, found = yield from scan(state)
+    return busy((yield from _remove_expired(state, scanned, found)), VM)
 
 
 def periodic_sweep(state: ClientState) -> Op[None]:
     """Sweep if this client is the sweeper or can become it, then schedule the next sweep."""
     scan_duration = 0.0
     try:
-        if SWEEPER in state.holdings.by_vm or (yield from begin_now(state, SWEEPER, _SWEEPER_SPEC)):
+        if SWEEPER in state.holdings.by_key or (
+            yield from begin_now(state, SWEEPER.name, _ELECTION)
+        ):
             state.set_deadline(inf)  # lift the deadline that `begin_now` set for requests
             started_at = state.clock.monotonic()
             try:
-                candidates, scanned = yield from _find_candidates(state)
+                scanned, found = yield from scan(state)
             finally:
                 scan_duration = state.clock.monotonic() - started_at
-            yield from _remove_expired(state, candidates)
-            yield from remove_old_entries(state, scanned)
+            yield from _remove_expired(state, scanned, found)
     except DistjobError:
         pass  # the next sweep tries again
     finally:
@@ -76,45 +77,35 @@ def periodic_sweep(state: ClientState) -> Op[None]:
 def next_sweep(state: ClientState, scan_duration: float = 0.0) -> float:
     """Return the time of this client's next sweep, on the local clock."""
     delay = max(PERIOD, PERIOD_IN_TTLS * state.ttl, PERIOD_IN_SCANS * scan_duration)
-    if SWEEPER not in state.holdings.by_vm:
+    if SWEEPER not in state.holdings.by_key:
         # Jitter between 1 and 3. It comes from a hash because the protocol must be deterministic.
         delay *= 1 + 2 * zlib.crc32(f"{state.owner}{state.clock.wall()}".encode()) / 2**32
     return state.clock.monotonic() + delay
 
 
-def _find_candidates(state: ClientState) -> Op[tuple[list[VMStatus], list[Entry]]]:
-    """Return the VMs with expired tickets (listing only these), and the idle VMs with a record.
-
-    A resource that has a place without an owner is included too. The second result has all values
-    of the scan.
-    """
-    scanned: list[Entry] = []
-    statuses = yield from scan_records(state, scanned)
-    pairs = [(status, _only_expired(status)) for status in statuses if not status.unreadable]
-    return [
-        expired
-        for status, expired in pairs
-        if status.idle or not expired.idle or _has_unowned_place(status)
-    ], scanned
-
-
-def _has_unowned_place(status: VMStatus) -> bool:
-    return is_reserved(status.vm) and any(place.left for place in status.holders)
-
-
-def _remove_expired(state: ClientState, candidates: list[VMStatus]) -> Op[None]:
-    for status in candidates:
+def _remove_expired(
+    state: ClientState, scanned: Scanned, found: Mapping[Key, VMStatus]
+) -> Op[dict[Key, VMStatus]]:
+    """Act on the result of a scan. Return the statuses with only the tickets that were removed."""
+    removed = {}
+    for key, status in found.items():
+        if status.unreadable:
+            continue
         state.check_open()
-        ended = frozenset(job.session for job in (*status.holders, *status.waiters))
+        jobs = (*status.holders, *status.waiters)
+        ended = frozenset(job.session for job in jobs if _is_expired(job))
         with suppress(RecordError):  # the record was damaged after the scan
             if status.idle:  # the record may have eviction notices of sessions that have ended
                 state.set_deadline(state.clock.monotonic() + 2 * GRACE)
-                snapshot = yield from read_record(state, status.vm)
-                ended, _ = yield from probe(state, snapshot.record.sessions())
+                ended, _ = yield from probe(
+                    state, (yield from read_record(state, key)).record.sessions()
+                )
             if ended:
-                yield from update_with_any_session(state, status.vm, no_edit, ended)
-            if name := RESOURCES.name_of(status.vm):
-                yield from clean_resource(state, name)
+                removed[key] = _only_expired(status)
+                yield from update_with_any_session(state, key, no_edit, ended)
+    for extension in state.extensions:
+        yield from extension.swept(scanned, found)
+    return removed
 
 
 def _only_expired(status: VMStatus) -> VMStatus:

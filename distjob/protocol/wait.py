@@ -7,10 +7,8 @@ have. As a last resort, it reads the record after half a TTL without any message
 
 Messages are only hints. The next commit checks their content, and a lost message only costs time.
 
-A *ticket* is a request's entry in a VM's record. To *probe* a session is to ask the store whether
-it is alive. During a *pause*, a store that may have lost writes refuses grants (rules/pause.py).
-*Housekeeping* is the client's background cleanup loop. The *receiver* is the one operation of the
-client that reads the store's messages.
+To *probe* a session is to ask the store whether it is alive. The *receiver* is the one operation of
+the client that reads the store's messages.
 """
 
 from __future__ import annotations
@@ -18,23 +16,14 @@ from __future__ import annotations
 from math import inf
 
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
-from distjob.protocol.bound import remove_stale
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
+from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, perform
-from distjob.protocol.state import HOUSEKEEPING, IDLE, ClientState, Session, Snapshot, Waiter
-from distjob.protocol.update import (
-    LONG_QUEUE,
-    NO_SESSIONS,
-    SessionEnded,
-    no_edit,
-    read_record,
-    update_record,
-)
-from distjob.rules.codec import decode
-from distjob.rules.pause import due
-from distjob.rules.record import JobRecord
-from distjob.rules.reserved import subject
-from distjob.rules.resource import as_resource
+from distjob.protocol.retry import SessionEnded
+from distjob.protocol.state import HOUSEKEEPING, ClientState, Session, Snapshot, Waiter
+from distjob.protocol.update import NO_SESSIONS, no_edit, read_record, update_record
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
 from distjob.rules.wakeups import watched
 from distjob.store import ABSENT, Ended, Event, Missed, Woken
 
@@ -50,14 +39,32 @@ A dead client's jobs may outlast its session by one second; this delay uses half
 """
 
 
+class BlockerCheck:
+    """Removes holders that only another record shows to be obsolete. A VM has no such holders."""
+
+    __slots__ = ()
+
+    def due_at(self, record: Record, ticket_id: str) -> float:  # noqa: ARG002
+        """Return when this waiter must call `run`, on the local clock."""
+        return inf
+
+    def run(
+        self, _state: ClientState, _session: Session, _key: Key, _record: Record, _until: float, /
+    ) -> Op[Snapshot | None]:
+        """Remove the record's obsolete holders. Return the new record, if there were any."""
+        yield from ()
+        return None
+
+
 def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
     state: ClientState,
     session: Session,
-    vm: str,
+    key: Key,
     ticket_id: str,
     snapshot: Snapshot,
     *,
     deadline: float,
+    check: BlockerCheck,
 ) -> Op[Snapshot]:
     """Wait until the ticket has left the queue or ``deadline`` passes. Return the last snapshot.
 
@@ -67,21 +74,20 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
         RecordError: The record is unreadable.
         OutcomeUnknown: A commit that removes an expired session got no reply.
     """
-    waiter = state.waiting.register(vm, ticket_id)
+    waiter = state.waiting.register(key, ticket_id)
     is_far_back = len(snapshot.record.queue) > LONG_QUEUE
     probed = watched(snapshot.record, ticket_id) if is_far_back else NO_SESSIONS
     probe_at = state.clock.monotonic() + FIRST_PROBE_DELAY if probed else 0.0
     waiter.poll_at = state.clock.monotonic() + state.ttl / 2
-    unowned = _UnownedPlaces()
     while snapshot.record.waits(ticket_id):
         now = state.clock.monotonic()
         if state.closing:
-            raise ClientClosed(f"{subject(vm)}: this client was closed while it waited for the job")
+            raise ClientClosed(f"{key}: this client was closed while it waited for the job")
         if not session.is_valid(now):
             raise SessionEnded
         if now >= deadline:
             return snapshot
-        latest = state.cache.snapshots.get(vm)
+        latest = state.cache.snapshots.get(key)
         if latest is not None and latest.version > snapshot.version:
             snapshot, waiter.poll_at = latest, now + state.ttl / 2
             continue
@@ -92,18 +98,22 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
                 ended, alive_for = yield from _probe_watched(state, waiter, sessions)
                 probed, probe_at = sessions, state.clock.monotonic() + alive_for + PROBE_DELAY
                 if ended:
-                    snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
+                    snapshot = yield from _advance_queue(state, session, key, ended, deadline)
                 continue
             if waiter.needs_read or now >= waiter.poll_at:
-                is_poll = now >= waiter.poll_at
-                snapshot = yield from _reread(state, session, vm, waiter, deadline, is_poll=is_poll)
+                poll = check if now >= waiter.poll_at else None
+                snapshot = yield from _reread(
+                    state, session, key, waiter, deadline=deadline, poll=poll
+                )
                 continue
-            if now >= (check_at := unowned.check_at(snapshot.record, ticket_id)):
-                snapshot = (yield from unowned.check(state, session, vm, deadline)) or snapshot
+            if now >= (check_at := check.due_at(snapshot.record, ticket_id)):
+                freed = yield from check.run(state, session, key, snapshot.record, deadline)
+                snapshot = freed or snapshot
                 continue
-            claim_at = _claim_at(state, snapshot.record, ticket_id)
-            if now >= claim_at:  # no commit marks the end of a pause: the waiter grants its own job
-                snapshot = yield from _advance_queue(state, session, vm, NO_SESSIONS, deadline)
+            is_due = any(ticket.id == ticket_id for ticket in snapshot.record.due())
+            claim_at = state.paused_until if is_due else inf
+            if now >= claim_at:  # no other client will commit this grant
+                snapshot = yield from _advance_queue(state, session, key, NO_SESSIONS, deadline)
                 continue
             wake_at = min(deadline, probe_at, waiter.poll_at, session.deadline, claim_at, check_at)
             yield from _wait_for_wakeup(state, session, waiter, wake_at)
@@ -112,49 +122,9 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
             yield from perform(Wait(min(RETRY_DELAY, deadline - now)))
             continue
         waiter.clear_wakeup()
-        if vm not in state.cache.snapshots:  # the latest record does not contain this session
+        if key not in state.cache.snapshots:  # the latest record does not contain this session
             waiter.needs_read = True
     return snapshot
-
-
-class _UnownedPlaces:
-    """Makes the first waiter of a resource check the jobs of the places that have no owner."""
-
-    __slots__ = ("_checked", "_due", "_record")
-
-    def __init__(self) -> None:
-        self._checked: list[str] = []
-        self._due = inf
-
-    def check_at(self, record: JobRecord, ticket_id: str) -> float:
-        """Return when to call `check`: at once if there is a new place without an owner."""
-        if not record.is_resource or record.queue[0].id != ticket_id:
-            return inf
-        unowned = [place.ticket.id for place in as_resource(record).places if place.owner_gone]
-        if unowned != self._checked:
-            self._checked, self._due = unowned, -inf if unowned else inf
-        self._record = record
-        return self._due
-
-    def check(
-        self, state: ClientState, session: Session, key: str, deadline: float
-    ) -> Op[Snapshot | None]:
-        """Remove the places whose jobs are gone. Return the new record, if there were any."""
-        snapshot, recheck = yield from remove_stale(state, session, key, self._record, deadline)
-        self._due = state.clock.monotonic() + min(recheck + PROBE_DELAY, state.ttl / 2)
-        return snapshot
-
-
-def _claim_at(state: ClientState, record: JobRecord, ticket_id: str) -> float:
-    """Return when this waiter must grant itself its job, or infinity if it is blocked.
-
-    That is at the end of a pause. It is at once for a resource, whose commits grant one place each.
-    """
-    if (state.pauses or record.is_resource) and any(
-        ticket.id == ticket_id for ticket in due(record)
-    ):
-        return state.paused_until
-    return inf
 
 
 def _wait_for_wakeup(
@@ -186,47 +156,49 @@ def _wait_for_wakeup(
 
 
 def _reread(
-    state: ClientState, session: Session, vm: str, waiter: Waiter, deadline: float, *, is_poll: bool
+    state: ClientState,
+    session: Session,
+    key: Key,
+    waiter: Waiter,
+    *,
+    deadline: float,
+    poll: BlockerCheck | None,
 ) -> Op[Snapshot]:
-    """Read the record once for all local waiters of ``vm``.
+    """Read the record once for all local waiters of ``key``.
 
-    ``is_poll`` means that no message has arrived for a long time. The waiter that watches the
+    ``poll`` is given if no message has arrived for a long time. The waiter that watches the
     holder may then be stuck or dead, so this waiter also removes expired sessions.
     """
 
     def read() -> Op[Snapshot]:
-        snapshot = yield from read_record(state, vm)
-        if not is_poll:
+        snapshot = yield from read_record(state, key)
+        if poll is None:
             return snapshot
-        ended = yield from find_expired(state, snapshot.record)
-        # After a pause, the waiter that should grant itself the job may be stuck, too.
-        if ended or (state.pauses and due(snapshot.record)):
-            snapshot = yield from _advance_queue(state, session, vm, ended, deadline)
-        if snapshot.record.is_resource:  # so may several here, and a commit grants one place
-            for _ in as_resource(snapshot.record).fitting():
-                if state.paused() or state.clock.monotonic() >= deadline:
-                    break
-                snapshot = yield from _advance_queue(state, session, vm, NO_SESSIONS, deadline)
-            freed, _ = yield from remove_stale(state, session, vm, snapshot.record, deadline)
-            snapshot = freed or snapshot
-        for local_waiter in state.waiting.by_vm.get(vm, {}).values():
+        if ended := (yield from find_expired(state, snapshot.record)):
+            snapshot = yield from _advance_queue(state, session, key, ended, deadline)
+        for _ in snapshot.record.fitting():  # the waiters that are due may be stuck, too
+            if state.paused() or not snapshot.record.due() or state.clock.monotonic() >= deadline:
+                break
+            snapshot = yield from _advance_queue(state, session, key, NO_SESSIONS, deadline)
+        snapshot = (yield from poll.run(state, session, key, snapshot.record, deadline)) or snapshot
+        for local_waiter in state.waiting.by_key.get(key, {}).values():
             local_waiter.poll_at = state.clock.monotonic() + state.ttl / 2
         return snapshot
 
     waiter.needs_read = False
     try:
         read_deadline = state.clock.monotonic() + state.ttl / 2
-        return (yield from coalesce(state, ("read", vm, is_poll), read, read_deadline))
+        return (yield from coalesce(state, ("read", key, poll is None), read, read_deadline))
     except BaseException:
         waiter.needs_read = True  # if this waiter gives up, another one inherits the read
         raise
 
 
 def _advance_queue(
-    state: ClientState, session: Session, vm: str, ended: frozenset[str], deadline: float
+    state: ClientState, session: Session, key: Key, ended: frozenset[str], deadline: float
 ) -> Op[Snapshot]:
     """Remove the ``ended`` sessions, if any, and grant the jobs that can start."""
-    update = yield from update_record(state, session, vm, no_edit, deadline=deadline, ended=ended)
+    update = yield from update_record(state, session, key, no_edit, deadline=deadline, ended=ended)
     return update.snapshot
 
 
@@ -242,7 +214,7 @@ def probe(state: ClientState, sessions: frozenset[str]) -> Op[tuple[frozenset[st
     return ended, min((remaining[session] for session in sessions - ended), default=0.0)
 
 
-def find_expired(state: ClientState, record: JobRecord) -> Op[frozenset[str]]:
+def find_expired(state: ClientState, record: Record) -> Op[frozenset[str]]:
     """Return all ended sessions in ``record`` if a holder's session is among them, else none."""
     holders = frozenset(holder.ticket.session for holder in record.owners())
     ended, _ = yield from probe(state, holders)
@@ -274,31 +246,31 @@ def _probe_watched(
 def dispatch(state: ClientState, event: Event) -> None:
     """Process a message from the store, and wake the operations that it may affect."""
     match event:
-        case Woken(vm, version, value):
-            _on_wakeup(state, vm, version, value)
+        case Woken(stored, version, value) if key := state.record_key(stored):
+            _on_wakeup(state, key, version, value)
         case Ended(session_id):
             _on_session_ended(state, session_id)
         case Missed():
             _on_messages_missed(state)
 
 
-def _on_wakeup(state: ClientState, vm: str, version: int, value: bytes | None) -> None:
+def _on_wakeup(state: ClientState, key: Key, version: int, value: bytes | None) -> None:
     """Process a change of a record. ``value`` is None if the message does not carry the record."""
     cache = state.cache
-    if vm in state.locks:  # an update is in progress, and its reply may be older than this message
-        cache.note_early_wakeup(vm, version)
-    is_tracked = vm in state.waiting.by_vm or vm in cache.snapshots
-    is_new = version > cache.stale_up_to.get(vm, ABSENT)
+    if key in state.locks:  # an update is in progress, and its reply may be older than this message
+        cache.note_early_wakeup(key, version)
+    is_tracked = key in state.waiting.by_key or key in cache.snapshots
+    is_new = version > cache.stale_up_to.get(key, ABSENT)
     try:
         if value is not None and (is_tracked or is_new):
-            state.observe(vm, Snapshot(version, decode(vm, version, value), value))
+            state.observe(key, Snapshot(version, key.kind.decode(key.name, version, value), value))
             return
     except RecordError:
         pass  # a waiter reads the record itself and raises the error
-    if vm not in cache.snapshots or cache.snapshots[vm].version < version:
-        state.waiting.request_read(vm)
+    if key not in cache.snapshots or cache.snapshots[key].version < version:
+        state.waiting.request_read(key)
         # A wake-up for an untracked VM suggests that the record has a ticket that no caller owns.
-        state.holdings.request_read(vm, always=is_new and not is_tracked)
+        state.holdings.request_read(key, always=is_new and not is_tracked)
 
 
 def _on_session_ended(state: ClientState, session_id: str) -> None:
@@ -306,8 +278,8 @@ def _on_session_ended(state: ClientState, session_id: str) -> None:
     state.liveness.discard(session_id)
     if state.session is not None and state.session.id == session_id:
         state.sessions.suspect_current(state.clock.monotonic())
-    for vm, waiters in state.waiting.by_vm.items():
-        record = state.cache.snapshots.get(vm, IDLE).record
+    for key, waiters in state.waiting.by_key.items():
+        record = state.cache.last(key).record
         for ticket_id, waiter in waiters.items():
             if record.waits(ticket_id) and session_id in watched(record, ticket_id):
                 waiter.request_probe()
@@ -316,8 +288,8 @@ def _on_session_ended(state: ClientState, session_id: str) -> None:
 def _on_messages_missed(state: ClientState) -> None:
     """Check again everything that a lost message could have reported."""
     state.liveness.clear()
-    for vm, waiters in state.waiting.by_vm.items():
-        state.waiting.request_read(vm)
+    for key, waiters in state.waiting.by_key.items():
+        state.waiting.request_read(key)
         for waiter in waiters.values():
             waiter.request_probe()
     state.holdings.request_read_all()

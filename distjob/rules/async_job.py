@@ -1,11 +1,7 @@
 """The rules for an async job: what its owner may change, and how it gets a new owner.
 
-An async job is a long-running job; its *owner* is the client that holds it. Its *mask* lists the
-sync jobs that may run meanwhile, and a *step* is a nested job that the owner begins. An *orphan* is
-an async job that has outlived its owner's session.
-
-These are pure functions on a `JobRecord`. `amend` and `detach` take the id of the owner's *ticket*
-(its request), and return None if the job has ended, was orphaned or has another owner. A function
+These are pure functions on a `JobRecord`. `amend` takes the id of the owner's ticket,
+and returns None if the job has ended, was orphaned or has another owner. A function
 that changes nothing returns the record that it was given. ``wall`` is the wall-clock time.
 
 Source: libvirt 9.0.0 ``virDomainObjSetAsyncJobMask``, ``qemuDomainObjSetJobPhase``,
@@ -15,17 +11,14 @@ that libvirt's daemon recovers from its status file after a restart.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
 
-from distjob.rules.eviction import acknowledge_eviction, eviction_of
 from distjob.rules.jobs import Job, Mask
 from distjob.rules.labels import copy_labels
-from distjob.rules.progress_time import with_progress_time
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AbortRequest, AsyncHolder, Left, Progress, Ticket, Verdict
+from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Progress, Ticket, Verdict
 
 
 def amend(
@@ -74,10 +67,10 @@ def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
     return running if running and ticket_id in ("", running.ticket.id) else None
 
 
-def same_job(running: AsyncHolder | None, other: AsyncHolder) -> bool:
+def same_job(running: Holder | None, other: AsyncHolder) -> bool:
     """Return whether ``running`` is the same job as ``other``, even if its owner has changed."""
     # Adoption replaces the ticket and the token, but keeps the start time.
-    return running is not None and running.since == other.since
+    return isinstance(running, AsyncHolder) and running.since == other.since
 
 
 def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobRecord]:
@@ -94,27 +87,6 @@ def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobR
     if Job.ABORT not in running.mask:
         return Verdict.BUSY, record
     return Verdict.GRANTED, _replace_async(record, running, abort=abort)
-
-
-def detach(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord | None:
-    """Give up ownership of the job without ending it. Repeating the call changes nothing.
-
-    Steps that wait, or whose grant has not been committed yet, are removed. A step that is already
-    running keeps the sync slot until it ends.
-    """
-    running = record.lasting(ticket_id)
-    if running is None or running.owner_gone is Left.ORPHANED:
-        return None
-    if running.owner_gone:
-        return record
-    if record.is_resource and not running.outlives:
-        # No job is bound to this place, so nothing would ever remove it if it had no owner.
-        return record.remove((ticket_id,), wall=wall)
-    detached = _replace_async(record, running, owner_gone=Left.DETACHED)
-    return detached.without(
-        lambda ticket: record.is_newly_granted_step(ticket, ticket_id),
-        lambda ticket: ticket.parent == ticket_id,
-    ).promote(wall)
 
 
 def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, JobRecord]:
@@ -141,42 +113,35 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     return Verdict.GRANTED, confirm(adopted, new_owner.id)
 
 
-def clear(record: JobRecord, ticket_id: str, *, wall: float) -> JobRecord:
-    """Remove whatever remains of this ticket: its job, queue entry, eviction notice or orphan."""
-    if eviction_of(record, ticket_id):
-        return acknowledge_eviction(record, ticket_id)
-    new, async_job = record.drop(ticket_id, wall=wall), record.lasting(ticket_id)
-    if new is record and async_job and async_job.owner_gone:
-        return record.remove((ticket_id,), wall=wall)
-    return new
-
-
-def release_atomically(
-    record: JobRecord,
-    free: Callable[[JobRecord], JobRecord],
-    leave: Collection[str],
-    *,
-    wall: float,
-) -> JobRecord:
-    """Free slots and remove waiters as one atomic change.
-
-    ``free`` returns the record without the jobs to end. ``leave`` has the ticket ids of the waiters
-    to remove.
-
-    Waiters are granted only at the end. Otherwise, ending a step just before its async job would
-    grant a waiter that the mask allows, ahead of an older one that the mask blocks.
-    """
-    without_queue = msgspec.structs.replace(record, queue=())
-    held = free(without_queue)
-    queue = tuple(
-        ticket
-        for ticket in record.queue
-        if ticket.id not in leave and (not ticket.nested or held.owned(ticket.parent))
-    )
-    if held is without_queue and len(queue) == len(record.queue):
-        return record
-    return msgspec.structs.replace(held, queue=queue).promote(wall)
-
-
 def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:
     return record.with_lasting(running, msgspec.structs.replace(running, **changes))
+
+
+class _Extension(msgspec.Struct):
+    """The time of the last change of an async job's progress, and `Progress.done` at that time.
+
+    An earlier release can take over the job and change the progress but not this extension data, so
+    the time is valid only while the second value equals `Progress.done`.
+    """
+
+    progress: tuple[float, float]
+
+
+def with_progress_time(more: msgspec.Raw, progress: Progress, wall: float) -> msgspec.Raw:
+    """Return the extension data ``more`` with ``wall`` as the time of ``progress``."""
+    try:
+        fields = msgspec.json.decode(more, type=dict[str, msgspec.Raw]) if more else {}
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return more  # Data of another shape belongs to a newer release, and must be preserved.
+    return msgspec.Raw(msgspec.json.encode({**fields, "progress": (wall, progress.done)}))
+
+
+def progress_time(holder: AsyncHolder) -> float | None:
+    """Return the wall-clock time of the last change of the progress, or None if it is unknown."""
+    if holder.progress is None or not holder.more:
+        return None
+    try:
+        wall, done = msgspec.json.decode(holder.more, type=_Extension).progress
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    return wall if done == holder.progress.done else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from distjob.rules.record import JobRecord
+from distjob.rules.queue import Record
 from distjob.rules.ticket import Holder
 
 MAX_DELAYS = 16
@@ -20,7 +20,7 @@ class Delay(msgspec.Struct, frozen=True, gc=False):
     """A part of a request's wait, and the job that blocked the request during it."""
 
     holder: Holder
-    """The blocking job, as it was last seen. For a resource, this is its oldest holder."""
+    """The blocking job, as it was last seen. Of several, this is the first one."""
     seconds: float
     """For how long the request was blocked. The clock skew between controllers can distort it."""
     unseen: int = 0
@@ -40,7 +40,7 @@ class DelayLog:
         self._ahead = 0
         """The number of requests that were then ahead in the queue."""
 
-    def note(self, record: JobRecord, ticket_id: str, wall: float) -> None:
+    def note(self, record: Record, ticket_id: str, wall: float) -> None:
         """Process a record that the waiter sees at ``wall``, unless it does not wait in it."""
         ids = [ticket.id for ticket in record.queue]
         if ticket_id not in ids:

@@ -1,25 +1,24 @@
-"""Eviction by an operator, and the notices that tell evicted waiters who removed them and why.
+"""Remove tickets that their callers have not ended: by force, or in a cleanup.
 
+An operator's eviction leaves a notice that tells a waiter who removed it and why.
 A notice stays in the record until the waiter's client has read and removed it, or that client's
 session ends. It is therefore never lost, and stays no longer than a dead client's ticket would.
-
-A *ticket* is a request's entry in a VM's record, whether it waits or holds a job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import msgspec
 
-from distjob.rules.record import JobRecord
+from distjob.rules.queue import Record
 from distjob.rules.ticket import Eviction, Owner
 
 
 def evict_tickets(
-    record: JobRecord, ticket_ids: Collection[str], by: Owner, reason: str, *, wall: float
-) -> JobRecord:
-    """Remove these tickets like `JobRecord.remove`, and leave a notice for each removed waiter.
+    record: Record, ticket_ids: Collection[str], by: Owner, reason: str, *, wall: float
+) -> Record:
+    """Remove these tickets like `Record.remove`, and leave a notice for each removed waiter.
 
     ``by`` is the client that evicts, and ``wall`` the wall-clock time.
     """
@@ -39,7 +38,7 @@ def evict_tickets(
     return msgspec.structs.replace(new, evicted=new.evicted + notices)
 
 
-def eviction_of(record: JobRecord, *ticket_ids: str) -> Eviction | None:
+def eviction_of(record: Record, *ticket_ids: str) -> Eviction | None:
     """Return the eviction notice for one of these tickets, or None if there is none."""
     for notice in record.evicted:
         if notice.ticket in ticket_ids:
@@ -47,9 +46,46 @@ def eviction_of(record: JobRecord, *ticket_ids: str) -> Eviction | None:
     return None
 
 
-def acknowledge_eviction(record: JobRecord, ticket_id: str) -> JobRecord:
+def acknowledge_eviction(record: Record, ticket_id: str) -> Record:
     """Remove the eviction notice for this ticket. Return ``record`` itself if there is none."""
     rest = tuple(notice for notice in record.evicted if notice.ticket != ticket_id)
     if len(rest) == len(record.evicted):
         return record
     return msgspec.structs.replace(record, evicted=rest)
+
+
+def clear(record: Record, ticket_id: str, *, wall: float) -> Record:
+    """Remove whatever remains of this ticket: its job, queue entry, eviction notice or orphan."""
+    if eviction_of(record, ticket_id):
+        return acknowledge_eviction(record, ticket_id)
+    new, holder = record.drop(ticket_id, wall=wall), record.lasting(ticket_id)
+    if new is record and holder and holder.owner_gone:
+        return record.remove((ticket_id,), wall=wall)
+    return new
+
+
+def release_atomically(
+    record: Record,
+    free: Callable[[Record], Record],
+    leave: Collection[str],
+    *,
+    wall: float,
+) -> Record:
+    """Free slots and remove waiters as one atomic change.
+
+    ``free`` returns the record without the jobs to end. ``leave`` has the ticket ids of the waiters
+    to remove.
+
+    Waiters are granted only at the end. Otherwise, ending a step just before its async job would
+    grant a waiter that the mask allows, ahead of an older one that the mask blocks.
+    """
+    without_queue = msgspec.structs.replace(record, queue=())
+    held = free(without_queue)
+    queue = tuple(
+        ticket
+        for ticket in record.queue
+        if ticket.id not in leave and (not ticket.nested or held.owned(ticket.parent))
+    )
+    if held is without_queue and len(queue) == len(record.queue):
+        return record
+    return msgspec.structs.replace(held, queue=queue).promote(wall)

@@ -34,7 +34,7 @@ import msgspec
 
 from distjob.errors import BadRequest
 from distjob.rules.jobs import Slot
-from distjob.rules.record import JobRecord
+from distjob.rules.queue import Record
 
 MAX_TOKEN = 2**63 - 1
 Origin: TypeAlias = Literal["vm", "resource"]
@@ -140,20 +140,17 @@ class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"
         return f"{'+'.join(slot.value for slot in self.own)}:{floors}"
 
 
-def fence_of(record: JobRecord, ticket_id: str) -> Fence:
+def fence_of(record: Record, ticket_id: str, origin: Origin = "vm") -> Fence:
     """Return the fence of this ticket, which must hold a job in ``record``."""
     own = {slot: holder.token for slot, holder in record.holders() if holder.ticket.id == ticket_id}
     token, *_ = own.values()
-    sync, agent, async_job = record.sync, record.agent, record.async_
-    fence = Fence(
-        _interned(*own),
-        sync.token if sync else token,
-        agent.token if agent else token,
-        async_job.token if async_job and not async_job.owner_gone else token,
-    )
+    owners = record.owners()
+    floors = {slot: holder.token for slot, holder in record.holders() if holder in owners} | own
+    sync, agent, async_ = (floors.get(slot, token) for slot in Slot)
+    fence = Fence(_interned(*own), sync, agent, async_)
     if origin_of(fence):
         return fence
-    return msgspec.structs.replace(fence, _origin="resource" if record.is_resource else "vm")
+    return msgspec.structs.replace(fence, _origin=origin)
 
 
 def origin_of(fence: Fence) -> Origin | None:

@@ -2,33 +2,20 @@
 
 A timeout starts with libvirt's own sentence, so that operators recognize it. The details follow on
 the same line. These functions are pure: the caller passes the wall-clock time as ``wall``.
-
-A *ticket* is one request for a job. A *manual hold* is an async job without an owner, created by
-``distjob hold``. An async job's *mask* lists the sync jobs that it allows.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeGuard
+from typing import TYPE_CHECKING, TypeGuard
 
-from distjob.rules.jobs import AgentJob, AsyncJob, Job, Slot
+from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.labels import EXCLUSIVE, decode_labels
-from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
-from distjob.rules.reserved import subject
-from distjob.rules.resource import (
-    Place,
-    as_resource,
-    decode_terms,
-    is_place,
-    smallest_limit,
-    terms_of,
-)
-from distjob.rules.ticket import AsyncHolder, Eviction, Holder, Left, Owner, Ticket
+from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import AsyncHolder, Holder, JobFields, Left, Owner, Ticket
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-    import msgspec
 
     from distjob.rules.delays import Delay
 
@@ -36,36 +23,10 @@ HOLD_API_PREFIX = "held by "
 """The ``api`` of a manual hold is this prefix followed by the user's name."""
 MAX_NAMED_DELAYS = 3
 """A message names this many delays. The error's ``delays`` has more."""
-MAX_NAMED_HOLDERS = 5
-"""A message names this many holders of a resource. The error's ``blockers`` has all of them."""
 
 
-class NamesJob(Protocol):
-    """The fields that name a job, in a `Ticket` or a `JobSpec` (the arguments of a begin call).
-
-    ``job`` is the job type, ``agent`` the guest agent job type, and ``kind`` the async job type.
-    """
-
-    @property
-    def job(self) -> Job | None: ...
-
-    @property
-    def agent(self) -> AgentJob | None: ...
-
-    @property
-    def kind(self) -> AsyncJob | None: ...
-
-    @property
-    def more(self) -> msgspec.Raw: ...
-
-
-def job_name(ticket: NamesJob) -> str:
-    """Return a name such as ``modify``, ``agent query`` or ``nested step of backup``.
-
-    The request for a resource is named ``shared`` or ``exclusive``.
-    """
-    if ticket.job is None and ticket.agent is None:
-        return "shared" if decode_terms(ticket.more).shared else "exclusive"
+def job_name(ticket: JobFields) -> str:
+    """Return a name such as ``modify``, ``agent query`` or ``nested step of backup``."""
     if ticket.job is Job.ASYNC:
         names = [f"async {ticket.kind}"]
     elif ticket.job is Job.ASYNC_NESTED:
@@ -77,14 +38,11 @@ def job_name(ticket: NamesJob) -> str:
     return " + ".join(names)
 
 
-def libvirt_text(record: JobRecord, ticket: Ticket, *, full: bool = False) -> str:
+def libvirt_text(record: Record, ticket: Ticket, *, full: bool = False) -> str:
     """Return the error text that libvirt's ``virDomainObjBeginJobInternal`` would report.
 
-    ``full`` means that the request was refused because the queue is full. The text is empty for a
-    resource, which libvirt does not have.
+    ``full`` means that the request was refused because the queue is full.
     """
-    if is_place(ticket):
-        return ""
     held = [
         f"{'agent' if slot is Slot.AGENT else 'monitor'}="
         + ("manual hold" if _is_manual_hold(holder) else shown(holder.ticket.api))
@@ -100,8 +58,6 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
     """Describe a held job: ``sync job 'modify', held for 3.1 s by ctl-a (host1, pid 7), ...``."""
     ticket = holder.ticket
     seconds = max(0.0, wall - holder.since)
-    if isinstance(holder, Place):
-        return _describe_place(holder, seconds)
     if _is_manual_hold(holder):
         user = shown(ticket.api.removeprefix(HOLD_API_PREFIX))
         reason = f': "{shown(holder.phase)}"' if holder.phase else ""
@@ -122,38 +78,6 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
     return text
 
 
-def _describe_place(place: Place, seconds: float) -> str:
-    ticket = place.ticket
-    text = (
-        f"{owner_name(ticket.owner)}, {job_name(ticket)} for {seconds:.1f} s,"
-        f" api {shown(ticket.api)}, token {place.token}"
-    )
-    if place.bound:
-        text += f", for VM {', '.join(repr(vm) for vm, _ in place.bound)}"
-    return f"{text}, {place.owner_gone}: adopt or discard that job" if place.owner_gone else text
-
-
-def _resource_details(record: JobRecord, ticket: Ticket, wall: float) -> list[str]:
-    """Describe what a request for a resource waits for: the limit, the holders and the queue."""
-    resource, details = as_resource(record), []
-    places = resource.places
-    limit = smallest_limit((ticket, *(place.ticket for place in places)))
-    if limit and all(terms_of(place.ticket).shared for place in places):
-        details.append(f"{len(places)} of {limit} places are taken")
-    for place in places[:MAX_NAMED_HOLDERS]:
-        is_own = place.ticket.session == ticket.session and not place.owner_gone
-        note = " (this same client)" if is_own else ""
-        details.append(f"held by {describe_holder(Slot.SYNC, place, wall)}{note}")
-    if len(places) > MAX_NAMED_HOLDERS:
-        details.append(f"held by {len(places) - MAX_NAMED_HOLDERS} more")
-    if resource.queue and (first := resource.queue[0]).id != ticket.id:
-        details.append(
-            f"the first waiter is {owner_name(first.owner)}, {job_name(first)},"
-            f" api {shown(first.api)}"
-        )
-    return details
-
-
 def _is_manual_hold(holder: Holder) -> TypeGuard[AsyncHolder]:
     """Return whether ``holder`` was created by `distjob hold`, as `JobStatus.on_hold` does."""
     # A ``dom.job("maintenance")`` block has the same job type, but carries the EXCLUSIVE label.
@@ -171,49 +95,13 @@ def owner_name(owner: Owner) -> str:
     return f"{shown(owner.controller)} ({shown(owner.host)}, pid {owner.pid})"
 
 
-def evicted_text(vm: str, ticket: Ticket, notice: Eviction, wall: float) -> str:
-    """Return the message of `JobEvicted`."""
-    waited = max(0.0, wall - ticket.asked)
-    reason = f": {shown(notice.reason)}" if notice.reason else ", who gave no reason"
-    return (
-        f"{subject(vm)}: the request for {job_name(ticket)} waited {waited:.1f} s and was evicted"
-        f" by {owner_name(notice.by)}{reason}. It is no longer queued"
-    )
-
-
-def job_removed_text(vm: str, job: str, token: int) -> str:
-    """Return the message of `LeaseLost` for a job that vanished while its session is alive."""
-    return (
-        f"{subject(vm)}: the lease of {job} (token {token}) is lost: the job was removed by force"
-        " (evicted by an operator, or discarded with its async job), or the store lost it."
-        " Another client may hold it now"
-    )
-
-
-def hold_expired_text(vm: str, ticket: NamesJob, token: int, seconds: float) -> str:
-    """Return the message of `LeaseLost` for a job that reached its time limit.
-
-    The limit is the ``hold`` argument of the begin call. It is unrelated to manual holds.
-    """
-    limit = "its own or its async job's" if ticket.job is Job.ASYNC_NESTED else "its"
-    return (
-        f"{subject(vm)}: the lease of {job_name(ticket)} (token {token}) is lost: it reached"
-        f" {limit} time limit (hold={seconds:g}). The job is being ended; another client may hold"
-        " it now"
-    )
-
-
 def timeout_text(
-    vm: str, record: JobRecord, ticket: Ticket, waited: float, wall: float, *, pause: str = ""
+    vm: str, record: Record, ticket: Ticket, waited: float, wall: float, *, pause: str = ""
 ) -> str:
     """Return the message of `JobTimeout`.
 
     ``pause`` gives the reason if granting was paused during the wait, as after a store fail-over.
     """
-    if is_place(ticket):
-        details = _resource_details(record, ticket, wall)
-        text = f"{subject(vm)}: the {job_name(ticket)} request timed out after {waited:.1f} s"
-        return "; ".join(filter(None, (text, *details, pause)))
     details = [
         f"blocked by {describe_holder(slot, holder, wall)}{_own_job_advice(slot, holder, ticket)}"
         for slot, holder in record.blockers(ticket)
@@ -251,14 +139,8 @@ def _own_job_advice(slot: Slot, holder: Holder, ticket: Ticket) -> str:
     return f" (held by this same client: {advice})"
 
 
-def full_text(vm: str, record: JobRecord, ticket: Ticket, limit: int, wall: float) -> str:
+def full_text(vm: str, record: Record, ticket: Ticket, limit: int, wall: float) -> str:
     """Return the message of `QueueFull`."""
-    if is_place(ticket):
-        text = (
-            f"{subject(vm)}: the {job_name(ticket)} request was refused: its record has no room"
-            f" beside {record.count()} holders and waiters"
-        )
-        return "; ".join((text, *_resource_details(record, ticket, wall)))
     details = [
         f"blocked by {describe_holder(slot, holder, wall)}"
         for slot, holder in record.blockers(ticket)
@@ -306,8 +188,6 @@ def unadoptable_text(vm: str, record: JobRecord, ticket: Ticket, last: str, wall
 
     An empty ``last`` matches any last owner.
     """
-    if is_place(ticket):
-        return f"{subject(vm)}: no place is bound to the job {shown(last)}"
     running = record.async_
     if running is None or last not in ("", running.ticket.id):
         return absent_text(vm, running, last, "adopt", wall)

@@ -1,7 +1,7 @@
 """The compact stored form of the queue.
 
 A queue may have thousands of tickets (waiting requests) that come from a few hosts and request
-nearly the same job. Controllers (client processes), sessions and job descriptions (`Request`) are
+nearly the same job. Controllers (client processes), sessions and job descriptions (`JobFields`) are
 therefore stored once, in tables, and each ticket refers to them by index.
 """
 
@@ -12,12 +12,12 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec.structs import astuple, replace
 
-from distjob.rules.ticket import Owner, Request, Ticket
+from distjob.rules.ticket import JobFields, Owner, Ticket
 
 _Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 """The index of a row in another table."""
-_REQUEST_FIELDS = len(Request.__struct_fields__)
-"""The number of leading fields that `Ticket` inherits from `Request`."""
+_REQUEST_FIELDS = len(JobFields.__struct_fields__)
+"""The number of leading fields that `Ticket` inherits from `JobFields`."""
 _PLACEHOLDER_OWNER = Owner("", "", 0)
 
 
@@ -28,7 +28,7 @@ class PackedQueue(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=T
     """Rows of (name, host)."""
     sessions: tuple[tuple[str, _Index, int], ...]
     """Rows of (session id, controller index, process id)."""
-    requests: tuple[Request, ...]
+    requests: tuple[JobFields, ...]
     tickets: tuple[tuple[_Index, str, _Index, float], ...]
     """Rows of (session index, ticket id, request index, time of the request), oldest first.
 
@@ -41,7 +41,7 @@ def pack(queue: tuple[Ticket, ...]) -> PackedQueue:
     controllers: dict[tuple[str, str], int] = {}
     session_indexes: dict[str, int] = {}
     sessions: list[tuple[str, int, int]] = []
-    requests: list[Request] = []
+    requests: list[JobFields] = []
     tickets = []
     by_request: dict[tuple[object, ...], int] = {}
     for ticket in queue:
@@ -64,7 +64,7 @@ def pack(queue: tuple[Ticket, ...]) -> PackedQueue:
             request_key += (bytes(ticket.more),)  # msgspec.Raw is not hashable
         if (request_index := by_request.get(request_key)) is None:
             request_index = by_request[request_key] = len(requests)
-            requests.append(Request(*astuple(ticket)[:_REQUEST_FIELDS]))
+            requests.append(JobFields(*astuple(ticket)[:_REQUEST_FIELDS]))
         short_id = ticket.id.removeprefix(session)
         tickets.append(
             (

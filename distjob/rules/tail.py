@@ -19,7 +19,8 @@ from itertools import pairwise
 
 import msgspec
 
-from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
+from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
+from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket
 
 _LEAVE = b'"leave"'
@@ -38,17 +39,18 @@ _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_Entry)
 
 
-def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
+def log_entry_for(old: Record, new: Record, author: str) -> bytes | None:
     """Encode the change from ``old`` to ``new`` as a log entry; None if it needs a commit.
 
     ``author`` is the session that writes. A commit is needed to change a slot or an eviction
     notice, to remove a ticket of another session (which must be woken), and to queue a nested job
-    (whose async job must still be running). A resource's record never has log entries, because
-    releases that know no resources would take them for the waiters of a VM.
+    (whose async job must still be running). Only the record of a VM has a log.
     """
+    if not (isinstance(old, JobRecord) and isinstance(new, JobRecord)):
+        return None
     if not (old.sync is new.sync and old.agent is new.agent and old.async_ is new.async_):
         return None
-    if old.evicted != new.evicted or new.is_resource:
+    if old.evicted != new.evicted:
         return None
     if len(new.queue) == len(old.queue) + 1:
         last = new.queue[-1]

@@ -1,9 +1,5 @@
 """The data in a VM's record: tickets (requests for a job) and holders (granted requests).
 
-A VM has one *slot* for each kind of job: sync (short), agent (uses the guest agent) and async
-(long-running; unrelated to asyncio). The *owner* of an async job is the client that holds it. If
-the job stays without an owner, a client can *adopt* it: become its new owner.
-
 These types are written to the store and read by other versions of distjob. Read the rules in
 codec.py before you add a field. The functions that change a record are in record.py.
 """
@@ -33,7 +29,7 @@ NO_EXTENSION = msgspec.Raw()
 """The default of the ``more`` fields: no extension data."""
 
 
-class Request(
+class JobFields(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
     """The part of a ticket that says which job is requested, but not by whom or when."""
@@ -59,7 +55,7 @@ class Request(
 
 
 class Ticket(
-    Request,
+    JobFields,
     frozen=True,
     kw_only=True,
     gc=False,
@@ -127,7 +123,7 @@ class Holder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_u
     It is 0 while the grant has been computed but not yet committed to the store.
     """
     more: msgspec.Raw = NO_EXTENSION
-    """Extension data, as in `Request.more`. It stays with the job when the job is adopted."""
+    """Extension data, as in `JobFields.more`. It stays with the job when the job is adopted."""
 
     def minted(self, version: int) -> Self:
         """Return this holder with its token filled in from ``version``, unless it has one."""

@@ -1,20 +1,15 @@
 """Which sessions a waiter watches for expiry, and which sessions a commit must wake.
 
-To *wake* a session is to notify it of a changed record. A *ticket* is one request for a job.
-
 As in ZooKeeper's lock recipe, the first waiter watches the holders and every other waiter watches
-its predecessor. So each expiry is noticed by one client, and none watches more than three sessions
-(a VM has at most three holders; the first waiter of a resource watches all of its holders).
+its predecessor. So each expiry is noticed by one client.
 
 A commit wakes:
 
 - the waiters that it grants, and those that must watch another session from now on;
 - the sessions from which it removes a ticket by force;
-- the owner of an async job that is asked to abort;
 - every session with an unread eviction notice. If that session has expired, the store refuses the
   commit, and the retry removes the notice. No waiter watches such a session;
-- the holders of a VM, if a waiter joins a short queue. They then know the current record, and the
-  compare-and-set that ends their job succeeds at the first attempt.
+- the holders that the record names in `Record.holders_to_wake`.
 """
 
 from __future__ import annotations
@@ -23,17 +18,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from distjob.rules.record import JobRecord
-from distjob.rules.ticket import Holder, Ticket
+from distjob.rules.queue import Record
+from distjob.rules.ticket import Ticket
 
-SHORT_QUEUE = 128
-"""Up to this queue length, waking the holders for each new waiter is cheaper than letting their
-end fail once with a version conflict.
-"""
 _NO_SESSIONS: frozenset[str] = frozenset()
 
 
-def watched(record: JobRecord, ticket_id: str) -> frozenset[str]:
+def watched(record: Record, ticket_id: str) -> frozenset[str]:
     """Return the sessions that this waiter must watch for expiry, excluding its own."""
     predecessor: Ticket | None = None
     for ticket in record.queue:
@@ -43,7 +34,7 @@ def watched(record: JobRecord, ticket_id: str) -> frozenset[str]:
     return frozenset()
 
 
-def affected_waiters(old: JobRecord, new: JobRecord) -> Iterator[Ticket]:
+def affected_waiters(old: Record, new: Record) -> Iterator[Ticket]:
     """Yield the waiters of ``old`` that are granted in ``new``, or must watch other sessions."""
     if not old.queue:
         return
@@ -62,35 +53,26 @@ def affected_waiters(old: JobRecord, new: JobRecord) -> Iterator[Ticket]:
             yield ticket
 
 
-def woken(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
+def woken(old: Record, new: Record, author: str) -> frozenset[str]:
     """Return the sessions to wake when the session ``author`` commits ``new`` in place of ``old``.
 
     This includes ``author`` if the change affects another thread or task of the same client.
     """
-    uncontended = not (old.queue or new.queue or old.async_ or new.evicted or old.is_resource)
-    if uncontended and _free_or_held_by(old.sync, author) and _free_or_held_by(old.agent, author):
-        return _NO_SESSIONS  # the common case: an uncontended begin or end
+    if old.idle and not new.queue:
+        return _NO_SESSIONS  # the common case: an uncontended begin
     sessions = displaced_sessions(old, new, author)
-    sessions.update(notice.session for notice in new.evicted if notice.session != author)
-    running = new.async_
-    if running and running.abort and not running.owner_gone and old.async_ and not old.async_.abort:
-        sessions.add(running.ticket.session)
+    sessions.update(old.holders_to_wake(new, author))
+    if new.evicted:
+        sessions.update(notice.session for notice in new.evicted if notice.session != author)
     if not old.queue and not new.queue:
         return frozenset(sessions)
     sessions.update(ticket.session for ticket in affected_waiters(old, new))
     if any(ticket.session == author and ticket.nested for ticket in _dropped(old, new)):
         sessions.add(author)  # a waiting nested job was removed together with its async job
-    if len(old.queue) < len(new.queue) <= SHORT_QUEUE and not new.is_resource:
-        sessions.update(h.ticket.session for h in new.owners() if h.ticket.session != author)
     return frozenset(sessions)
 
 
-def _free_or_held_by(holder: Holder | None, session: str) -> bool:
-    """Return whether the slot is free or is held by ``session``."""
-    return holder is None or holder.ticket.session == session
-
-
-def displaced_sessions(old: JobRecord, new: JobRecord, author: str) -> set[str]:
+def displaced_sessions(old: Record, new: Record, author: str) -> set[str]:
     """Return the sessions, other than ``author``, that lose a job or a queue entry in ``new``."""
     taken = {
         holder.ticket.session
@@ -102,14 +84,14 @@ def displaced_sessions(old: JobRecord, new: JobRecord, author: str) -> set[str]:
     return taken
 
 
-def _dropped(old: JobRecord, new: JobRecord) -> list[Ticket]:
+def _dropped(old: Record, new: Record) -> list[Ticket]:
     """Return the waiters of ``old`` that neither wait nor hold a job in ``new``."""
     old, new = _truncate_queues(old, new)
     remaining = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
     return [ticket for ticket in old.queue if ticket.id not in remaining]
 
 
-def _truncate_queues(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobRecord]:
+def _truncate_queues(old: Record, new: Record) -> tuple[Record, Record]:
     """Shorten both queues to the waiters that the change can affect, to save time.
 
     Usually one waiter has joined or the first has left. The waiters from the third on then keep
@@ -120,12 +102,12 @@ def _truncate_queues(old: JobRecord, new: JobRecord) -> tuple[JobRecord, JobReco
     return old, new
 
 
-def _pairs(record: JobRecord) -> Iterator[tuple[Ticket | None, Ticket]]:
+def _pairs(record: Record) -> Iterator[tuple[Ticket | None, Ticket]]:
     """Yield ``(predecessor, waiter)`` for each waiter; the first has the predecessor None."""
     return zip((None, *record.queue), record.queue, strict=False)
 
 
-def _targets(record: JobRecord, predecessor: Ticket | None) -> frozenset[str]:
+def _targets(record: Record, predecessor: Ticket | None) -> frozenset[str]:
     """Return the sessions to watch for a waiter with this predecessor (None: the first waiter)."""
     if predecessor is not None:
         return frozenset((predecessor.session,))

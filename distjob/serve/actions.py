@@ -19,7 +19,7 @@ from starlette.responses import JSONResponse, Response
 from distjob import clock
 from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
-from distjob.protocol.status import JobStatus
+from distjob.rules.status import JobStatus
 from distjob.serve.auth import TokenFile
 from distjob.serve.poller import Poller
 

@@ -35,7 +35,7 @@ from distjob.errors import (
     QueueFull,
     WrongJob,
 )
-from distjob.protocol.status import VMStatus
+from distjob.rules.status import VMStatus
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
 from distjob.serve.history import HistoryHandler

@@ -15,8 +15,8 @@ from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse, Response
 
 from distjob import clock
-from distjob.history_json import history_data
-from distjob.rules.history import select
+from distjob.history.json_form import history_data
+from distjob.history.rules import select
 from distjob.serve.poller import Poller
 from distjob.times import parse_period
 from distjob.validation import check_vm

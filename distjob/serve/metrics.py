@@ -15,7 +15,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from distjob import clock
-from distjob.protocol.status import JobStatus, ResourceStatus
+from distjob.limits.status import ResourceStatus
+from distjob.rules.status import JobStatus
 from distjob.serve.poller import Poller
 
 # The format of generate_latest(). The library's CONTENT_TYPE_LATEST depends on its version.

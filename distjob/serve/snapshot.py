@@ -15,7 +15,8 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from distjob.protocol.status import JobStatus, ResourceStatus, VMStatus
+from distjob.limits.status import ResourceStatus
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.status_json import resource_data, vm_data
 
 HISTORY_SECONDS = 300.0

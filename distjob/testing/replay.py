@@ -29,8 +29,8 @@ from distjob.config import Settings, load, open_backend, open_backend_async
 from distjob.errors import DistjobError, QueueFull
 from distjob.hooks import Event, Hook, Waiting
 from distjob.lease import AsyncJobLease, Lease
-from distjob.protocol.status import JobStatus
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
+from distjob.rules.status import JobStatus
 from distjob.store import AsyncStore
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient

@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from distjob import JobEvicted, JobTimeout, LeaseLost, Slot, clock
+from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings
-from distjob.protocol import history as history_ops
-from distjob.rules.reserved import HISTORIES
+from distjob.history import protocol as history_ops
 from support.wait import until
 
 DAY = 86_400

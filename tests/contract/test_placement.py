@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 from distjob import BadRequest, Client, Placement, RecordError, WrongHost
-from distjob.host import Host
+from distjob.placement.host import Host
 from support.placement import corrupt
 
 

@@ -12,7 +12,7 @@ import threading
 import pytest
 
 from distjob import Client, Job, JobCancelled, QueueFull
-from distjob.protocol.update import RetryState
+from distjob.protocol.commit import CommitBuilder
 from distjob.protocol.wait import probe
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
@@ -60,7 +60,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     store, leaver, clients, pool, monkeypatch
 ):
     # Make the clients append log entries, as they do after repeated commit conflicts.
-    monkeypatch.setattr(RetryState, "is_contended", lambda *_: True)
+    monkeypatch.setattr(CommitBuilder, "is_contended", lambda *_: True)
     waiter = clients("waiter", ttl=15.0)
     holder = store.open_session(LONG, "holder")
     held = JobRecord().request(ticket(holder, 1), wall=0.0)[1]
@@ -96,7 +96,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
 
 
 def waiters_of(client):
-    return list(client._state.waiting.by_vm.get("vm", {}).values())
+    return list(client._state.waiting.by_key.get("vm", {}).values())
 
 
 def stored(store):

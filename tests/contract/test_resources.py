@@ -11,12 +11,12 @@ import threading
 import pytest
 
 from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, RecordError
+from distjob._util.keys import RESOURCES
 from distjob.hooks import Begun, Ended, Evicted, JobEvent, Lost, TimedOut, Waiting
-from distjob.protocol.update import RetryState
+from distjob.limits.rules import Terms, encode_terms, request_permit
+from distjob.protocol.commit import CommitBuilder
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
-from distjob.rules.reserved import RESOURCES
-from distjob.rules.resource import Terms, encode_terms, request_place
 from distjob.rules.ticket import Owner, Ticket
 from support.leases import keep
 from support.wait import until
@@ -65,7 +65,7 @@ def add_foreign_request(store, ttl=LONG, **terms):
         more=encode_terms(Terms(**terms), {}),
     )
     old = decode(KEY, stored.version, stored.value)
-    _, new = request_place(old, ticket, wall=0.0, wait=True)
+    _, new = request_permit(old, ticket, wall=0.0, wait=True)
     store.commit(KEY, stored.version, encode(new), session, ())
     return session
 
@@ -216,7 +216,7 @@ def test_events_have_the_name_of_the_resource(connect):
 
 def test_contention_never_appends_to_the_record(connect, queue, store, monkeypatch):
     """An earlier release would take a log entry for the waiter of a VM."""
-    monkeypatch.setattr(RetryState, "is_contended", lambda *_: True)
+    monkeypatch.setattr(CommitBuilder, "is_contended", lambda *_: True)
     a, b = connect("a"), connect("b")
     with a.acquire("pool"):
         waiting = queue(b)

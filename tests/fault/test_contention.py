@@ -123,7 +123,7 @@ def test_waiters_that_time_out_leave_nothing_behind(clients, waiter_clients, wai
         assert all_queued
     assert holder.list() == []
     assert not any(
-        client._state.waiting.by_vm or client._state.cache.snapshots for client in waiter_clients
+        client._state.waiting.by_key or client._state.cache.snapshots for client in waiter_clients
     )
 
 

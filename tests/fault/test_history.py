@@ -15,11 +15,11 @@ import pytest
 
 import distjob
 from distjob import BackendUnavailable, Client, OutcomeUnknown
+from distjob._util.keys import HISTORIES
 from distjob.config import load, open_backend
+from distjob.history import buffer as history_buffer
+from distjob.history import protocol as history_ops
 from distjob.hooks import HistoryDropped, StoreFailed
-from distjob.protocol import history as history_ops
-from distjob.protocol.state import history as history_buffer
-from distjob.rules.reserved import HISTORIES
 from distjob.testing.contract.faults.proxy import Proxy
 from support.fixtures.stores import settings_of
 from support.listeners import Listener

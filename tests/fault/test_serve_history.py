@@ -19,12 +19,12 @@ import pytest
 from selenium.webdriver import ActionChains, Keys
 
 from distjob import Client, JobTimeout, clock, connect
+from distjob._util.keys import HISTORIES
 from distjob.config import load, open_backend
-from distjob.history_json import history_data
-from distjob.rules.history import HistoryBlocker, HistoryEntry, HistoryGap, Outcome
-from distjob.rules.history_codec import MAX_BYTES, Stamp, StoredHistory, encode
+from distjob.history.codec import MAX_BYTES, Stamp, StoredHistory, encode
+from distjob.history.json_form import history_data
+from distjob.history.rules import HistoryBlocker, HistoryEntry, HistoryGap, Outcome
 from distjob.rules.jobs import Slot
-from distjob.rules.reserved import HISTORIES
 from distjob.rules.ticket import Left, Owner
 from distjob.store import ABSENT, Committed
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen

@@ -23,7 +23,7 @@ import pytest
 import distjob
 from compat.releases import RELEASES, WITH_FEATURES, environment_for
 from distjob import Job, clock
-from distjob.host import Host
+from distjob.placement.host import Host
 from distjob.rules import codec
 from distjob.testing.campaign.outcome import judged
 from distjob.testing.campaign.run import TROUBLE, Played

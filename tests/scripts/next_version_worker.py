@@ -14,7 +14,7 @@ from distjob.rules import codec
 from distjob.rules.record import JobRecord
 
 if TYPE_CHECKING:
-    from distjob.protocol.begin import JobSpec
+    from distjob.protocol.requests import JobRequest
     from distjob.protocol.state import ClientState, Session
     from distjob.rules.ticket import Ticket
 
@@ -45,7 +45,7 @@ def main() -> None:
 
     original_ticket = begin.new_ticket
 
-    def ticket(state: ClientState, session: Session, spec: JobSpec) -> Ticket:
+    def ticket(state: ClientState, session: Session, spec: JobRequest) -> Ticket:
         created = original_ticket(state, session, spec)
         return msgspec.structs.replace(created, more=msgspec.Raw(extra_fields(created)))
 

@@ -11,11 +11,12 @@ import pytest
 from distjob.errors import JobTimeout
 from distjob.protocol import begin_many as many
 from distjob.protocol import lease as holding
-from distjob.protocol.begin import JobSpec
-from distjob.protocol.begin_many import Part, begin_many, end_many
+from distjob.protocol.begin_many import Item, begin_many, end_many
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.state import SWEEPER, ClientState, HeldJob
+from distjob.protocol.requests import JobRequest
+from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
+from distjob.rules.vm import SWEEPER
 from distjob.testing.engine.host import acquire
 from distjob.testing.sim import workload
 from distjob.testing.sim.machine import Machine
@@ -32,9 +33,9 @@ WAIT = 100.0
 SLACK = 1.0
 """Extra seconds for releasing the acquired jobs after a timeout."""
 SPECS = (
-    JobSpec("", job=Job.MODIFY),
-    JobSpec("", job=Job.ASYNC, kind=AsyncJob.BACKUP),
-    JobSpec("", job=Job.SUSPEND, agent=AgentJob.QUERY),
+    JobRequest("", job=Job.MODIFY),
+    JobRequest("", job=Job.ASYNC, kind=AsyncJob.BACKUP),
+    JobRequest("", job=Job.SUSPEND, agent=AgentJob.QUERY),
 )
 
 
@@ -57,7 +58,7 @@ class MultiVmWorker(Worker):
 
     def hold_all(self, vms: list[str]) -> Op[None]:
         started = self.state.clock.monotonic()
-        parts = [Part(vm, self.rng.choice(SPECS)) for vm in (sorted(vms) if self.ordered else vms)]
+        parts = [Item(vm, self.rng.choice(SPECS)) for vm in (sorted(vms) if self.ordered else vms)]
         plan = begin_many([(self, part) for part in parts], started, WAIT)
         try:
             held = yield from self.run_plan(plan)
@@ -67,7 +68,7 @@ class MultiVmWorker(Worker):
         assert self.state.clock.monotonic() - started <= WAIT + SLACK
         self.outcomes["done" if held else "timed out" if names_blocker else "no blocker named"] += 1
         if held:
-            assert [job.vm for _, job in held] == [part.vm for part in parts]
+            assert [job.vm for _, job in held] == [part.name for part in parts]
             yield from perform(Wait(self.rng.random()))
             yield from self.run_plan(end_many(held))
 
@@ -95,7 +96,7 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
     world.max_queued, world.vms = 0, VMS
     leases, end_later, end = world.checker.history.leases, holding.end_later, holding.end
 
-    def checked_begin(state: ClientState, vm: str, spec: JobSpec, wait: float) -> Op[HeldJob]:
+    def checked_begin(state: ClientState, vm: str, spec: JobRequest, wait: float) -> Op[HeldJob]:
         [machine] = [candidate for candidate in world.machines if candidate.state is state]
         call = world.checker.begin_started(machine, vm, spec, wait)
         try:

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Append, Commit, Effect, Op, Read, Wait, perform
+from distjob.protocol.requests import JobRequest
 from distjob.rules.codec import decode
 from distjob.rules.jobs import Job
 from distjob.testing.sim import workload
@@ -92,7 +92,7 @@ class Contender(Worker):
         yield from perform(Wait(START_TIME))
         for _ in rounds:
             requested_at = self.sim.now
-            lease = yield from self.begin(VM, JobSpec("", job=Job.MODIFY), WAIT_TIMEOUT)
+            lease = yield from self.begin(VM, JobRequest("", job=Job.MODIFY), WAIT_TIMEOUT)
             if lease is not None:
                 self.grants.append(Grant(self.sim.now, requested_at, self.machine.name))
                 yield from perform(Wait(self.hold_seconds))

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from distjob.drivers import arguments, resources
+from distjob.drivers import arguments
 from distjob.errors import DistjobError
+from distjob.limits import arguments as resources
+from distjob.limits.protocol import begin_limited
 from distjob.protocol import async_job, lease, status
-from distjob.protocol.begin_many import Part
+from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.limits import begin_limited
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.protocol.state.holdings import Holdings
 from distjob.testing.engine.errors import InvariantViolation
@@ -43,10 +44,10 @@ class LostPermit(Simulation):
         yield from perform(Wait(1.0))
         policy = self.rng.choice(("orphan", "release"))
         jobs = {VM: "migration out", "other": "modify"}  # the second job keeps the permit in use
-        parts: list[tuple[Any, Part]] = [
-            (self, part) for part in arguments.many_specs(jobs, "", None, policy)
+        parts: list[tuple[Any, Item]] = [
+            (self, part) for part in arguments.many_requests(jobs, "", None, policy)
         ]
-        permits = [(self, part) for _, part in resources.place_parts({RESOURCE: 1}, {}, "")]
+        permits = [(self, part) for _, part in resources.permit_items({RESOURCE: 1}, {}, "")]
         _, (_, job) = yield from run_plan(begin_limited(permits, parts, state.clock.monotonic(), 5))
         yield from perform(Wait(1.0))
         with suppress(DistjobError):
@@ -59,7 +60,7 @@ class LostPermit(Simulation):
     def query(self, state: ClientState) -> Op[None]:
         yield from perform(Wait(1.5))
         held = yield from arguments.begin(
-            state, VM, arguments.sync_spec(VM, "query", None, ""), 5, None
+            state, VM, arguments.sync_request(VM, "query", None, ""), 5, None
         )
         yield from perform(Wait(1.5 + self.rng.uniform(-0.2, 0.2) * self.ttl))
         yield from lease.end(state, held)

@@ -91,9 +91,9 @@ async def cancel_at_each_step(
             except asyncio.CancelledError:
                 cancelled += 1
             await _wait_until_idle(other)
-            assert not jobs._state.waiting.by_vm
-            assert not jobs._state.holdings.by_vm
-            while jobs._state.locks.locked_vms():  # Housekeeping is still cleaning up.
+            assert not jobs._state.waiting.by_key
+            assert not jobs._state.holdings.by_key
+            while jobs._state.locks.locked_keys():  # Housekeeping is still cleaning up.
                 await asyncio.sleep(0.001)
             lease = await jobs.begin("vm", "modify")
             await lease.end()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from distjob import Client
-from distjob.rules.placement import key_of
+from distjob.placement.rules import key_of
 from distjob.store import ABSENT, Committed
 
 

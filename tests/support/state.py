@@ -6,8 +6,24 @@ import threading
 from typing import Any
 
 from distjob import clock
+from distjob._base import extensions
 from distjob.protocol.state import ClientState
+from distjob.rules.keys import Key
 from distjob.rules.ticket import Owner
+from distjob.rules.vm import VM
+
+
+def vm_key(name):
+    """Return the key of the VM ``name``."""
+    return Key(VM, name)
+
+
+KEY = vm_key("vm")
+
+
+def new_ticket(state, session, request):
+    """Return a new ticket of this client for ``request``."""
+    return request.ticket(session, state.owner, state.clock.wall())
 
 
 def client_state(**changes: Any) -> ClientState:
@@ -23,5 +39,6 @@ def client_state(**changes: Any) -> ClientState:
         "pushed": True,
         "clock": clock,
         "signal": threading.Event,
+        "extensions": extensions(history=False),
     }
     return ClientState(**{**defaults, **changes})

@@ -9,7 +9,7 @@ import click
 
 from distjob.cli.output import EX_DATAERR, fail
 from distjob.cli.output.rows import COLUMNS, Status, job_rows
-from distjob.protocol.status import VMStatus
+from distjob.rules.status import VMStatus
 
 
 def shows_table(columns: Sequence[str], *, header: bool) -> bool:

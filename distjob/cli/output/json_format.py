@@ -15,9 +15,10 @@ import msgspec
 
 from distjob.backend.findings import Finding
 from distjob.cli.output import stdout_encoding
-from distjob.history_json import HistoryData, history_data
-from distjob.protocol.status import ResourceStatus, VMStatus
-from distjob.rules.history import History
+from distjob.history.json_form import HistoryData, history_data
+from distjob.history.rules import History
+from distjob.limits.status import ResourceStatus
+from distjob.rules.status import VMStatus
 from distjob.status_json import ResourceData, VMData, resource_data, vm_data
 
 VERSION = "1.0"

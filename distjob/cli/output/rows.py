@@ -17,9 +17,11 @@ from itertools import groupby
 
 from distjob import clock
 from distjob.cli.output import printable
-from distjob.protocol.status import JobStatus, PlaceStatus, ResourceStatus, VMStatus
+from distjob.limits.kind import MAX_NAMED_HOLDERS, PlaceStatus
+from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Slot
-from distjob.rules.messages import MAX_NAMED_HOLDERS, owner_name
+from distjob.rules.messages import owner_name
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Progress
 
 Status = VMStatus | ResourceStatus

@@ -21,7 +21,7 @@ from rich.text import Text
 
 from distjob import clock
 from distjob.cli.output.rows import ON_HOLD, Row, row_color, sections
-from distjob.rules.history import Outcome
+from distjob.history.rules import Outcome
 from distjob.rules.jobs import OnOwnerLoss, Slot
 
 _GAP = 2

@@ -25,7 +25,8 @@ from distjob.errors import DistjobError, LeaseLost
 from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
-from distjob.rules.messages import MAX_NAMED_HOLDERS, owner_name
+from distjob.limits.kind import MAX_NAMED_HOLDERS
+from distjob.rules.messages import owner_name
 
 _JOB_VARIABLES = re.compile(
     r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)"

@@ -13,10 +13,10 @@ from distjob import clock
 from distjob.cli.options import complete_resources
 from distjob.client import Client
 from distjob.config import Settings
-from distjob.drivers.resources import check_limit, check_resource, warn_about_pattern
 from distjob.errors import BadRequest, DistjobError
 from distjob.lease import Lease, Leases
-from distjob.rules.resource import configured_limit
+from distjob.limits.arguments import check_limit, check_resource, warn_about_pattern
+from distjob.limits.rules import configured_limit
 from distjob.validation import check_wait
 
 log = logging.getLogger("distjob")

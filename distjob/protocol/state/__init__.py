@@ -8,9 +8,10 @@
     waiting     waiters.py    begin calls that wait, and which of them receives wake-ups
     locks       locks.py      one local lock for each VM that is being updated
     coalesced   locks.py      requests that one operation runs for several callers
-    holdings    holdings.py   the jobs that the current session holds
+    holdings    holdings.py   the jobs that the current session holds; held.py has one job
     cleanup     cleanup.py    tickets that must be removed from the store
     outbox      outbox.py     hook events and user callbacks that await delivery
+    extensions  extension.py  the features that observe the client
 
 Each field belongs to one component, and operations change it through that component. A transition
 that spans components is a method of `ClientState`. The objects inside a component (`Session`,
@@ -21,28 +22,22 @@ The state needs no thread locks, because drivers run the code between two yields
 atomically (see effects.py). A signal handler can still raise on entry to any function. For that
 reason, a few assignments in ``try`` and ``finally`` blocks set a component's field directly; do not
 turn them into method calls.
-
-A *ticket* is a request's entry in a VM's record. A *wake-up* is the store's message that a record
-has changed.
 """
 
-from distjob.protocol.state.cache import IDLE, Snapshot
-from distjob.protocol.state.cleanup import SWEEPER
+from distjob.protocol.state.cache import Snapshot
 from distjob.protocol.state.client import CLOSED, ClientState
-from distjob.protocol.state.holdings import HeldJob
-from distjob.protocol.state.limited import Limited
+from distjob.protocol.state.extension import Extension
+from distjob.protocol.state.held import HeldJob
 from distjob.protocol.state.session import MARGIN, Session
 from distjob.protocol.state.waiters import HOUSEKEEPING, Waiter
 
 __all__ = [
     "CLOSED",
     "HOUSEKEEPING",
-    "IDLE",
     "MARGIN",
-    "SWEEPER",
     "ClientState",
+    "Extension",
     "HeldJob",
-    "Limited",
     "Session",
     "Snapshot",
     "Waiter",

@@ -3,9 +3,6 @@
 They save round trips. A stale record is harmless, because the store checks its version at the next
 commit. A client that uses a busy VM repeatedly can usually join the queue with a single commit, and
 usually waits behind the same session, whose liveness it then need not request again.
-
-A record's *version* rises with each change; `ABSENT` means that there is no record. A *wake-up* is
-the store's message about a change. A *probe* asks the store whether sessions are alive.
 """
 
 from __future__ import annotations
@@ -16,7 +13,8 @@ from typing import Any
 import msgspec
 
 from distjob.protocol.effects import Clock
-from distjob.rules.record import JobRecord
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
 from distjob.store import ABSENT
 
 MAX_RECORD_AGE = 0.1
@@ -35,7 +33,7 @@ class Snapshot(msgspec.Struct, frozen=True, gc=False):
     """A VM's record at one version."""
 
     version: int
-    record: JobRecord
+    record: Record
     value: bytes | None = None
     """The stored bytes, including log entries: lines appended to the record since its last commit.
 
@@ -43,83 +41,87 @@ class Snapshot(msgspec.Struct, frozen=True, gc=False):
     """
 
 
-IDLE = Snapshot(ABSENT, JobRecord())
-"""The snapshot of a VM that has no record."""
-
-
 class RecordCache:
     """The last known record of each VM. The next commit for a VM starts from it."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.snapshots: dict[str, Snapshot] = {}
-        """By VM, the records in which the current session has an entry, such as a job."""
-        self.stale_up_to: dict[str, int] = {}
-        """By VM, a version at which the record no longer contained the current session.
+        self.snapshots: dict[Key, Snapshot] = {}
+        """By key, the records in which the current session has an entry, such as a job."""
+        self.stale_up_to: dict[Key, int] = {}
+        """By key, a version at which the record no longer contained the current session.
 
         A reply or wake-up with this version or an older one has arrived out of order.
         """
-        self.early_wakeups: dict[str, int] = {}
-        """By VM, the version of a wake-up that arrived while a commit awaited its reply.
+        self.early_wakeups: dict[Key, int] = {}
+        """By key, the version of a wake-up that arrived while a commit awaited its reply.
 
         If it is newer than a grant in that reply, the job may already have been evicted.
         """
-        self._recent: dict[str, tuple[Snapshot, float]] = {}
-        """By VM, a record without the current session, and when it was seen."""
+        self._recent: dict[Key, tuple[Snapshot, float]] = {}
+        """By key, a record without the current session, and when it was seen."""
 
-    def put(self, vm: str, snapshot: Snapshot) -> None:
+    def put(self, key: Key, snapshot: Snapshot) -> None:
         """Store a record that contains the current session."""
-        self.snapshots[vm] = snapshot
+        self.snapshots[key] = snapshot
 
-    def put_recent(self, vm: str, snapshot: Snapshot, stale_up_to: int) -> None:
+    def put_recent(self, key: Key, snapshot: Snapshot, stale_up_to: int) -> None:
         """Store, for `MAX_RECORD_AGE`, a record that does not contain the current session."""
-        self.snapshots.pop(vm, None)
-        self.stale_up_to.pop(vm, None)  # reinserted, so that the dict stays ordered by age
+        self.snapshots.pop(key, None)
+        self.stale_up_to.pop(key, None)  # reinserted, so that the dict stays ordered by age
         if stale_up_to > ABSENT:
-            self.stale_up_to[vm] = stale_up_to
+            self.stale_up_to[key] = stale_up_to
         if len(self.stale_up_to) > MAX_STALE_MARKS:
             del self.stale_up_to[next(iter(self.stale_up_to))]
         if snapshot.version == ABSENT:
-            self._recent.pop(vm, None)
+            self._recent.pop(key, None)
             return
         _clear_if_full(self._recent)
-        self._recent[vm] = snapshot, self._clock.monotonic()
+        self._recent[key] = snapshot, self._clock.monotonic()
 
-    def pop_recent(self, vm: str) -> Snapshot:
-        """Remove and return the record from `put_recent`; `IDLE` if there is no fresh one."""
-        snapshot, seen_at = self._recent.pop(vm, (IDLE, 0.0))
-        return snapshot if self._clock.monotonic() - seen_at < MAX_RECORD_AGE else IDLE
+    def last(self, key: Key) -> Snapshot:
+        """Return the record from `put`, or else an idle one."""
+        return self.snapshots.get(key) or Snapshot(ABSENT, key.kind.empty)
 
-    def discard(self, vm: str) -> None:
-        """Drop the snapshot of ``vm``, so that a record with a lower version can replace it."""
-        self.snapshots.pop(vm, None)
+    def best_guess(self, key: Key) -> Snapshot:
+        """Like `last`, but also use up a fresh record from `put_recent`."""
+        if snapshot := self.snapshots.get(key):
+            return snapshot
+        recent = self._recent.pop(key, None)
+        if recent and self._clock.monotonic() - recent[1] < MAX_RECORD_AGE:
+            return recent[0]
+        return Snapshot(ABSENT, key.kind.empty)
 
-    def reset(self, vm: str) -> None:
-        """Drop both the snapshot of ``vm`` and its `stale_up_to` version."""
-        self.stale_up_to.pop(vm, None)
-        self.snapshots.pop(vm, None)
+    def discard(self, key: Key) -> None:
+        """Drop the snapshot of ``key``, so that a record with a lower version can replace it."""
+        self.snapshots.pop(key, None)
+
+    def reset(self, key: Key) -> None:
+        """Drop both the snapshot of ``key`` and its `stale_up_to` version."""
+        self.stale_up_to.pop(key, None)
+        self.snapshots.pop(key, None)
 
     def clear(self) -> None:
         """Drop the entries that refer to the current session."""
         self.snapshots.clear()
         self.stale_up_to.clear()
 
-    def restore(self, snapshots: dict[str, Snapshot]) -> None:
+    def restore(self, snapshots: dict[Key, Snapshot]) -> None:
         """Put back snapshots that were copied before `clear`."""
         self.snapshots.update(snapshots)
 
-    def note_early_wakeup(self, vm: str, version: int) -> None:
-        """Remember a wake-up that arrived during an update of ``vm``."""
-        self.early_wakeups[vm] = version
+    def note_early_wakeup(self, key: Key, version: int) -> None:
+        """Remember a wake-up that arrived during an update of ``key``."""
+        self.early_wakeups[key] = version
 
-    def pop_early_wakeup(self, vm: str) -> int:
+    def pop_early_wakeup(self, key: Key) -> int:
         """Remove and return the version from `note_early_wakeup`; `ABSENT` if there is none."""
-        return self.early_wakeups.pop(vm, ABSENT)
+        return self.early_wakeups.pop(key, ABSENT)
 
-    def prune_early_wakeups(self, keep: Container[str]) -> None:
+    def prune_early_wakeups(self, keep: Container[Key]) -> None:
         """Drop the early wakeups of all VMs that are not in ``keep``."""
         self.early_wakeups = {
-            vm: version for vm, version in self.early_wakeups.items() if vm in keep
+            key: version for key, version in self.early_wakeups.items() if key in keep
         }
 
 
@@ -162,6 +164,6 @@ class LivenessCache:
         self._alive_until.clear()
 
 
-def _clear_if_full(entries: dict[str, Any]) -> None:
+def _clear_if_full(entries: dict[Any, Any]) -> None:
     if len(entries) >= MAX_ENTRIES:
         entries.clear()

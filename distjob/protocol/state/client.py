@@ -1,30 +1,26 @@
-"""`ClientState`: a client's settings, its components, and the transitions that span them.
-
-A *ticket* is a request's entry in a VM's record. A *wake-up* is the store's message that a record
-has changed. *Housekeeping* is the client's background cleanup loop. The *driver* runs the client's
-operations and does their I/O, with threads or with asyncio.
-"""
+"""`ClientState`: a client's settings, its components, and the transitions that span them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 
 from distjob.errors import ClientClosed
 from distjob.hooks import How, SessionLost, SessionOpened
 from distjob.protocol.effects import Clock, RunOnShard, Signal
-from distjob.protocol.state.cache import IDLE, LivenessCache, RecordCache, Snapshot
+from distjob.protocol.state.cache import LivenessCache, RecordCache, Snapshot
 from distjob.protocol.state.cleanup import Cleanup
-from distjob.protocol.state.history import HistoryBuffer
-from distjob.protocol.state.holdings import HeldJob, Holdings
-from distjob.protocol.state.locks import SharedRuns, VMLocks
+from distjob.protocol.state.extension import Extension
+from distjob.protocol.state.held import HeldJob
+from distjob.protocol.state.holdings import Holdings
+from distjob.protocol.state.locks import RecordLocks, SharedRuns
 from distjob.protocol.state.outbox import Outbox
 from distjob.protocol.state.session import Session, Sessions
 from distjob.protocol.state.waiters import Waiter, Waiters
-from distjob.rules.history import HistorySettings
-from distjob.rules.pause import due
-from distjob.rules.record import JobRecord
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
 from distjob.rules.ticket import Owner
+from distjob.rules.vm import VM
 from distjob.rules.wakeups import affected_waiters
 from distjob.store import ABSENT
 
@@ -43,10 +39,9 @@ class ClientState:
         clock: The source of monotonic and wall-clock time.
         signal: Creates an event of the driver's kind.
         has_hooks: The user has installed hooks, so all events must be queued.
-        history: The limits of the history; None to record none.
+        extensions: Functions that create the client's features from this state.
         reports_ends: The store reports the end of every session that this client has asked about.
-        pauses: The store pauses grants after it may have lost writes; see rules/pause.py.
-        keeps_entries: A commit can keep log entries that it has not seen; see rules/tail.py.
+        pauses: The store pauses grants after it may have lost writes; see rules/queue.py.
         max_record_size: The store's limit for a value, in bytes.
         set_deadline: Sets a deadline, on the local clock, for all further store requests of the
             calling operation. Without one, a store that hangs blocks a call for one timeout per
@@ -64,10 +59,9 @@ class ClientState:
         clock: Clock,
         signal: Callable[[], Signal],
         has_hooks: bool = False,
-        history: HistorySettings | None = None,
+        extensions: Iterable[Callable[[ClientState], Extension]] = (),
         reports_ends: bool = False,
         pauses: bool = False,
-        keeps_entries: bool = False,
         max_record_size: float = inf,
         set_deadline: Callable[[float], object] = lambda _: None,
     ) -> None:
@@ -78,7 +72,6 @@ class ClientState:
         self.max_record_size = max_record_size
         self.pushed = pushed
         self.pauses = pauses
-        self.keeps_entries = keeps_entries
         self.clock = clock
         self.new_signal = signal
         self.run_on_shard: RunOnShard | None = None
@@ -98,18 +91,16 @@ class ClientState:
         self.sessions = Sessions(ready=signal(), keepalive_wakeup=signal())
         self.cleanup = Cleanup(housekeeping_wakeup=signal())
         self.outbox = Outbox(clock, signal(), has_hooks=has_hooks)
-        if history is not None:
-            self.outbox.history = HistoryBuffer(
-                history, owner.controller, clock, signal(), self.outbox.emit
-            )
         self.cache = RecordCache(clock)
         self.liveness = LivenessCache(clock, reports_ends=reports_ends)
         self.waiting = Waiters(clock, signal, self.cleanup.housekeeping_wakeup)
         self.holdings = Holdings(
             clock, self.cleanup.housekeeping_wakeup, self.outbox, pushed=pushed
         )
-        self.locks = VMLocks(signal)
+        self.locks = RecordLocks(signal)
         self.coalesced = SharedRuns(signal)
+        self.extensions = self.outbox.extensions = tuple(create(self) for create in extensions)
+        self._kinds = (VM, *(kind for each in self.extensions for kind in each.kinds))
 
     # -- session and client lifecycle ----------------------------------------------------------
 
@@ -171,8 +162,8 @@ class ClientState:
         self.sessions.keepalive_wakeup.set()
         self.cleanup.housekeeping_wakeup.set()
         self.outbox.callback_wakeup.set()
-        if self.outbox.history is not None:
-            self.outbox.history.wakeup.set()
+        for extension in self.extensions:
+            extension.closing()
         self.waiting.wake_all()
 
     # -- tickets -------------------------------------------------------------------------------
@@ -189,7 +180,7 @@ class ClientState:
         return True
 
     def schedule_cleanup(
-        self, vm: str, ticket_id: str, *, detaches: bool = False, may_orphan: bool = False
+        self, key: Key, ticket_id: str, *, detaches: bool = False, may_orphan: bool = False
     ) -> None:
         """Make housekeeping remove a ticket from the record in its next round.
 
@@ -199,51 +190,58 @@ class ClientState:
         session = self.sessions.current
         if detaches and session is not None:
             session.detached_tickets.append(ticket_id)
-        self.cleanup.schedule(vm, ticket_id, detaches=detaches, may_orphan=may_orphan)
+        self.cleanup.schedule(key, ticket_id, detaches=detaches, may_orphan=may_orphan)
 
-    def finish_begin(self, vm: str, ticket_id: str, *, retry: bool = False) -> None:
+    def finish_begin(self, key: Key, ticket_id: str, *, retry: bool = False) -> None:
         """Forget a begin call that is returning. ``retry``: an earlier call was interrupted."""
-        self.cleanup.finish_begin(vm, ticket_id)
-        self.waiting.unregister(vm, ticket_id, retry=retry)
+        self.cleanup.finish_begin(key, ticket_id)
+        self.waiting.unregister(key, ticket_id, retry=retry)
 
     # -- records -------------------------------------------------------------------------------
 
-    def observe(self, vm: str, snapshot: Snapshot, version: int = ABSENT) -> None:
+    def record_key(self, stored: str) -> Key | None:
+        """Return the key of the record with this store key, or None for a value of another kind."""
+        for kind in self._kinds:
+            if (name := kind.space.name_of(stored)) is not None:
+                return Key(kind, name)
+        return None
+
+    def observe(self, key: Key, snapshot: Snapshot, version: int = ABSENT) -> None:
         """Process a record from the store: cache it, check held jobs, and wake affected waiters.
 
-        If a commit has deleted the record, ``snapshot`` is `IDLE`, which has no version, and
+        If a commit has deleted the record, ``snapshot`` has no version, and
         ``version`` is the version of that commit.
         """
-        old = self.cache.snapshots.get(vm, IDLE)
-        stale_up_to = self.cache.stale_up_to.get(vm, ABSENT) if vm in self.waiting.by_vm else ABSENT
+        old = self.cache.last(key)
+        stale_up_to = (
+            self.cache.stale_up_to.get(key, ABSENT) if key in self.waiting.by_key else ABSENT
+        )
         if ABSENT < snapshot.version <= max(old.version, stale_up_to):
             return  # it arrived out of order
         version = max(version, snapshot.version)
         session = self.sessions.current
         if session is not None and snapshot.record.has_session(session.id):
-            self.cache.put(vm, snapshot)
-            self.reconcile(vm, snapshot.record)
+            self.cache.put(key, snapshot)
+            self.reconcile(key, snapshot.record)
         else:
-            self.cache.put_recent(vm, snapshot, stale_up_to=max(version, old.version))
+            self.cache.put_recent(key, snapshot, stale_up_to=max(version, old.version))
         # Without a version (0, ABSENT), the record may be older than the grant of a held job.
-        if vm in self.holdings.by_vm and version:
-            self.holdings.apply_record(vm, snapshot.record, version)
-        if waiters := self.waiting.by_vm.get(vm):
+        if key in self.holdings.by_key and version:
+            self.holdings.apply_record(key, snapshot.record, version)
+        if waiters := self.waiting.by_key.get(key):
             self._wake_affected(waiters, old.record, snapshot.record)
 
-    def _wake_affected(self, waiters: dict[str, Waiter], old: JobRecord, new: JobRecord) -> None:
+    def _wake_affected(self, waiters: dict[str, Waiter], old: Record, new: Record) -> None:
         """Wake the waiters that have left the queue, or that must act on the new record."""
         queued = {ticket.id for ticket in new.queue}
         tickets = () if queued.isdisjoint(waiters) else affected_waiters(old, new)
         affected = {ticket.id for ticket in tickets}
-        if self.pauses or new.is_resource:
-            # `due`: the waiters that must grant themselves their jobs.
-            affected.update(ticket.id for ticket in due(new))
+        affected.update(ticket.id for ticket in new.due())  # these commit their own grants
         for waiter in waiters.values():
             if waiter.ticket_id in affected or waiter.ticket_id not in queued:
                 waiter.wake()
 
-    def reconcile(self, vm: str, record: JobRecord) -> None:
+    def reconcile(self, key: Key, record: Record) -> None:
         """Schedule the removal of this session's entries in ``record`` that no caller owns.
 
         A ticket can reappear if the store loses an acknowledged end, or receives a commit twice.
@@ -252,14 +250,13 @@ class ClientState:
         if session is None:
             return
         for ticket in record.tickets_of(session.id):
-            if not (self.cleanup.is_tracked(vm, ticket.id) or self.holdings.find(vm, ticket.id)):
-                # The job of a bound place may still exist. Detaching an unbound place removes it.
-                detaches = record.is_resource or ticket.id in session.detached_tickets
+            if not (self.cleanup.is_tracked(key, ticket.id) or self.holdings.find(key, ticket.id)):
+                detaches = record.detaches_untracked or ticket.id in session.detached_tickets
                 # `stays`: the ticket's async job outlives its owner's session.
-                self.schedule_cleanup(vm, ticket.id, detaches=detaches, may_orphan=ticket.stays)
+                self.schedule_cleanup(key, ticket.id, detaches=detaches, may_orphan=ticket.stays)
                 self.cleanup.request_interrupt()
         # A notice tells a waiter that it was evicted. Remove those that no begin call will read.
         for notice in record.evicted:
-            if notice.session == session.id and not self.cleanup.is_tracked(vm, notice.ticket):
-                self.schedule_cleanup(vm, notice.ticket)
+            if notice.session == session.id and not self.cleanup.is_tracked(key, notice.ticket):
+                self.schedule_cleanup(key, notice.ticket)
                 self.cleanup.request_interrupt()

@@ -1,9 +1,4 @@
-"""The jobs that a client holds, and the notifications when one is lost or asked to abort.
-
-*Housekeeping* is the client's background cleanup loop. A *step* is a nested job of an async
-(long-running) job. To *detach* an async job is to give it up without ending it. A *ticket* is a
-job's entry in the VM's *record* in the store. To *evict* a job is to remove that entry by force.
-"""
+"""The jobs that a client holds, and the notifications when one is lost or asked to abort."""
 
 from __future__ import annotations
 
@@ -14,145 +9,11 @@ from functools import partial
 
 from distjob.hooks import Ended, How, Lost
 from distjob.protocol.effects import Clock, Signal
-from distjob.protocol.state.limited import Limited
+from distjob.protocol.state.held import HeldJob
 from distjob.protocol.state.outbox import Outbox
-from distjob.protocol.state.session import Session
-from distjob.rules.binding import Binding, binding_of
-from distjob.rules.fence import Fence, fence_of
-from distjob.rules.jobs import Job
-from distjob.rules.messages import job_name
-from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Progress
-
-
-class HeldJob:
-    """A granted job: the state behind a lease. All times are on the local monotonic clock."""
-
-    __slots__ = (
-        "_fence",
-        "abort",
-        "abort_callbacks",
-        "binding",
-        "detaches",
-        "detaches_on_error",
-        "end_note",
-        "ended",
-        "error",
-        "evicted",
-        "granted_at",
-        "hold_until",
-        "limited",
-        "loss_callbacks",
-        "loss_cause",
-        "pending_progress",
-        "phase",
-        "place_of",
-        "progress",
-        "progress_due",
-        "session",
-        "ticket",
-        "token",
-        "used",
-        "vm",
-        "watchers",
-    )
-
-    def __init__(  # noqa: PLR0917  there is only one caller
-        self,
-        vm: str,
-        holder: Holder,
-        record: JobRecord,
-        session: Session,
-        granted_at: float,
-        adopted: bool = False,
-    ) -> None:
-        self.vm = vm
-        self.ticket = holder.ticket
-        self.token = holder.token
-        self._fence: Fence | JobRecord = record
-        """The record of the grant, until `fence` replaces it with the result."""
-        self.session = session
-        self.granted_at = granted_at
-        self.ended = False
-        """The holder has started to end or detach the job."""
-        self.error = ""
-        """How the holder's work has failed, such as the type of an exception, or empty."""
-        self.end_note = ""
-        """For the history: what was unusual about the job's end, or empty."""
-        self.detaches = adopted
-        """Background cleanup detaches the job instead of ending it."""
-        self.detaches_on_error: bool | None = None
-        """Whether an exception in the lease's block detaches the job; None if its type decides."""
-        self.hold_until = math.inf
-        """The hold limit: when the job is lost even though its session is alive."""
-        self.loss_cause: How | None = None
-        """How the job was lost; None until the loss has been reported."""
-        self.evicted = False
-        """The job was removed from the record while its session was alive."""
-        self.loss_callbacks: tuple[Callable[[], None], ...] = ()
-        self.abort_callbacks: tuple[Callable[[AbortRequest], None], ...] = ()
-        self.watchers: tuple[Signal, ...] = ()
-        """Signals to set when the job is lost, ends, or is asked to abort."""
-        self.used = False
-        """Whether the owner of an async job has changed it or begun a step.
-
-        If so, and the job may outlive its owner, a garbage-collected lease detaches the job.
-        """
-        self.phase = ""
-        self.progress: Progress | None = None
-        self.abort: AbortRequest | None = None
-        self.pending_progress: Progress | None = None
-        """Progress that has not been written to the store yet."""
-        self.progress_due = 0.0
-        """The earliest time for the next write of progress."""
-        self.limited: Limited | None = None
-        """The places that the job needs, if it or its async job was begun with limits."""
-        self.place_of: Limited | None = None
-        """For such a place, the jobs that need it."""
-        self.binding: Binding | None = None
-        """For an adopted job, what its record says about its places."""
-        if isinstance(holder, AsyncHolder):
-            self.binding = binding_of(holder) if adopted else None
-            self.phase, self.progress, self.abort = holder.phase, holder.progress, holder.abort
-
-    @property
-    def fence(self) -> Fence:
-        """The job's fence. It is computed on first use, because many jobs never need it."""
-        fence = self._fence
-        if not isinstance(fence, Fence):
-            fence = self._fence = fence_of(fence, self.ticket.id)
-        return fence
-
-    @property
-    def is_async(self) -> bool:
-        """Whether this is an async job."""
-        return self.ticket.job is Job.ASYNC
-
-    @property
-    def may_orphan(self) -> bool:
-        """Whether the job stays in the record, without an owner, when its session ends."""
-        return self.ticket.stays
-
-    @property
-    def deadline(self) -> float:
-        """The time until which the job is certain to be held without another renewal."""
-        own = min(self.session.deadline, self.hold_until)
-        return own if self.limited is None else min(own, self.limited.deadline)
-
-    def is_valid(self, now: float) -> bool:
-        """Return whether the job is certain to be held at ``now``."""
-        return (
-            not self.ended
-            and not self.evicted
-            and now < self.hold_until
-            and self.session.is_valid(now)
-            and (self.limited is None or self.limited.lost_place(now) is None)
-        )
-
-    def wake_watchers(self) -> None:
-        """Set all signals in `watchers`."""
-        for signal in self.watchers:
-            signal.set()
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
+from distjob.rules.ticket import Progress
 
 
 class Holdings:
@@ -165,9 +26,9 @@ class Holdings:
         self._clock = clock
         self._housekeeping_wakeup = housekeeping_wakeup
         self._outbox = outbox
-        self.by_vm: dict[str, tuple[HeldJob, ...]] = {}
+        self.by_key: dict[Key, tuple[HeldJob, ...]] = {}
         """The jobs of each VM, usually one. A dict for each VM would take four times the memory."""
-        self.needs_read: set[str] = set()
+        self.needs_read: set[Key] = set()
         """VMs whose record must be read: a job there may have been evicted or asked to abort."""
         self.with_pending_progress: set[HeldJob] = set()
         """Async jobs whose progress has not been written yet."""
@@ -176,26 +37,26 @@ class Holdings:
         self.dropped: deque[HeldJob] = deque()
         """Jobs to end because their lease was garbage-collected. Any thread appends, unlocked."""
         self.to_review: deque[HeldJob] = deque()
-        """Jobs with limits that may be gone, or may have lost a place. Any thread appends."""
+        """Jobs for which `Dependency.review` is due. Any thread appends, unlocked."""
 
     def jobs(self) -> list[HeldJob]:
         """Return the jobs of all VMs."""
-        return [held for jobs in self.by_vm.values() for held in jobs]
+        return [held for jobs in self.by_key.values() for held in jobs]
 
     def being_ended(self) -> list[HeldJob]:
         """Return the jobs whose end has started and has not been answered yet."""
         return [held for held in self.jobs() if held.ended]
 
-    def find(self, vm: str, ticket_id: str) -> HeldJob | None:
+    def find(self, key: Key, ticket_id: str) -> HeldJob | None:
         """Return the job of a ticket, or None if it is not held."""
-        for held in self.by_vm.get(vm, ()):
+        for held in self.by_key.get(key, ()):
             if held.ticket.id == ticket_id:
                 return held
         return None
 
     def add(self, held: HeldJob) -> None:
         """Start to track a granted job."""
-        self.by_vm[held.vm] = (*self.by_vm.get(held.vm, ()), held)
+        self.by_key[held.key] = (*self.by_key.get(held.key, ()), held)
         if not self._pushed:  # the client must now poll for evictions and abort requests
             self._housekeeping_wakeup.set()
 
@@ -206,9 +67,9 @@ class Holdings:
             if held.watchers:
                 held.wake_watchers()
 
-    def abandon(self, vm: str, ticket_id: str) -> HeldJob | None:
+    def abandon(self, key: Key, ticket_id: str) -> HeldJob | None:
         """Mark a ticket's job as ended and stop tracking it. Return the job if it was held."""
-        held = self.find(vm, ticket_id)
+        held = self.find(key, ticket_id)
         if held is None or held.ended:
             return None
         held.ended = True
@@ -216,18 +77,19 @@ class Holdings:
         return held
 
     def emit_ended(self, held: HeldJob, ended_at: float) -> None:
-        """Report a job that was ended or abandoned to the history and the hooks.
+        """Report a job that was ended or abandoned to the extensions and the hooks.
 
-        ``ended_at`` precedes the commit of the end, so that the entry never overlaps the next one.
+        ``ended_at`` precedes the commit of the end, so that the job never seems to overlap the
+        next.
         """
-        if self._outbox.history is not None:
-            self._outbox.history.add_ended(held, ended_at)
+        for extension in self._outbox.extensions:
+            extension.job_ended(held, ended_at)
         if not self._outbox.has_hooks:
             return
-        job, seconds = job_name(held.ticket), self._clock.monotonic() - held.granted_at
+        job, seconds = held.name, self._clock.monotonic() - held.granted_at
         self._outbox.emit(
             Ended(
-                vm=held.vm,
+                **held.key.fields,
                 job=job,
                 ticket=held.ticket.id,
                 api=str(held.ticket.api),
@@ -247,12 +109,12 @@ class Holdings:
         held.loss_callbacks = ()
         held.wake_watchers()
         self._outbox.callback_wakeup.set()
-        if self._outbox.history is not None:
-            self._outbox.history.add_lost(held, reason, cause)
+        for extension in self._outbox.extensions:
+            extension.job_lost(held, reason, cause)
         self._outbox.emit(
             Lost(
-                vm=held.vm,
-                job=job_name(held.ticket),
+                **held.key.fields,
+                job=held.name,
                 ticket=held.ticket.id,
                 api=str(held.ticket.api),
                 controller=held.ticket.owner.controller,
@@ -275,12 +137,12 @@ class Holdings:
         else:
             held.evicted = True
             self.mark_lost(held, "the job was taken away by force", "force")
-        held.wake_watchers()  # also if the loss was reported earlier: the places are released now
+        held.wake_watchers()  # also if the loss was reported earlier: a dependency is released now
 
     def lose_all(self, reason: str, cause: How) -> None:
         """Report all jobs as lost, except those being ended: their end call reports the outcome."""
         lost = self.jobs()
-        self.by_vm.clear()
+        self.by_key.clear()
         self.needs_read.clear()
         self.with_pending_progress.clear()
         for held in lost:
@@ -289,9 +151,9 @@ class Holdings:
             else:
                 self.mark_lost(held, reason, cause)
 
-    def apply_record(self, vm: str, record: JobRecord, version: int) -> None:
-        """Compare the jobs held on ``vm`` with a record; report evictions and abort requests."""
-        for held in self.by_vm.get(vm, ()):
+    def apply_record(self, key: Key, record: Record, version: int) -> None:
+        """Compare the jobs held on ``key`` with a record; report evictions and abort requests."""
+        for held in self.by_key.get(key, ()):
             # A job's token is the version of the record that granted it.
             if held.token >= version or held.ended:
                 continue  # the record is no newer than the grant, or the end call reports a loss
@@ -305,20 +167,20 @@ class Holdings:
                 held.wake_watchers()
                 self._outbox.callback_wakeup.set()
 
-    def request_read(self, vm: str, *, always: bool = False) -> None:
-        """Make housekeeping read the record of ``vm`` if a job is held there, or ``always``."""
-        if always or vm in self.by_vm:
-            self.needs_read.add(vm)
+    def request_read(self, key: Key, *, always: bool = False) -> None:
+        """Make housekeeping read the record of ``key`` if a job is held there, or ``always``."""
+        if always or key in self.by_key:
+            self.needs_read.add(key)
             self._housekeeping_wakeup.set()
 
     def request_read_all(self) -> None:
         """Make housekeeping read the record of every held job, after a possible message loss."""
-        for vm in self.by_vm:
-            self.request_read(vm)
+        for key in self.by_key:
+            self.request_read(key)
 
-    def start_read(self, vm: str) -> None:
-        """Clear the read request for ``vm``. A request made during the read stays pending."""
-        self.needs_read.discard(vm)
+    def start_read(self, key: Key) -> None:
+        """Clear the read request for ``key``. A request made during the read stays pending."""
+        self.needs_read.discard(key)
 
     def queue_progress(self, held: HeldJob, progress: Progress) -> None:
         """Set a job's progress locally, and have housekeeping write it when it is due."""
@@ -355,13 +217,13 @@ class Holdings:
 
     def _untrack(self, held: HeldJob) -> bool:
         """Remove the job from all collections. Return whether it was tracked."""
-        jobs = self.by_vm.get(held.vm, ())
+        jobs = self.by_key.get(held.key, ())
         if held not in jobs:
             return False
         if len(jobs) > 1:
-            self.by_vm[held.vm] = tuple(other for other in jobs if other is not held)
+            self.by_key[held.key] = tuple(other for other in jobs if other is not held)
         else:
-            del self.by_vm[held.vm]
-            self.needs_read.discard(held.vm)
+            del self.by_key[held.key]
+            self.needs_read.discard(held.key)
         self.with_pending_progress.discard(held)
         return True

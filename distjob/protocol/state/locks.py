@@ -1,7 +1,8 @@
 """Coordination between the concurrent operations of one client.
 
-`VMLocks` keeps them from conflicting with each other on a VM's record. `SharedRuns` lets several
-operations share one request to the store. Both classes are optimizations, not needed for safety.
+`RecordLocks` keeps them from conflicting with each other on a VM's record. `SharedRuns` lets
+several operations share one request to the store. Both classes are optimizations, not needed for
+safety.
 
 A signal handler can interrupt an operation before it has cleaned up. Both classes therefore refer
 to the operation weakly, and treat it as finished once it has been garbage-collected.
@@ -14,6 +15,7 @@ from typing import Any
 from weakref import ref
 
 from distjob.protocol.effects import Signal
+from distjob.rules.keys import Key
 
 
 class LockTimeout(Exception):
@@ -26,60 +28,60 @@ class LockToken:
     __slots__ = ("__weakref__",)
 
 
-class VMLocks:
-    """One client-local FIFO lock for each VM."""
+class RecordLocks:
+    """One client-local FIFO lock for each record."""
 
     def __init__(self, new_signal: Callable[[], Signal]) -> None:
         self._new_signal = new_signal
-        self._locks: dict[str, tuple[ref[LockToken], list[tuple[ref[LockToken], Signal]]]] = {}
-        """By VM, the lock's owner and its queue. An owner that had to wait is still queued."""
+        self._locks: dict[Key, tuple[ref[LockToken], list[tuple[ref[LockToken], Signal]]]] = {}
+        """By key, the lock's owner and its queue. An owner that had to wait is still queued."""
 
-    def __contains__(self, vm: object) -> bool:
-        return vm in self._locks
+    def __contains__(self, key: object) -> bool:
+        return key in self._locks
 
-    def locked_vms(self) -> list[str]:
-        """Return the VMs whose lock has a live owner."""
-        return [vm for vm, (owner, _) in self._locks.items() if owner() is not None]
+    def locked_keys(self) -> list[Key]:
+        """Return the keys whose lock has a live owner."""
+        return [key for key, (owner, _) in self._locks.items() if owner() is not None]
 
-    def acquire(self, vm: str, token: LockToken) -> Signal | None:
+    def acquire(self, key: Key, token: LockToken) -> Signal | None:
         """Take the lock and return None, or join its queue and return a signal to wait for.
 
         The caller must call `release` in both cases.
         """
-        if vm in self._locks and self._locks[vm][0]() is None:
-            self._pass_on(vm)
-        if vm not in self._locks:
-            self._locks[vm] = ref(token), []
+        if key in self._locks and self._locks[key][0]() is None:
+            self._pass_on(key)
+        if key not in self._locks:
+            self._locks[key] = ref(token), []
             return None
         signal = self._new_signal()
-        self._locks[vm][1].append((ref(token), signal))
+        self._locks[key][1].append((ref(token), signal))
         return signal
 
-    def is_owner(self, vm: str, token: LockToken) -> bool:
-        """Return whether ``token`` owns the lock of ``vm``."""
-        return vm in self._locks and self._locks[vm][0]() is token
+    def is_owner(self, key: Key, token: LockToken) -> bool:
+        """Return whether ``token`` owns the lock of ``key``."""
+        return key in self._locks and self._locks[key][0]() is token
 
-    def release(self, vm: str, token: LockToken) -> None:
+    def release(self, key: Key, token: LockToken) -> None:
         """Release the lock, or leave its queue. Safe to call twice."""
-        if vm not in self._locks:
+        if key not in self._locks:
             return
-        owner, queue = self._locks[vm]
+        owner, queue = self._locks[key]
         if owner() is token or owner() is None:
-            self._pass_on(vm)
+            self._pass_on(key)
         else:
-            self._locks[vm] = owner, [entry for entry in queue if entry[0]() is not token]
+            self._locks[key] = owner, [entry for entry in queue if entry[0]() is not token]
 
-    def _pass_on(self, vm: str) -> None:
+    def _pass_on(self, key: Key) -> None:
         """Give the lock to the next live operation. If interrupted, the next call continues."""
-        owner, queue = self._locks[vm]
+        owner, queue = self._locks[key]
         while queue:
             first, signal = queue[0]
             if first is not owner and first() is not None:
                 signal.set()
-                self._locks[vm] = first, queue
+                self._locks[key] = first, queue
                 return
             del queue[0]
-        del self._locks[vm]
+        del self._locks[key]
 
 
 class SharedRun:

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-import msgspec
-
 from distjob.hooks import Event, Evicted, Fate
 from distjob.protocol.effects import Clock, Signal
-from distjob.protocol.state.cleanup import SWEEPER
-from distjob.protocol.state.history import HistoryBuffer
-from distjob.rules.messages import job_name
-from distjob.rules.reserved import MIN_KEY_CHARS, RESOURCES
+from distjob.protocol.state.extension import Extension
+from distjob.rules.keys import Key
 from distjob.rules.ticket import Ticket
+from distjob.rules.vm import SWEEPER
 
 
 class Outbox:
@@ -31,22 +28,18 @@ class Outbox:
         self.callbacks: list[Callable[[], None]] = []
         self.callback_wakeup = callback_wakeup
         """Set when the callback loop has work."""
-        self.history: HistoryBuffer | None = None
-        """The entries for the history loop; None without the ``history`` setting."""
+        self.extensions: tuple[Extension, ...] = ()
+        """The features that observe this client."""
 
     def emit(self, event: Event) -> None:
         """Queue an event. Without hooks, queue only those that are logged as warnings (``grave``).
 
-        Events about `SWEEPER` are dropped. It is a reserved VM name, whose job only elects the
-        client that cleans up after expired sessions. An event about a resource gets the resource's
-        name in place of its store key.
+        Events about `SWEEPER` are dropped, because it is not a user's VM.
         """
-        if (self.has_hooks or event.grave) and (key := getattr(event, "vm", "")) != SWEEPER:
-            if len(key) >= MIN_KEY_CHARS and (name := RESOURCES.name_of(key)):
-                event = msgspec.structs.replace(event, vm=name, resource=True)
+        if (self.has_hooks or event.grave) and getattr(event, "vm", "") != SWEEPER.name:
             self.events.append(event)
 
-    def emit_evicted(self, vm: str, ticket: Ticket, since: float, token: int, how: Fate) -> None:
+    def emit_evicted(self, key: Key, ticket: Ticket, since: float, token: int, how: Fate) -> None:
         """Queue the event that this client has removed another client's job or request.
 
         ``how`` is "orphaned" for an async job that stays in the record and has only lost its owner.
@@ -56,8 +49,8 @@ class Outbox:
         seconds = max(0.0, self._clock.wall() - since)
         self.emit(
             Evicted(
-                vm=vm,
-                job=job_name(ticket),
+                **key.fields,
+                job=key.kind.job_name(ticket),
                 token=token,
                 ticket=ticket.id,
                 api=str(ticket.api),

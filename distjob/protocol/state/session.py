@@ -11,6 +11,7 @@ from math import inf
 
 from distjob.hooks import How
 from distjob.protocol.effects import Signal
+from distjob.rules.keys import Key, Kind
 from distjob.store import Renewal
 
 MARGIN = 0.1
@@ -61,8 +62,8 @@ class Session:
         """Number of consecutive failed renewals."""
         self.error_suffix = ""
         """``": <error>"`` if the last renewal failed, otherwise empty. Appended to messages."""
-        self.in_doubt: dict[str, int] = {}
-        """VMs with a commit whose outcome is unknown, and the sequence number of that commit."""
+        self.in_doubt: dict[Key[Kind], int] = {}
+        """Keys with a commit whose outcome is unknown, and the sequence number of that commit."""
         self.in_doubt_count = 0
         """Number of commits that have been in doubt since the session was opened."""
         self.detached_tickets: deque[str] = deque(maxlen=1000)
@@ -102,11 +103,6 @@ class Session:
         """Schedule an immediate renewal to find out whether the session has ended."""
         self.suspected_at, self.next_renewal = now, min(now, self.next_renewal)
 
-    def shorten_interval(self, seconds: float) -> None:
-        """Lower the renewal interval to ``seconds``, starting with the next renewal."""
-        self.next_renewal -= self.interval - seconds
-        self.interval = seconds
-
     def mark_ended(self, now: float, reason: str, cause: How) -> None:
         """Record that the session has ended, and why."""
         self.alive = False
@@ -132,14 +128,14 @@ class Session:
         """Return whether the session is certain to be alive at ``now``."""
         return self.alive and now < self.deadline
 
-    def mark_in_doubt(self, vm: str) -> None:
-        """Record that a commit for ``vm`` was sent and its outcome is unknown."""
+    def mark_in_doubt(self, key: Key[Kind]) -> None:
+        """Record that a commit for ``key`` was sent and its outcome is unknown."""
         self.in_doubt_count += 1
-        self.in_doubt[vm] = self.in_doubt_count
+        self.in_doubt[key] = self.in_doubt_count
 
     def mark_settled(self, up_to: int) -> None:
         """Forget the in-doubt commits whose sequence number is at most ``up_to``."""
-        self.in_doubt = {vm: number for vm, number in self.in_doubt.items() if number > up_to}
+        self.in_doubt = {key: number for key, number in self.in_doubt.items() if number > up_to}
 
     def next_ticket_id(self) -> str:
         """Return a ticket id that has never been used."""
@@ -174,6 +170,13 @@ class Sessions:
         """Forget a lost session that has been closed in the store."""
         if session in self.lost:  # newer losses may have pushed it out of the deque
             self.lost.remove(session)
+
+    def renew_every(self, session: Session, seconds: float) -> None:
+        """Lower the renewal interval of ``session`` to ``seconds``, from the next renewal on."""
+        if seconds < session.interval:
+            session.next_renewal -= session.interval - seconds
+            session.interval = seconds
+            self.keepalive_wakeup.set()
 
     def note_open_failed(self, error: str) -> None:
         """Remember why a new session could not be opened."""

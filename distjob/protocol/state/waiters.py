@@ -1,8 +1,7 @@
 """The begin calls of one client that wait in a queue, and which of them receives wake-ups.
 
 Only one operation of a client receives the session's messages at a time, and it dispatches them for
-all. The receiver is normally a waiter; if there is none, it is housekeeping, the client's
-background cleanup loop. A *wake-up* is the store's message that a VM's record has changed.
+all. The receiver is normally a waiter; if there is none, it is housekeeping.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from math import inf
 
 from distjob.protocol.effects import Clock, Signal
 from distjob.rules.delays import DelayLog
+from distjob.rules.keys import Key
 
 HOUSEKEEPING = object()
 """The value of `Waiters.receiver` while the housekeeping loop receives."""
@@ -75,8 +75,8 @@ class Waiters:
         self._clock = clock
         self._new_signal = new_signal
         self._housekeeping_wakeup = housekeeping_wakeup
-        self.by_vm: dict[str, dict[str, Waiter]] = {}
-        """The waiters by VM and ticket id."""
+        self.by_key: dict[Key, dict[str, Waiter]] = {}
+        """The waiters by key and ticket id."""
         self.receiver: Waiter | object | None = None
         """The current receiver: a waiter, `HOUSEKEEPING` or None. The receiver sets it itself."""
         self.receive_stopped_at = clock.monotonic()
@@ -107,34 +107,34 @@ class Waiters:
             self._unchecked_until = -inf
             self._housekeeping_wakeup.set()
 
-    def register(self, vm: str, ticket_id: str) -> Waiter:
+    def register(self, key: Key, ticket_id: str) -> Waiter:
         """Return the waiter of a ticket, creating it if necessary.
 
         Register before the commit that joins the queue: a wake-up can arrive before the reply.
         """
-        waiters = self.by_vm.setdefault(vm, {})
+        waiters = self.by_key.setdefault(key, {})
         if ticket_id not in waiters:
             waiters[ticket_id] = Waiter(ticket_id, self._new_signal())
         return waiters[ticket_id]
 
-    def unregister(self, vm: str, ticket_id: str, *, retry: bool = False) -> None:
+    def unregister(self, key: Key, ticket_id: str, *, retry: bool = False) -> None:
         """Remove a waiter, and pass its pending read and its receiver role to another one.
 
         ``retry`` means that an earlier call of this method was interrupted at an unknown point.
         """
-        waiters = self.by_vm.get(vm)
+        waiters = self.by_key.get(key)
         if waiters is None and not retry:
             return
         removed = waiters and waiters.pop(ticket_id, None)
         if not waiters:
-            self.by_vm.pop(vm, None)
+            self.by_key.pop(key, None)
         elif removed.needs_read if removed else retry:  # an interrupted call may have lost a read
-            self.request_read(vm)
+            self.request_read(key)
         self.ensure_receiver()
 
-    def request_read(self, vm: str) -> None:
-        """Make one waiter for ``vm`` read the record on behalf of all of them."""
-        for waiter in self.by_vm.get(vm, {}).values():
+    def request_read(self, key: Key) -> None:
+        """Make one waiter for ``key`` read the record on behalf of all of them."""
+        for waiter in self.by_key.get(key, {}).values():
             waiter.request_read()
             return
 
@@ -147,10 +147,10 @@ class Waiters:
         """If there is no receiver, wake a waiter to take over, or else the housekeeping loop."""
         if self.receiver is not None:
             return
-        if self.by_vm:
+        if self.by_key:
             self._all()[0].wake()
         else:
             self._housekeeping_wakeup.set()
 
     def _all(self) -> list[Waiter]:
-        return [waiter for waiters in self.by_vm.values() for waiter in waiters.values()]
+        return [waiter for waiters in self.by_key.values() for waiter in waiters.values()]

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from distjob.protocol.begin import JobSpec, adopt, begin, begin_now
+from distjob.protocol.begin import begin, begin_now
 from distjob.protocol.effects import Effect, Op
+from distjob.protocol.requests import Request
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.store import Event, Missed
 
@@ -130,13 +131,13 @@ class BaseHost:
         return events
 
 
-def acquire(state: ClientState, vm: str, spec: JobSpec, wait: float | None) -> Op[HeldJob | None]:
+def acquire(state: ClientState, vm: str, spec: Request, wait: float | None) -> Op[HeldJob | None]:
     """Begin or adopt the job that ``spec`` describes, with the operation a real client would use.
 
     ``wait`` is the timeout in seconds. If it is None, the result is None when the VM is busy.
     """
     if spec.adopts:
-        return (yield from adopt(state, vm, spec))
+        return (yield from begin(state, vm, spec, None))
     if wait is None:
         return (yield from begin_now(state, vm, spec))
     return (yield from begin(state, vm, spec, wait))

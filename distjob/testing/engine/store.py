@@ -46,12 +46,12 @@ class SimServer(MemoryServer):
         match request:
             case Commit() | Append() if self.settled_since(request.author, settle_count):
                 return Settled()
-            case Commit(vm, expected, value, author, wake):
-                return self.commit(vm, expected, value, author, wake)
-            case Append(vm, entry, author):
-                return self.append(vm, entry, author)
-            case Read(vm):
-                return self.read(vm)
+            case Commit(key, expected, value, author, wake):
+                return self.commit(key.stored, expected, value, author, wake)
+            case Append(key, entry, author):
+                return self.append(key.stored, entry, author)
+            case Read(key):
+                return self.read(key.stored)
             case Scan():
                 return self.scan()
             case Remaining(sessions):

@@ -29,7 +29,9 @@ from __future__ import annotations
 from typing import NoReturn
 
 from distjob.errors import DistjobError, JobTimeout
+from distjob.rules.keys import Key
 from distjob.rules.ticket import AsyncHolder
+from distjob.rules.vm import VM
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.engine.model import ModelRecord, ModelTicket
 from distjob.testing.engine.store import SimServer
@@ -276,10 +278,10 @@ class Checker:
         for controller in self._scheduler.controllers:
             state = controller.state
             remaining = (
-                state.waiting.by_vm,
+                state.waiting.by_key,
                 state.cleanup.pending,
-                state.holdings.by_vm,
-                state.locks.locked_vms(),
+                state.holdings.by_key,
+                state.locks.locked_keys(),
             )
             if controller.up and any(remaining):
                 message = f"controller {controller.name} still has {remaining}"
@@ -345,6 +347,7 @@ def _is_tracked(controller: Controller, vm: str, ticket_id: str, call: BeginCall
     state = controller.state
     assert state.session is not None
     # `in_doubt` has the VMs with a commit whose outcome the client does not know yet.
-    if vm in state.session.in_doubt or (vm, ticket_id) in state.cleanup.pending:
+    key = Key(VM, vm)
+    if key in state.session.in_doubt or (key, ticket_id) in state.cleanup.pending:
         return True
     return any(held.ticket.id == ticket_id for held in state.holdings.being_ended())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distjob.protocol.begin import JobSpec
+from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.state import HeldJob
 from distjob.testing.engine.model import slots_of
 from distjob.testing.explore.steps import Controller
@@ -17,7 +17,9 @@ from distjob.testing.explore.steps import Controller
 class BeginCall:
     """A call that begins or adopts a job. Its name is stored in the ticket's ``api`` field."""
 
-    def __init__(self, name: str, controller: Controller, vm: str, spec: JobSpec) -> None:
+    def __init__(
+        self, name: str, controller: Controller, vm: str, spec: JobRequest | AdoptRequest
+    ) -> None:
         self.name = name
         self.controller = controller
         self.vm = vm
@@ -65,7 +67,9 @@ class History:
         self.wiped_sessions: frozenset[str] = frozenset()
         """The sessions that the store lost together with its data."""
 
-    def add_begin(self, controller: Controller, vm: str, spec: JobSpec) -> BeginCall:
+    def add_begin(
+        self, controller: Controller, vm: str, spec: JobRequest | AdoptRequest
+    ) -> BeginCall:
         """Record a begin call.
 
         Calls are numbered per controller, so a call's name does not depend on the interleaving.

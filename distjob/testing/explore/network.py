@@ -87,11 +87,13 @@ class Network:
         reply = self.server.execute(effect, request.settle_count)
         match effect:
             case Commit() if isinstance(reply, Committed):
-                self.checker.committed(effect.vm, effect.author, reply.version, effect.value)
+                self.checker.committed(
+                    effect.key.stored, effect.author, reply.version, effect.value
+                )
                 for session in sorted(effect.wake):
                     self._send_events(session)
             case Append() if isinstance(reply, Versioned) and reply.value is not None:
-                self.checker.appended(effect.vm, effect.author, reply.value)
+                self.checker.appended(effect.key.stored, effect.author, reply.value)
             case OpenSession():
                 self.checker.history.session_hosts[reply] = controller
             case CloseSession() if self.reports_expiry:
@@ -157,7 +159,7 @@ class Network:
                 continue
             write.checked_at = self.changes
             effect = write.request.payload
-            version = server.read(effect.vm).version
+            version = server.read(effect.key.stored).version
             # An append wakes no session and succeeds at any version.
             wake, expected = getattr(effect, "wake", ()), getattr(effect, "expected", version)
             all_alive = all(server.alive(session) for session in (effect.author, *wake))

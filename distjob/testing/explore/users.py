@@ -16,10 +16,10 @@ from typing import Any
 from distjob.errors import DistjobError
 from distjob.protocol import admin, async_job
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.requests import AdoptRequest, JobRequest
+from distjob.protocol.retry import GRACE
 from distjob.protocol.status import status
-from distjob.protocol.update import GRACE
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
 from distjob.testing.engine.errors import Cancelled
 from distjob.testing.engine.host import acquire
@@ -84,16 +84,17 @@ class User:
                 expected = (*expected, "LeaseLost", "NotOwner", "WrongJob")
         elif kind:
             job = Job.ASYNC
-        spec = JobSpec(
+        spec: JobRequest | AdoptRequest = JobRequest(
             "",  # `add_begin` fills in the call's name.
             job=job,
             agent=agent,
             kind=kind,
             parent=parent_id,
             on_owner_loss=on_owner_loss,
-            adopts=adopts,
             hold=hold_limit,
         )
+        if adopts:
+            spec = AdoptRequest("", kind=kind, hold=hold_limit)
         call = self._history.add_begin(self.controller, vm, spec)
         op = acquire(self.state, vm, call.spec, wait)
         try:

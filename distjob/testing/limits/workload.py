@@ -28,8 +28,8 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from distjob.protocol.status import JobStatus
-from distjob.rules.history import History
+from distjob.history.rules import History
+from distjob.rules.status import JobStatus
 
 T = TypeVar("T")
 Entry: TypeAlias = dict[str, Any]

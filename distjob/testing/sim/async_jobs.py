@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError, LeaseLost
 from distjob.protocol import admin, async_job
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op
-from distjob.protocol.status import JobStatus, VMStatus, status
-from distjob.protocol.update import GRACE
+from distjob.protocol.requests import AdoptRequest, JobRequest
+from distjob.protocol.retry import GRACE
+from distjob.protocol.status import status
 from distjob.rules.jobs import PLAIN_JOBS, AsyncJob, Job, mask_of
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.testing.engine.errors import Cancelled
 from distjob.testing.sim.faults import maybe_disrupt_owner
@@ -133,8 +134,8 @@ class AsyncJobWorker(Worker):
 
     def _start_nested_job(self, parent: Lease) -> Op[None]:
         """Run a nested job of ``parent``, either in this task or in a new one."""
-        ticket, vm = parent.held.ticket, parent.held.vm
-        spec = JobSpec(
+        ticket, vm = parent.held.ticket, parent.held.key.name
+        spec = JobRequest(
             "",
             job=Job.ASYNC_NESTED,
             kind=ticket.kind,
@@ -149,7 +150,7 @@ class AsyncJobWorker(Worker):
             op = worker.run_nested_job(vm, spec, wait)
             worker.task = self.machine.spawn(f"n{self.sim.steps}", op)
 
-    def run_nested_job(self, vm: str, spec: JobSpec, wait: float) -> Op[None]:
+    def run_nested_job(self, vm: str, spec: JobRequest | AdoptRequest, wait: float) -> Op[None]:
         """Begin a nested job, write to the guarded resource twice, and end the job."""
         lease = yield from self.begin(vm, spec, wait)
         if lease:
@@ -190,7 +191,7 @@ class AsyncJobWorker(Worker):
 
         ``target`` is the ticket (request) id of the job's last owner, or empty for any job.
         """
-        spec = JobSpec("", job=Job.ASYNC, kind=kind, adopts=True, last_ticket=target)
+        spec = AdoptRequest("", kind=kind, last_ticket=target)
         lease = yield from self.begin(vm, spec, None)
         if lease:
             yield from self.hold(lease)

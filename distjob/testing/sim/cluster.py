@@ -5,7 +5,7 @@ A controller is a process that uses a client. A ticket is one request for a job,
 
 from __future__ import annotations
 
-from distjob.rules.history import HistorySettings
+from distjob.history.rules import HistorySettings
 from distjob.testing.engine.store import SimServer
 from distjob.testing.sim.machine import Machine
 from distjob.testing.sim.profiles import Profile

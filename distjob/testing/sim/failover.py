@@ -27,7 +27,7 @@ from typing import Any
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.protocol import lease as lease_ops
 from distjob.protocol.async_job import detach_job
-from distjob.protocol.begin import JobSpec, begin
+from distjob.protocol.begin import begin
 from distjob.protocol.effects import (
     Append,
     Commit,
@@ -40,10 +40,12 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
+from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.state import HeldJob
 from distjob.rules.codec import decode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
-from distjob.rules.pause import due
+from distjob.rules.keys import Key
+from distjob.rules.vm import VM
 from distjob.store import Committed, Marked, Paused, Recovered, Settled
 from distjob.testing.engine.host import acquire
 from distjob.testing.engine.store import SimServer
@@ -65,12 +67,12 @@ MAX_GRANT_DELAY = 1.5
 
 _BACKUP: dict[str, Any] = {"job": Job.ASYNC, "kind": AsyncJob.BACKUP}
 _SPECS = (
-    *(JobSpec("sync", job=job) for job in (Job.MODIFY, Job.QUERY, Job.QUERY)),
-    JobSpec("agent", agent=AgentJob.QUERY),
-    JobSpec("both", job=Job.QUERY, agent=AgentJob.QUERY),
-    JobSpec("async", **_BACKUP),
-    JobSpec("orphaning", on_owner_loss=OnOwnerLoss.ORPHAN, **_BACKUP),
-    JobSpec("adopt", adopts=True, **_BACKUP),
+    *(JobRequest("sync", job=job) for job in (Job.MODIFY, Job.QUERY, Job.QUERY)),
+    JobRequest("agent", agent=AgentJob.QUERY),
+    JobRequest("both", job=Job.QUERY, agent=AgentJob.QUERY),
+    JobRequest("async", **_BACKUP),
+    JobRequest("orphaning", on_owner_loss=OnOwnerLoss.ORPHAN, **_BACKUP),
+    AdoptRequest("adopt", kind=AsyncJob.BACKUP),
 )
 """The jobs from which users choose."""
 
@@ -260,7 +262,7 @@ class FailoverSimulation(Simulation):
         rng, state = self.rng, machine.state
         self._held[held] = machine
         self.stats["granted"] += 1
-        self.log(machine.name, f"holds {held.ticket.id} of {held.vm}")
+        self.log(machine.name, f"holds {held.ticket.id} of {held.key.name}")
         epoch = self.network.epoch
         # A failover may lose a grant made during a stall. Hold it longer to provoke an overlap.
         longest = 4 * self.ttl if self.network.stalled_replica else 2 * self.ttl
@@ -268,11 +270,11 @@ class FailoverSimulation(Simulation):
         failed_over = epoch != self.network.epoch
         self.stats["survived"] += failed_over and held.is_valid(state.clock.monotonic())
         if held.is_async and rng.random() < 0.5:
-            spec = JobSpec(
+            spec = JobRequest(
                 "step", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=held.ticket.id
             )
             with suppress(DistjobError):
-                nested = yield from begin(state, held.vm, spec, 1.0)
+                nested = yield from begin(state, held.key.name, spec, 1.0)
                 yield from self._hold(machine, nested)
         del self._held[held]
         release = detach_job if held.is_async and rng.random() < 0.2 else lease_ops.end
@@ -287,16 +289,18 @@ class FailoverSimulation(Simulation):
         ]
         for first, second in combinations(valid, 2):
             # `fence.own` lists the slots that a job holds.
-            if first.vm == second.vm and set(first.fence.own) & set(second.fence.own):
+            if first.key == second.key and set(first.fence.own) & set(second.fence.own):
                 tickets = f"{first.ticket.id} and {second.ticket.id}"
-                self.fail("mutual exclusion", f"{first.vm}: the leases of {tickets} are both valid")
+                self.fail(
+                    "mutual exclusion", f"{first.key}: the leases of {tickets} are both valid"
+                )
 
     def _check_replicated(self, held: HeldJob) -> None:
         """Fail if a new job that must outlive its owner would not survive a failover now."""
-        stored = (self.network.stalled_replica or self.network.primary).read(held.vm)
-        job = decode(held.vm, stored.version, stored.value).async_
+        stored = (self.network.stalled_replica or self.network.primary).read(held.key.name)
+        job = decode(held.key.name, stored.version, stored.value).async_
         if self.network.primary.alive(held.session.id) and not (job and job.outlives):
-            self.fail("owner loss", f"{held.vm}: no replica has {held.ticket.id}")
+            self.fail("owner loss", f"{held.key.name}: no replica has {held.ticket.id}")
 
     def _check_waiters_periodically(self) -> None:
         """Fail if a waiter whose slots are free does not claim them soon after the pause ends."""
@@ -304,10 +308,11 @@ class FailoverSimulation(Simulation):
         grantable = [
             ticket
             for vm, stored in primary.scan()
-            for ticket in due(decode(vm, stored.version, stored.value))  # waiters that may start
+            for ticket in decode(vm, stored.version, stored.value).due()  # waiters that may start
             if primary.alive(ticket.session)
             # Only begin calls in progress count: a failover can bring back a withdrawn request.
-            and (vm, ticket.id) in self.session_hosts[ticket.session].state.cleanup.in_flight
+            and (Key(VM, vm), ticket.id)
+            in self.session_hosts[ticket.session].state.cleanup.in_flight
         ]
         self._grantable_since = {t.id: self._grantable_since.get(t.id, self.now) for t in grantable}
         self.stats["due"] += len(grantable)

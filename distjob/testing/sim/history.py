@@ -16,9 +16,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from distjob.protocol.begin import JobSpec
+from distjob.protocol.requests import AdoptRequest, JobRequest
+from distjob.protocol.retry import GRACE
 from distjob.protocol.state import HeldJob
-from distjob.protocol.update import GRACE
 from distjob.rules.ticket import Progress
 from distjob.testing.engine.model import ModelRecord, ModelTicket, slots_of
 from distjob.testing.sim.machine import Machine
@@ -53,11 +53,12 @@ class BeginCall(UserCall):
         machine: Machine,
         name: str,
         vm: str,
-        spec: JobSpec,
+        spec: JobRequest | AdoptRequest,
         wait: float | None,
         started: float,
     ) -> None:
-        super().__init__(machine, name, vm, spec.last_ticket, started)
+        target = spec.last_ticket if isinstance(spec, AdoptRequest) else ""
+        super().__init__(machine, name, vm, target, started)
         self.spec = replace(spec, api=name)
         self.wait = wait
         """The timeout in seconds, or None if the call does not wait."""

@@ -16,12 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
+from distjob._util.keys import HISTORIES
+from distjob.history.rules import HistorySettings
 from distjob.protocol.coalesce import SHARED_ERRORS
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.state import SWEEPER, ClientState
+from distjob.protocol.state import ClientState
 from distjob.protocol.sweep import sweep
-from distjob.rules.history import HistorySettings
-from distjob.rules.reserved import HISTORIES
+from distjob.rules.vm import SWEEPER
 from distjob.testing.engine.model import ModelRecord
 from distjob.testing.limits.checks import Observations, Violation, live_tickets
 from distjob.testing.limits.histories import history_violations
@@ -106,7 +107,7 @@ class LimitsSimulation(Simulation):
             self._finish(self._start_thread(helper, "reader", User.read_histories))
         self._check_calls()
         for key, stored in self.server.scan():
-            if key != SWEEPER and HISTORIES.name_of(key) is None:
+            if key != SWEEPER.name and HISTORIES.name_of(key) is None:
                 self.fail("no leaks", f"{key} remains: {stored.value!r}")
 
     # -- users ---------------------------------------------------------------------------------
@@ -193,8 +194,8 @@ class LimitsSimulation(Simulation):
         for machine in self.machines:
             state = machine.state
             kept = (
-                state.holdings.by_vm.keys() - {SWEEPER},
-                state.waiting.by_vm,
+                state.holdings.by_key.keys() - {SWEEPER},
+                state.waiting.by_key,
                 state.cleanup.pending,
             )
             if machine.up and any(kept):

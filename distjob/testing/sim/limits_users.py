@@ -7,13 +7,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from distjob.drivers import arguments, resources
+from distjob.drivers import arguments
 from distjob.errors import DistjobError
-from distjob.protocol import async_job, history, status
+from distjob.history import protocol as history
+from distjob.limits import arguments as resources
+from distjob.limits.protocol import adopt, begin_limited
+from distjob.limits.status import resource as resource_status
+from distjob.protocol import async_job, status
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.begin_many import Part, Plan
+from distjob.protocol.begin_many import Item, Plan
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.limits import begin_limited
 from distjob.protocol.state import HeldJob
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.testing.engine.errors import Cancelled
@@ -111,7 +114,7 @@ class Thread:
                 found = yield from status.status(state, vm)
                 return describe_status(found.holders, found.waiters)
             case "resource":
-                resource = yield from status.resource(state, vm)
+                resource = yield from resource_status(state, vm)
                 return describe_status(resource.holders, resource.waiters)
             case "discard":
                 yield from arguments.discard(state, vm, call["ticket"])
@@ -150,19 +153,19 @@ class Thread:
 
         try:
             if call["what"] == "adopt":
-                spec = arguments.adopt_spec(vm, KIND, call["ticket"], api)
-                yield from arguments.adopt(state, vm, spec.with_on_granted(attach(vm)))
+                spec = arguments.adopt_request(vm, KIND, call["ticket"], api)
+                yield from adopt(state, vm, spec.with_on_granted(attach(vm)))
             elif call["how"] == "acquire":
                 terms = acquire_arguments(call)
-                spec = resources.resource_spec(vm, call["settings"], api=api, **terms)
+                request = resources.permit_request(vm, call["settings"], api=api, **terms)
                 yield from resources.acquire(
-                    state, vm, spec.with_on_granted(attach(vm)), call["wait"]
+                    state, vm, request.with_on_granted(attach(vm)), call["wait"]
                 )
             else:
-                jobs = [(self, part.with_on_granted(attach(part.vm))) for part in _jobs(call)]
-                places = resources.place_parts(call["limits"], call["settings"], api)
+                jobs = [(self, part.with_on_granted(attach(part.name))) for part in _jobs(call)]
+                places = resources.permit_items(call["limits"], call["settings"], api)
                 plan = begin_limited(
-                    [(self, part) for _, part in places],
+                    [(self, part) for part in places],
                     jobs,
                     state.clock.monotonic(),
                     call["wait"],
@@ -176,11 +179,11 @@ class Thread:
         return granted
 
 
-def _jobs(call: Entry) -> list[Part]:
+def _jobs(call: Entry) -> list[Item]:
     if call["how"] != "begin_async":
-        return arguments.many_specs(call["jobs"], call["name"])
+        return arguments.many_requests(call["jobs"], call["name"])
     policy = OnOwnerLoss(call["on_owner_loss"])
-    return [Part(call["vm"], arguments.async_spec(call["vm"], KIND, None, policy, call["name"]))]
+    return [Item(call["vm"], arguments.async_request(call["vm"], KIND, None, policy, call["name"]))]
 
 
 def _run_plan(plan: Plan[Thread, Any]) -> Op[None]:

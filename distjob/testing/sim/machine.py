@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from distjob.history.protocol import Recorder
+from distjob.history.rules import HistorySettings
+from distjob.limits.stale import Resources
 from distjob.protocol.effects import Effect, Op
 from distjob.protocol.state import ClientState
-from distjob.rules.history import HistorySettings
 from distjob.rules.ticket import Owner
 from distjob.testing.engine.host import WALL_CLOCK_START, BaseHost, BaseTask, Signal
 from distjob.testing.sim.scheduler import Scheduler
@@ -112,7 +115,7 @@ class Machine(BaseHost):
             clock=self.clock,
             signal=lambda: Signal(self._resume_soon),
             reports_ends=reports_expiry,
-            history=history,
+            extensions=[*([partial(Recorder, settings=history)] if history else ()), Resources],
         )
         super().__init__(name, state)
         self.tasks: list[Task] = []

@@ -92,7 +92,7 @@ class Network:
                 max_delay = rng.choice((0.5, MAX_WRITE_DELAY)) * cluster.ttl
                 cluster.after(max(timeout, rng.uniform(0.0, max_delay)), request.apply)
             case "resent commit" if isinstance(effect, Commit):
-                cluster.resent_vms.add(effect.vm)
+                cluster.resent_vms.add(effect.key.stored)
                 cluster.after(latency, request.apply)
                 cluster.after(latency + self.latency(), request.arrive)
             case _:
@@ -146,9 +146,13 @@ class Network:
         if isinstance(reply, Settled):
             self.cluster.stats["rejected after settle"] += 1
         elif isinstance(reply, Committed):
-            stored = self.server.read(effect.vm).value  # it includes the entries that were kept
+            stored = self.server.read(
+                effect.key.stored
+            ).value  # it includes the entries that were kept
             if self.checks_writes:
-                self.checker.commits.committed(effect.vm, effect.author, reply.version, stored)
+                self.checker.commits.committed(
+                    effect.key.stored, effect.author, reply.version, stored
+                )
             for session in sorted(effect.wake):
                 self._send_events(session)
         return reply
@@ -160,7 +164,7 @@ class Network:
         elif isinstance(reply, Versioned) and reply.value is not None:
             self.cluster.stats["appended"] += 1
             if self.checks_writes:
-                self.checker.commits.appended(effect.vm, effect.author, reply.value)
+                self.checker.commits.appended(effect.key.stored, effect.author, reply.value)
         return reply
 
     def _close_session(self, machine: Machine, session: str) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, Self
 
+from distjob._util.keys import is_reserved
 from distjob.protocol.effects import (
     Call,
     Commit,
@@ -21,7 +22,6 @@ from distjob.protocol.effects import (
     Spawn,
     Wait,
 )
-from distjob.rules.reserved import is_reserved
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.engine.model import ModelRecord
 from distjob.testing.sim.checkers.invalid_leases import InvalidLeaseChecker
@@ -128,10 +128,10 @@ class Simulation(Cluster, ABC):
 
 def _format_entry(time: float, actor: str, action: Any, result: Any) -> str:
     """Format a trace entry. Stored values in commits and replies are shown decoded."""
-    key = getattr(action, "vm", "")
+    key = action.key.stored if hasattr(action, "key") else ""
     if isinstance(action, Commit):
-        record = _format_value(action.vm, action.value)
-        action = f"Commit {action.vm} {action.expected} -> {record} wake={sorted(action.wake)}"
+        record = _format_value(key, action.value)
+        action = f"Commit {key} {action.expected} -> {record} wake={sorted(action.wake)}"
     if isinstance(value := getattr(result, "value", None), bytes):
         record = _format_value(key, value)
         result = f"{type(result).__name__} {result.version} {record}"

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from distjob.errors import ClientClosed, DistjobError, LeaseLost, NotOwner, OutcomeUnknown
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, mask_of
 from distjob.testing.engine.errors import Cancelled
@@ -59,7 +59,7 @@ class Worker:
             yield from self.hold(lease)
             yield from self.end(lease)
 
-    def random_spec(self) -> JobSpec:
+    def random_spec(self) -> JobRequest:
         """Return the arguments for a random async, agent, sync, or sync and agent job.
 
         The first field is the operation's name. It stays empty here, because the checker sets it.
@@ -71,12 +71,12 @@ class Worker:
             policy = rng.choice(list(OnOwnerLoss))
             mask = rng.choice((None, None, mask_of(rng.sample(PLAIN_JOBS, rng.randrange(4)))))
             kind = rng.choice(_ASYNC_KINDS)
-            return JobSpec("", job=Job.ASYNC, kind=kind, mask=mask, on_owner_loss=policy)
+            return JobRequest("", job=Job.ASYNC, kind=kind, mask=mask, on_owner_loss=policy)
         agent = rng.choice(list(AgentJob))
         if roll < 0.35:
-            return JobSpec("", agent=agent)
+            return JobRequest("", agent=agent)
         job = rng.choice(PLAIN_JOBS)
-        return JobSpec("", job=job, agent=agent if roll < 0.45 else None)
+        return JobRequest("", job=job, agent=agent if roll < 0.45 else None)
 
     def random_wait(self) -> float | None:
         """Return a random timeout in seconds for a begin, or None for a begin without waiting."""
@@ -85,7 +85,9 @@ class Worker:
             return None
         return self.rng.uniform(0.0, 1.5) if roll < 0.45 else self.rng.uniform(2.0, 25.0)
 
-    def begin(self, vm: str, spec: JobSpec, wait: float | None) -> Op[Lease | None]:
+    def begin(
+        self, vm: str, spec: JobRequest | AdoptRequest, wait: float | None
+    ) -> Op[Lease | None]:
         """Begin or adopt a job. Return its lease, or None if the call did not get the job."""
         hold_limits = self.sim.profile.hold_limits
         if hold_limits and not spec.adopts and self.rng.random() < hold_limits:

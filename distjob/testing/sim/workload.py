@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.protocol import admin
 from distjob.protocol import lease as lease_ops
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.coalesce import SHARED_ERRORS
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.history import history_loop
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop, run_callbacks
 from distjob.protocol.keepalive import keepalive_loop, open_session
+from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.shutdown import close
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import orphans
@@ -29,7 +29,7 @@ from distjob.testing.sim.machine import BACKGROUND_TASKS, Machine
 from distjob.testing.sim.profiles import FAULT_PERIOD
 from distjob.testing.sim.simulation import Simulation
 
-_EXCLUSIVE_JOB = JobSpec("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.QUERY)
+_EXCLUSIVE_JOB = JobRequest("", job=Job.ASYNC, kind=AsyncJob.START, agent=AgentJob.QUERY)
 """A job that can start only when all three slots of the VM are free."""
 
 
@@ -56,15 +56,15 @@ def start_controller(sim: Simulation, rounds: Iterator[int], workers: int) -> No
 def start_client(sim: Simulation) -> Machine:
     """Add a machine and start its client's background loops."""
     machine = sim.add_machine(chr(ord("a") + len(sim.machines)))
-    loops = [
-        ("keepalive", _connect_and_keep_alive),
-        ("housekeeping", housekeeping_loop),
-        ("callbacks", callback_loop),
-    ]
-    if sim.history:
-        loops.append(("history", history_loop))
+    loops: dict[str, Callable[[], Op[None]]] = {
+        "keepalive": partial(_connect_and_keep_alive, machine.state),
+        "housekeeping": partial(housekeeping_loop, machine.state),
+        "callbacks": partial(callback_loop, machine.state),
+    }
+    for extension in machine.state.extensions:
+        loops |= extension.loops()
     machine.background_tasks = len(loops)
-    for name, loop in loops:
+    for name, loop in loops.items():
         machine.spawn(name, _run_background_loop(machine, loop))
     return machine
 
@@ -91,8 +91,8 @@ def start_cleanup_controller(sim: Simulation) -> Machine:
     return machine
 
 
-def _run_background_loop(machine: Machine, loop: Callable[[ClientState], Op[None]]) -> Op[None]:
-    yield from loop(machine.state)
+def _run_background_loop(machine: Machine, loop: Callable[[], Op[None]]) -> Op[None]:
+    yield from loop()
     machine.background_tasks -= 1
     if not machine.background_tasks:
         machine.background_stopped.set()
@@ -143,14 +143,16 @@ def _clean_up(sim: Simulation, machine: Machine) -> Op[None]:
             discarded = yield from admin.discard(state, vm_status.vm)
             evictions.call_returned(call, {discarded.ticket})
         elif vm_status.long is not None:  # `long` is the VM's async job.
-            spec = JobSpec("", job=Job.ASYNC, kind=kind_of(vm_status.long), adopts=True)
+            spec = AdoptRequest("", kind=kind_of(vm_status.long))
             yield from _begin_and_end(sim, machine, vm_status.vm, spec)
     for vm in sim.vms:
         yield from _begin_and_end(sim, machine, vm, _EXCLUSIVE_JOB)
     yield from _close(sim, machine)
 
 
-def _begin_and_end(sim: Simulation, machine: Machine, vm: str, spec: JobSpec) -> Op[None]:
+def _begin_and_end(
+    sim: Simulation, machine: Machine, vm: str, spec: JobRequest | AdoptRequest
+) -> Op[None]:
     wait = None if spec.adopts else 20.0
     call = sim.checker.begin_started(machine, vm, spec, wait)
     held = yield from acquire(machine.state, vm, call.spec, wait)

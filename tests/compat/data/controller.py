@@ -83,7 +83,7 @@ class Controller:
 
     def write_features(self):
         """Write the histories, placements and resources of 0.3.0. Return them, as it reads them."""
-        from distjob.host import Host
+        from distjob.placement.host import Host
 
         for _ in range(2):  # each client writes one batch when it is closed
             with distjob.connect(self.settings) as client:

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 import distjob
+from distjob._util.keys import PLACEMENTS
 from distjob.config import load, open_backend
-from distjob.host import Host
-from distjob.rules.reserved import PLACEMENTS
+from distjob.placement.host import Host
 from distjob.store import ABSENT
 from support.cli import invoke
 from support.servers import Libvirtd, require_libvirt

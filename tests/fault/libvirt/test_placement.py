@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import distjob
-from distjob.host import Host
+from distjob.placement.host import Host
 from support.fixtures.hosts import HookedHost, guest_xml
 from support.fixtures.stores import settings_of
 from support.servers import require_libvirt

@@ -18,7 +18,7 @@ from redis.crc import key_slot
 
 from distjob import AsyncJob, Client, Job, OnOwnerLoss, clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
-from distjob.host import Host
+from distjob.placement.host import Host
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy

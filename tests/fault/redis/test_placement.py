@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distjob import Client, WrongHost
-from distjob.host import Host
-from distjob.protocol import placement
+from distjob.placement import protocol as placement
+from distjob.placement.host import Host
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
 from support.backends.redis import open_blocking_store

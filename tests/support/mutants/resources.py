@@ -7,9 +7,11 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from distjob.protocol import bound, limits, places
-from distjob.rules import history
-from distjob.rules.resource import ResourceRecord, terms_of
+from distjob.history import rules as history
+from distjob.limits import permit_set as places
+from distjob.limits import protocol as limits
+from distjob.limits import stale as bound
+from distjob.limits.rules import ResourceRecord, terms_of
 
 Patch = pytest.MonkeyPatch
 
@@ -137,10 +139,10 @@ def history_reports_ends_as_losses(patch: Patch) -> None:
             replace(e, outcome=lost) if e.outcome == "ended" else e for e in history.merge(entries)
         ]
 
-    patch.setattr("distjob.protocol.history.merge", merge)
+    patch.setattr("distjob.history.protocol.merge", merge)
 
 
 def history_not_merged(patch: Patch) -> None:
     """Keep every report about a request as an entry of its own."""
-    patch.setattr("distjob.rules.history_codec.merge", list)
-    patch.setattr("distjob.protocol.history.merge", list)
+    patch.setattr("distjob.history.codec.merge", list)
+    patch.setattr("distjob.history.protocol.merge", list)

@@ -17,7 +17,7 @@ from distjob.aio import AsyncClient, AsyncJobLease, Lease, Opening
 from distjob.errors import BackendUnavailable
 from distjob.hooks import Begun, Event
 from distjob.protocol import begin as beginning
-from distjob.protocol.status import VMStatus
+from distjob.rules.status import VMStatus
 from distjob.store import Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 from support.aio import client_of, end_sessions, run, settle, wait_for_waiters

@@ -16,8 +16,8 @@ from rich.console import Console
 from distjob.cli.history import COLUMNS, history_rows
 from distjob.cli.output.tables import HistoryTable
 from distjob.client import Client, connect
-from distjob.host import Host
-from distjob.rules.history import History, HistoryEntry, HistoryGap, Outcome
+from distjob.history.rules import History, HistoryEntry, HistoryGap, Outcome
+from distjob.placement.host import Host
 from distjob.rules.jobs import Slot
 from support.cli import invoke
 

@@ -18,8 +18,9 @@ from distjob.cli.output.rows import job_rows, row_color
 from distjob.cli.output.tables import JobList, distinct_jobs
 from distjob.client import Client
 from distjob.errors import RecordError
-from distjob.protocol.status import JobStatus, VMStatus, unreadable_status
+from distjob.protocol.status import unreadable_status
 from distjob.rules.jobs import Slot
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left, Progress
 from support.cli import invoke
 

@@ -11,7 +11,7 @@ import pytest
 
 from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout
 from distjob.cli.names import begin_async_jobs, resolve, resolve_for_begin
-from distjob.host import Host
+from distjob.placement.host import Host
 from distjob.rules.shards import shard_of
 from support.cli import invoke, process
 from support.servers import require_libvirt

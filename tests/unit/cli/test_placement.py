@@ -14,7 +14,7 @@ import pytest
 from distjob import Client, ConfigError
 from distjob.cli.libvirt_hook import host_name
 from distjob.cli.options import complete_vms
-from distjob.host import Host
+from distjob.placement.host import Host
 from support.cli import invoke
 from support.placement import corrupt
 

@@ -15,11 +15,11 @@ import jsonschema
 import pytest
 
 from distjob import errors
+from distjob._util.keys import RESOURCES
 from distjob.cli.output.rows import job_rows
 from distjob.cli.output.tables import print_table
 from distjob.client import Client
 from distjob.config import load
-from distjob.rules.reserved import RESOURCES
 from support.cli import invoke
 from support.leases import keep
 from support.wait import until

@@ -27,19 +27,19 @@ from distjob import (
     RecordError,
     clock,
 )
+from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings, load
 from distjob.config.dump import as_yaml
-from distjob.history_json import history_data
+from distjob.history import codec as history_codec
+from distjob.history import protocol as history_ops
+from distjob.history.codec import Stamp, StoredHistory
+from distjob.history.json_form import history_data
+from distjob.history.rules import crash_gaps, entry_of, merge
 from distjob.hooks import HistoryDropped
 from distjob.hooks.logs import LogHook
-from distjob.protocol import history as history_ops
 from distjob.protocol import sweep
 from distjob.protocol.effects import Wait
-from distjob.rules import history_codec
-from distjob.rules.history import crash_gaps, entry_of, merge
-from distjob.rules.history_codec import Stamp, StoredHistory
 from distjob.rules.jobs import Job
-from distjob.rules.reserved import HISTORIES
 from distjob.rules.shards import shard_of
 from distjob.rules.ticket import Ticket
 from distjob.store import ABSENT
@@ -194,7 +194,7 @@ def test_a_hold_limit_loses_a_job_or_detaches_it(server) -> None:
     with Client(MemoryStore(server), history=True) as jobs:
         short = jobs.begin("vm", "modify", hold=0.1)
         long = jobs.begin_async("other", "backup", on_owner_loss="orphan", hold=0.1)
-        until(lambda: short.lost and long.lost and not jobs._state.holdings.by_vm)
+        until(lambda: short.lost and long.lost and not jobs._state.holdings.by_key)
         assert [jobs.history(vm).entries[0].summary for vm in ("vm", "other")] == [
             "lost: the job reached its hold limit",
             "detached: the job reached its hold limit",
@@ -206,7 +206,7 @@ def test_a_job_whose_place_is_evicted_is_not_itself_evicted(server, policy, outc
     with Client(MemoryStore(server), history=True) as jobs:
         job = jobs.begin_async("vm", "backup", on_owner_loss=policy, limits={"out": 1})
         jobs.evict_resource("out", [jobs.resource("out").holders[0].ticket])
-        until(lambda: job.lost and "vm" not in jobs._state.holdings.by_vm)
+        until(lambda: job.lost and "vm" not in jobs._state.holdings.by_key)
         assert summaries(jobs) == [f"{outcome}: its place in resource 'out' was lost"]
 
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 import pytest
+from distjob.rules.reserved import public_name
 
 from distjob import BackendUnavailable, BadRequest, Client, JobCancelled, JobTimeout, LeaseLost
 from distjob.hooks import Event, TimedOut
-from distjob.protocol import limits as limit_ops
+from distjob.limits import protocol as limit_ops
 from distjob.protocol.state import HOUSEKEEPING
-from distjob.rules.reserved import public_name
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.shards import Shards, async_sharded_client, sharded_client

@@ -27,10 +27,10 @@ from distjob import (
 )
 from distjob.aio import AsyncClient
 from distjob.hooks import Lost
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Call, CloseSession, Commit, Interrupt, Op
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.lease import check_in_store, end_later, expire_hold_limits
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import HOUSEKEEPING, MARGIN, HeldJob
 from distjob.rules.jobs import Job, OnOwnerLoss
 from distjob.rules.ticket import Left
@@ -163,7 +163,7 @@ class HolderScenario:
         self.state.start_session("s", self.now)
         from distjob.protocol.begin import begin
 
-        op = begin(self.state, "vm", JobSpec("api", job=Job.MODIFY, hold=3.0), 1.0)
+        op = begin(self.state, "vm", JobRequest("api", job=Job.MODIFY, hold=3.0), 1.0)
         next(op)
         self.held: HeldJob = self.finish(op, Committed(5))
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 
-from distjob.host import Host
-from distjob.rules.placement import vm_of
+from distjob.placement.host import Host
+from distjob.placement.rules import vm_of
 from distjob.rules.shards import shard_of
 from support.shards import VMS, Shards, async_sharded_client, sharded_client
 

@@ -28,12 +28,12 @@ from distjob import (
     QueueFull,
     RecordError,
 )
+from distjob._util.keys import RESOURCES
 from distjob.aio import AsyncClient
 from distjob.config import load
 from distjob.config.dump import as_yaml
+from distjob.limits.rules import Terms, encode_terms
 from distjob.rules.codec import decode, encode
-from distjob.rules.reserved import RESOURCES
-from distjob.rules.resource import Terms, encode_terms
 from distjob.rules.ticket import Owner, Ticket
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep

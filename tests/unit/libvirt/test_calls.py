@@ -21,7 +21,7 @@ import pytest
 
 from distjob import BadRequest, Fence, Job, JobTimeout, StaleToken
 from distjob.fencing import Guard
-from distjob.protocol.status import VMStatus
+from distjob.rules.status import VMStatus
 from support.libvirt import DOMAIN, LibvirtEnv
 from support.wait import until
 

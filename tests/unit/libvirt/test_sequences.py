@@ -174,7 +174,7 @@ def test_adoption_through_a_vanished_domain_keeps_the_orphan(env, me, libvirt):
 def test_call_that_outlasts_its_session_ends_its_own_orphan(env, me):
     def lose_session():
         env.server.close_session(env.jobs.status(env.vm).long.session)
-        until(lambda: me.jobs._state.holdings.by_vm == {}, 60)
+        until(lambda: me.jobs._state.holdings.by_key == {}, 60)
 
     env.raw.managedSave = lose_session
     with pytest.raises(distjob.LeaseLost):

@@ -28,6 +28,7 @@ from distjob.protocol.state.holdings import Holdings
 from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
+from support.state import KEY
 
 TIMEOUT = 20.0
 TTL = 0.5
@@ -173,7 +174,7 @@ def test_housekeeping_logs_an_unexpected_error_and_continues(
         monkeypatch.setattr(Holdings, "apply_record", apply_record_failing_once)
         with caplog.at_level(logging.ERROR, "distjob"):
             with jobs._router.first.runner.lock:
-                jobs._state.holdings.request_read("vm")
+                jobs._state.holdings.request_read(KEY)
             other.abort("long")
             assert broken.wait(TIMEOUT)
             assert abort_received.wait(TIMEOUT)

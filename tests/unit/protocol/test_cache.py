@@ -10,18 +10,19 @@ from typing import Any
 
 import pytest
 
-from distjob.protocol.begin import JobSpec, new_ticket
+from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Commit, Receive, Remaining
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import IDLE, ClientState, Session, Snapshot
 from distjob.protocol.state.cache import MAX_ENTRIES, MAX_RECORD_AGE, LivenessCache, RecordCache
-from distjob.protocol.update import LONG_QUEUE, update_record
+from distjob.protocol.update import update_record
 from distjob.protocol.wait import FIRST_PROBE_DELAY, dispatch, wait_in_queue
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed
-from support.state import client_state
+from support.state import KEY, client_state, new_ticket
 
-MODIFY = JobSpec("x", job=Job.MODIFY)
+MODIFY = JobRequest("x", job=Job.MODIFY)
 
 
 class Clock:
@@ -57,7 +58,7 @@ def test_update_starts_from_the_cached_record_only_while_it_is_recent(
     clock: Clock, elapsed: float, expected: int
 ) -> None:
     state, session, busy = client_with_busy_vm(clock)
-    state.observe("vm", busy)
+    state.observe(KEY, busy)
     clock.now += elapsed
     ticket = new_ticket(state, session, MODIFY)
     first: Any = next(
@@ -75,9 +76,9 @@ def test_update_starts_from_the_cached_record_only_while_it_is_recent(
 
 def test_vm_that_became_idle_is_cached_as_idle(clock: Clock) -> None:
     state, _, busy = client_with_busy_vm(clock)
-    state.observe("vm", busy)
+    state.observe(KEY, busy)
     # The commit with version 8 has deleted the record.
-    state.observe("vm", IDLE, 8)
+    state.observe(KEY, IDLE, 8)
     assert state.cache.pop_recent("vm") is IDLE
 
 
@@ -92,9 +93,9 @@ def probes_holder(state: ClientState, session: Session, busy: Snapshot) -> bool:
         max((busy.version, *(snapshot.version for snapshot in state.cache.snapshots.values()))) + 1
     )
     snapshot = Snapshot(version, record.at(version))
-    state.observe("vm", snapshot)
+    state.observe(KEY, snapshot)
     waiting = wait_in_queue(
-        state, session, "vm", ticket.id, snapshot, deadline=state.clock.monotonic() + 30
+        state, session, KEY, ticket.id, snapshot, deadline=state.clock.monotonic() + 30
     )
     effect: Any = next(waiting)
     probed = isinstance(effect, Remaining)
@@ -103,7 +104,7 @@ def probes_holder(state: ClientState, session: Session, busy: Snapshot) -> bool:
         effect = waiting.send({"other": 5.0})
     assert isinstance(effect, Receive)
     waiting.close()
-    state.finish_begin("vm", ticket.id)
+    state.finish_begin(KEY, ticket.id)
     return probed
 
 
@@ -144,8 +145,8 @@ def test_waiter_in_a_long_queue_delays_its_first_probe(
         own_ticket,
     ):
         record = record.request(ticket, wall=0.0)[1]
-    state.observe("vm", snapshot := Snapshot(8, record))
-    waiting = wait_in_queue(state, session, "vm", own_ticket.id, snapshot, deadline=clock.now + 30)
+    state.observe(KEY, snapshot := Snapshot(8, record))
+    waiting = wait_in_queue(state, session, KEY, own_ticket.id, snapshot, deadline=clock.now + 30)
     effect = next(waiting)
     if not probes_at_once:
         assert effect == Receive("mine", FIRST_PROBE_DELAY)

@@ -12,9 +12,10 @@ import pytest
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, LeaseLost
 from distjob.protocol import lease as holding
-from distjob.protocol.begin import JobSpec, begin, new_ticket
+from distjob.protocol.begin import begin
 from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait
 from distjob.protocol.keepalive import keepalive_loop, open_session
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import Session
 from distjob.protocol.wait import probe
@@ -24,11 +25,11 @@ from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.store import Committed, Stale, Void
-from support.state import client_state
+from support.state import client_state, new_ticket
 
 TTL = 10.0
 ALIVE = True
-MODIFY = JobSpec("x", job=Job.MODIFY)
+MODIFY = JobRequest("x", job=Job.MODIFY)
 
 
 class Clock:
@@ -135,7 +136,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_no_background_task_runs(state, 
 
 
 def test_a_lease_is_lost_at_its_hold_limit_even_if_no_background_task_runs(state, session, clock):
-    limited = JobSpec("x", job=Job.MODIFY, hold=1.0)
+    limited = JobRequest("x", job=Job.MODIFY, hold=1.0)
     held = result(up_to_commit(begin(state, "vm", limited, 30.0)), Committed(5))
     assert held.deadline == clock.now + 1.0
     clock.now += 1.0
@@ -176,7 +177,7 @@ def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
 
 def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
     """The owner confirms in a second commit. ``at(1)`` is the record committed at version 1."""
-    spec = JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
+    spec = JobRequest("x", job=Job.ASYNC, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     ticket = new_ticket(state, session, spec)
     granted = JobRecord().request(ticket, wall=0.0)[1].at(1)
     assert granted.evict({"mine"}, wall=0.0).idle
@@ -185,8 +186,8 @@ def test_only_a_confirmed_job_outlives_its_expired_owner(state, session):
 
 def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, session):
     """A step is a sync job that is nested in an async job."""
-    backup = new_ticket(state, session, JobSpec("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
-    step = JobSpec("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
+    backup = new_ticket(state, session, JobRequest("x", job=Job.ASYNC, kind=AsyncJob.BACKUP))
+    step = JobRequest("x", job=Job.ASYNC_NESTED, kind=AsyncJob.BACKUP, parent=backup.id)
     record = JobRecord()
     for ticket in (backup, new_ticket(state, session, step), new_ticket(state, session, step)):
         record = record.request(ticket, wall=0.0)[1]
@@ -196,7 +197,7 @@ def test_evicting_an_async_job_removes_its_running_and_waiting_steps(state, sess
 
 def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(state, held, clock):
     other = Session("other", TTL, clock.now)
-    agent = new_ticket(state, other, JobSpec("x", agent=AgentJob.QUERY))
+    agent = new_ticket(state, other, JobRequest("x", agent=AgentJob.QUERY))
     record = JobRecord().request(agent, wall=0.0)[1]
     join_entry = log_entry_for(
         JobRecord(), JobRecord(queue=(new_ticket(state, other, MODIFY),)), "other"

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from distjob import clock
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.protocol.admin import evict
-from distjob.protocol.begin import JobSpec, begin, new_ticket
+from distjob.protocol.begin import begin
 from distjob.protocol.effects import (
     CloseSession,
     Commit,
@@ -37,21 +37,23 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.lease import end
+from distjob.protocol.requests import JobRequest
+from distjob.protocol.retry import RETRY_PERIOD, SessionEnded
 from distjob.protocol.shutdown import MAX_SERIAL_RECORDS, close
 from distjob.protocol.state import ClientState, HeldJob, Session, Snapshot
 from distjob.protocol.status import status
-from distjob.protocol.update import RETRY_PERIOD, SessionEnded, UpdateResult, update_record
+from distjob.protocol.update import UpdateResult, update_record
 from distjob.protocol.withdraw import withdraw_tickets
 from distjob.rules.codec import encode
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Verdict
 from distjob.store import Committed, Gone, Settled, Stale, Versioned
-from support.state import client_state
+from support.state import KEY, client_state, new_ticket
 
 UNANSWERED = BackendUnavailable("no answer", unanswered=True)
 REFUSED = BackendUnavailable("connection refused")
-MODIFY = JobSpec("x", job=Job.MODIFY)
+MODIFY = JobRequest("x", job=Job.MODIFY)
 
 
 class Cancelled(BaseException):
@@ -100,7 +102,7 @@ def start_request(
         return new, verdict
 
     deadline = clock.monotonic() + timeout
-    return Stepper(update_record(state, session, "vm", edit, deadline=deadline)), edit(JobRecord())[
+    return Stepper(update_record(state, session, KEY, edit, deadline=deadline)), edit(JobRecord())[
         0
     ]
 
@@ -121,7 +123,7 @@ def test_lost_reply_leads_to_a_settle_and_a_read_that_finds_the_applied_commit(
     stepper, granted_record = start_request(state, session)
     assert stepper.answer(UNANSWERED) == Settle("mine")
     assert session.in_doubt
-    assert stepper.answer(None) == Read("vm")
+    assert stepper.answer(None) == Read(KEY)
     assert not session.in_doubt
     assert stepper.answer(Versioned(7, encode(granted_record))) is None
     update: UpdateResult[Verdict] = stepper.result
@@ -149,9 +151,9 @@ def test_failed_settle_is_retried_before_any_other_request(
     for failure in (UNANSWERED, REFUSED, UNANSWERED):
         assert isinstance(stepper.answer(failure), Wait)
         assert stepper.answer(None) == Settle("mine")
-    assert stepper.answer(None) == Read("vm")
+    assert stepper.answer(None) == Read(KEY)
     assert isinstance(stepper.answer(REFUSED), Wait)
-    assert stepper.answer(None) == Read("vm")  # already settled, so only the read is retried
+    assert stepper.answer(None) == Read(KEY)  # already settled, so only the read is retried
     assert isinstance(stepper.answer(Versioned(0, None)), Commit)
 
 
@@ -204,7 +206,7 @@ def test_update_after_an_interrupted_commit_settles_first(
         )
     )
     assert drop.effect == Settle("mine")
-    assert drop.answer(None) == Read("vm")
+    assert drop.answer(None) == Read(KEY)
     commit = drop.answer(Versioned(7, encode(granted_record)))
     assert isinstance(commit, Commit)
     assert commit.value is None  # the record is now empty, so the commit deletes it
@@ -226,12 +228,12 @@ def test_read_is_repeated_if_a_commit_became_in_doubt_meanwhile(
     state: ClientState, session: Session
 ) -> None:
     """Otherwise a ticket would count as removed although that commit may still add it."""
-    state.schedule_cleanup("vm", "nobody's")  # the id of a ticket that is not in the record
-    leaving = Stepper(withdraw_tickets(state, session, "vm", clock.monotonic() + 5.0, 5.0))
-    assert leaving.effect == Read("vm")
-    session.mark_in_doubt("vm")
+    state.schedule_cleanup(KEY, "nobody's")  # the id of a ticket that is not in the record
+    leaving = Stepper(withdraw_tickets(state, session, KEY, clock.monotonic() + 5.0, 5.0))
+    assert leaving.effect == Read(KEY)
+    session.mark_in_doubt(KEY)
     assert leaving.answer(Versioned(0, None)) == Settle("mine")
-    assert leaving.answer(None) == Read("vm")
+    assert leaving.answer(None) == Read(KEY)
     assert leaving.answer(Versioned(0, None)) is None
     assert not state.cleanup.pending
 
@@ -260,10 +262,10 @@ def test_session_ended_error_lists_the_results_that_may_have_been_applied(
 
 
 def test_close_settles_in_doubt_commits(state: ClientState, session: Session) -> None:
-    session.mark_in_doubt("vm")
+    session.mark_in_doubt(KEY)
     closing = Stepper(close(state))
     assert closing.effect == Settle("mine")
-    assert closing.answer(None) == Read("vm")
+    assert closing.answer(None) == Read(KEY)
     assert closing.answer(Versioned(0, None)) == CloseSession("mine")
 
 
@@ -371,7 +373,7 @@ class FutureClock:
 
 def test_conflict_during_end_needs_no_settle(state: ClientState, session: Session) -> None:
     held = begin_job(state)
-    value = encode(state.cache.snapshots["vm"].record)
+    value = encode(state.cache.snapshots[KEY].record)
     ending = Stepper(end(state, held))
     assert isinstance(ending.answer(Stale(4, value)), Commit)
     assert ending.answer(Committed(5)) is None
@@ -381,7 +383,7 @@ def test_conflict_during_end_needs_no_settle(state: ClientState, session: Sessio
 def test_status_is_retried_while_the_store_is_unavailable(state: ClientState) -> None:
     stepper = Stepper(status(state, "vm"))
     for _ in range(3):
-        assert stepper.effect == Read("vm")
+        assert stepper.effect == Read(KEY)
         assert isinstance(stepper.answer(REFUSED), Wait)
         stepper.answer(None)
     assert stepper.answer(Versioned(7, None)) is None

@@ -151,8 +151,8 @@ def is_idle(jobs: Client | AsyncClient) -> bool:
     """Return whether the client has no operation in progress and is receiving events again."""
     state = jobs._state
     left = (
-        state.locks.locked_vms(),
-        state.waiting.by_vm,
+        state.locks.locked_keys(),
+        state.waiting.by_key,
         state.cleanup.in_flight,
         state.cleanup.pending,
         state.coalesced.by_key,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from distjob import Client, ClientClosed, JobCancelled, JobTimeout, LeaseLost
+from distjob._util.keys import RESOURCES
 from distjob.hooks import Event, StoreFailed, TimedOut, Waiting
-from distjob.rules.reserved import RESOURCES
 from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
@@ -99,7 +99,7 @@ def test_job_that_is_lost_during_its_adoption_leaves_its_place_without_owner(
 
         def lose_job_and_read(key: str) -> Any:
             monkeypatch.undo()
-            [job] = connection.state.holdings.by_vm[vm]
+            [job] = connection.state.holdings.by_key[vm]
             shards.servers[0].close_session(job.session.id)
             until(lambda: not job.limited.running and not connection.runner._io.spawned)
             return before

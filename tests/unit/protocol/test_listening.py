@@ -16,18 +16,19 @@ import pytest
 
 from distjob import Client, Job, clock
 from distjob.errors import BackendUnavailable, JobTimeout, RecordError
-from distjob.protocol.begin import JobSpec, begin, new_ticket
+from distjob.protocol.begin import begin
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
 from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait, perform
+from distjob.protocol.requests import JobRequest
+from distjob.protocol.retry import GRACE
 from distjob.protocol.state import ClientState, Snapshot
-from distjob.protocol.update import GRACE
 from distjob.protocol.wait import wait_in_queue
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed, Ended, Stale, Versioned
 from distjob.testing.memory import MemoryServer, MemoryStore
-from support.state import client_state
+from support.state import KEY, client_state, new_ticket
 from support.wait import until
 
 TIMEOUT = 20.0
@@ -85,13 +86,13 @@ def test_failed_probe_after_an_ended_event_is_retried(state: ClientState) -> Non
     """The store reports a session's end only once, so the waiter must remember to probe."""
     session = state.start_session("mine", clock.monotonic())
     holder = ticket_of("theirs")
-    own_ticket = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+    own_ticket = new_ticket(state, session, JobRequest("x", job=Job.MODIFY))
     record = JobRecord().request(holder, wall=0.0)[1].request(own_ticket, wall=0.0)[1].at(1)
     snapshot = Snapshot(1, record)
-    state.observe("vm", snapshot)
-    state.waiting.register("vm", own_ticket.id)
+    state.observe(KEY, snapshot)
+    state.waiting.register(KEY, own_ticket.id)
     waiting = wait_in_queue(
-        state, session, "vm", own_ticket.id, snapshot, deadline=clock.monotonic() + 60.0
+        state, session, KEY, own_ticket.id, snapshot, deadline=clock.monotonic() + 60.0
     )
     assert next(waiting) == Remaining(frozenset({"theirs"}))
     assert isinstance(waiting.send({"theirs": 9.0}), Receive)
@@ -119,21 +120,21 @@ def test_waiter_probes_the_holder_after_half_a_ttl_without_a_wakeup() -> None:
     state = client_state(clock=manual_clock)
     session = state.start_session("mine", manual_clock.now)
     dead, stuck = ticket_of("dead"), ticket_of("stuck")
-    own_ticket = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+    own_ticket = new_ticket(state, session, JobRequest("x", job=Job.MODIFY))
     record = JobRecord()
     for ticket in (dead, stuck, own_ticket):
         record = record.request(ticket, wall=0.0)[1]
     snapshot = Snapshot(1, record.at(1))
-    state.observe("vm", snapshot)
+    state.observe(KEY, snapshot)
     waiting = wait_in_queue(
-        state, session, "vm", own_ticket.id, snapshot, deadline=manual_clock.now + 60.0
+        state, session, KEY, own_ticket.id, snapshot, deadline=manual_clock.now + 60.0
     )
     assert next(waiting) == Remaining(frozenset({"stuck"}))
     # The waiter sleeps for 5 seconds, half of the TTL.
     assert waiting.send({"stuck": 9.0}) == Receive("mine", 5.0)
     manual_clock.now += 5.0
     session.mark_renewed(manual_clock.now)
-    assert waiting.send([]) == Read("vm")
+    assert waiting.send([]) == Read(KEY)
     assert waiting.send(Versioned(1, encode(snapshot.record))) == Remaining(frozenset({"dead"}))
     assert waiting.send({"dead": 0.0}) == Remaining(frozenset({"dead", "stuck", "mine"}))
     commit = waiting.send({"dead": 0.0, "stuck": 9.0, "mine": 9.0})
@@ -149,7 +150,7 @@ def test_waiter_probes_the_holder_after_half_a_ttl_without_a_wakeup() -> None:
 
 def read_version(versions: list[int]) -> Op[int]:
     """Read the record, append its version to ``versions``, and return the version."""
-    version = (yield from perform(Read("vm"))).version
+    version = (yield from perform(Read(KEY))).version
     versions.append(version)
     return version
 
@@ -161,13 +162,13 @@ def test_callers_that_arrive_during_a_run_share_the_next_run(state: ClientState)
         return coalesce(state, "key", lambda: read_version(versions), clock.monotonic() + 60.0)
 
     first, second, third = begin(), begin(), begin()
-    assert next(first) == Read("vm")
+    assert next(first) == Read(KEY)
     for follower in (second, third):
         assert isinstance(next(follower), Wait)
     with pytest.raises(StopIteration) as done:
         first.send(Versioned(1, None))
     assert done.value.value == 1
-    assert second.send(None) == Read("vm"), "the first read may be older than the second call"
+    assert second.send(None) == Read(KEY), "the first read may be older than the second call"
     assert isinstance(third.send(None), Wait)
     with pytest.raises(StopIteration):
         second.send(Versioned(2, None))
@@ -185,7 +186,7 @@ def test_cancelled_leader_is_replaced_and_an_error_reaches_all_callers(state: Cl
     for op in ops:
         next(op)
     ops[0].close()
-    assert ops[1].send(None) == Read("vm")
+    assert ops[1].send(None) == Read(KEY)
     for op in ops[2:]:
         assert isinstance(op.send(None), Wait)
     with pytest.raises(RecordError):
@@ -202,8 +203,8 @@ def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None
     state.start_session("mine", manual_clock.now)
     held = encode(JobRecord().request(ticket_of("theirs"), wall=0.0)[1])
     other = coalesce(state, ("withdraw", "vm", "mine"), lambda: read_version([]), manual_clock.now)
-    assert next(other) == Read("vm")
-    op = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
+    assert next(other) == Read(KEY)
+    op = begin(state, "vm", JobRequest("x", job=Job.MODIFY), 5.0)
     assert isinstance(next(op), Commit)
     assert isinstance(op.send(Stale(1, held)), Commit)
     assert op.send(Committed(2)) == Remaining(frozenset({"theirs"}))
@@ -229,14 +230,14 @@ def test_coalesced_caller_times_out_at_its_own_deadline_unless_the_leader_is_gon
     # simulate a leader that was interrupted before it could clean up
     state.coalesced.by_key["key"].leader = lambda: None
     third = coalesce(state, "key", lambda: read_version([]), clock.monotonic() - 1.0)
-    assert next(third) == Read("vm")
+    assert next(third) == Read(KEY)
 
 
 def test_housekeeping_sleeps_through_a_quiet_receive_and_is_woken_if_that_ends_early():
     manual_clock = SimpleNamespace(now=0.0, monotonic=lambda: manual_clock.now)
     state = client_state(clock=manual_clock)
     waiting, wakeup, start = state.waiting, state.cleanup.housekeeping_wakeup, manual_clock.now
-    waiting.receiver, waiting.receive_until = waiting.register("vm", "t"), start + 5.0
+    waiting.receiver, waiting.receive_until = waiting.register(KEY, "t"), start + 5.0
     assert waiting.next_check(0.5) == start + 0.5  # messages have arrived a moment ago
     waiting.note_receive_stopped()
     assert not wakeup.is_set()

@@ -7,7 +7,7 @@ that events may have been lost. A probe asks the store whether a session is aliv
 import pytest
 
 from distjob import clock
-from distjob.protocol.begin import JobSpec, new_ticket
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import IDLE, HeldJob, Snapshot
 from distjob.protocol.state.cache import MAX_STALE_MARKS
 from distjob.protocol.wait import dispatch
@@ -15,13 +15,13 @@ from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Holder
 from distjob.store import Ended, Missed
-from support.state import client_state
+from support.state import client_state, new_ticket
 
 
 def test_missed_event_makes_waiters_probe_and_read():
     """The missed event may have been the end of a session, which is reported only once."""
     state = client_state()
-    waiter = state.waiting.register("vm", "ticket")
+    waiter = state.waiting.register(KEY, "ticket")
     dispatch(state, Missed())
     assert waiter.needs_probe
     assert waiter.needs_read
@@ -31,17 +31,17 @@ def test_missed_event_makes_waiters_probe_and_read():
 def test_late_reply_does_not_restore_an_old_snapshot():
     state = client_state()
     session = state.start_session("s1", clock.monotonic())
-    ticket = new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+    ticket = new_ticket(state, session, JobRequest("x", job=Job.MODIFY))
     record = JobRecord().request(ticket, wall=0.0)[1]
-    state.waiting.register("vm", "another of this client")
-    state.observe("vm", Snapshot(5, record.at(5)))
-    assert state.cache.snapshots["vm"].version == 5
-    state.observe("vm", IDLE, 7)
-    state.observe("vm", Snapshot(6, record.at(5)))  # the late reply to the previous commit
+    state.waiting.register(KEY, "another of this client")
+    state.observe(KEY, Snapshot(5, record.at(5)))
+    assert state.cache.snapshots[KEY].version == 5
+    state.observe(KEY, IDLE, 7)
+    state.observe(KEY, Snapshot(6, record.at(5)))  # the late reply to the previous commit
     assert not state.cache.snapshots
-    state.observe("vm", Snapshot(8, record.at(8)))
-    assert state.cache.snapshots["vm"].version == 8
-    state.observe("vm", IDLE, 9)
+    state.observe(KEY, Snapshot(8, record.at(8)))
+    assert state.cache.snapshots[KEY].version == 8
+    state.observe(KEY, IDLE, 9)
     state.finish_begin("vm", "another of this client")
     # The cache remembers the version of each deletion, but only for a bounded number of VMs.
     for number in range(2 * MAX_STALE_MARKS):
@@ -81,9 +81,9 @@ def test_a_job_that_is_gone_after_the_deadline_is_not_reported_as_evicted(frozen
     """The cause "force" means an eviction; "session" means that the session expired."""
     state = client_state()
     session = state.start_session("s1", clock.monotonic() - frozen_seconds)
-    holder = Holder(new_ticket(state, session, JobSpec("x", job=Job.MODIFY)), 0.0)
-    held = HeldJob("vm", holder, None, session, clock.monotonic())
+    holder = Holder(new_ticket(state, session, JobRequest("x", job=Job.MODIFY)), 0.0)
+    held = HeldJob(KEY, holder, None, session, clock.monotonic())
     state.holdings.add(held)
-    state.observe("vm", IDLE, 7)
+    state.observe(KEY, IDLE, 7)
     assert held.loss_cause == cause
     assert not held.is_valid(clock.monotonic())

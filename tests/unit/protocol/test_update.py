@@ -16,23 +16,19 @@ import pytest
 
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, OutcomeUnknown, RecordError
-from distjob.protocol.begin import JobSpec, begin, new_ticket
+from distjob.protocol.begin import begin
+from distjob.protocol.commit import LONG_QUEUE, MAX_DROPPED_WAKEUPS, PACK_INTERVAL
 from distjob.protocol.effects import Append, Commit, Op, Read, Settle, Wait
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState, Session, Snapshot
-from distjob.protocol.update import (
-    LONG_QUEUE,
-    MAX_DROPPED_WAKEUPS,
-    PACK_INTERVAL,
-    UpdateResult,
-    update_record,
-)
+from distjob.protocol.update import UpdateResult, update_record
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Verdict
 from distjob.store import ABSENT, Committed, Gone, Stale, Versioned
-from support.state import client_state
+from support.state import KEY, client_state, new_ticket
 
 
 class Clock:
@@ -64,12 +60,12 @@ class ContendedStore:
         self.other_session = state.start_session("others", clock.now)
         self.state = state
         self.session = state.start_session("mine", clock.now)
-        self.ticket = new_ticket(state, self.session, JobSpec("x", job=Job.MODIFY))
+        self.ticket = new_ticket(state, self.session, JobRequest("x", job=Job.MODIFY))
         self.value: bytes | None = None
         self.version = 0
         self.join()
         self.op: Op[UpdateResult[Verdict]] = update_record(
-            state, self.session, "vm", self.request_job, deadline=clock.now + 30
+            state, self.session, KEY, self.request_job, deadline=clock.now + 30
         )
         self.effect: Any = next(self.op)
 
@@ -78,7 +74,7 @@ class ContendedStore:
 
     def join(self) -> None:
         """Add a request of the other session to the stored record."""
-        ticket = new_ticket(self.state, self.other_session, JobSpec("x", job=Job.MODIFY))
+        ticket = new_ticket(self.state, self.other_session, JobRequest("x", job=Job.MODIFY))
         record = decode("vm", self.version, self.value).request(ticket, wall=0.0)[1]
         self.version, self.value = self.version + 1, encode(record)
 
@@ -109,7 +105,7 @@ def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Cloc
     update = store.append()
     assert update.result is Verdict.WAITING
     assert update.snapshot.record.queue[-1] == store.ticket
-    assert state.cache.snapshots["vm"] is update.snapshot
+    assert state.cache.snapshots[KEY] is update.snapshot
 
 
 @pytest.mark.parametrize(
@@ -129,7 +125,7 @@ def test_long_queue_is_joined_by_append_after_one_conflict_unless_it_is_time_to_
         store.join()
     record, value = decode("vm", store.version, store.value), store.value
     for _ in range(entries):
-        ticket = new_ticket(state, store.other_session, JobSpec("x", job=Job.MODIFY))
+        ticket = new_ticket(state, store.other_session, JobRequest("x", job=Job.MODIFY))
         entry = log_entry_for(record, record.request(ticket, wall=0.0)[1], "others")
         value = appended(value, store.version, entry)
     assert isinstance(store.op.send(Stale(store.version + entries, value)), expected_effect)
@@ -150,18 +146,18 @@ def leave_by_append(state: ClientState, clock: Clock, *, last: bool) -> tuple[Op
         state.start_session(name, clock.now) for name in ("holder", "behind", "mine")
     )
     tickets = [
-        new_ticket(state, session, JobSpec("x", job=Job.MODIFY))
+        new_ticket(state, session, JobRequest("x", job=Job.MODIFY))
         for session in (holder, own_session, behind)
     ]
     record = JobRecord()
     for ticket in tickets[: 2 if last else 3]:
         record = record.request(ticket, wall=0.0)[1]
-    state.observe("vm", Snapshot(1, record.at(1)))
+    state.observe(KEY, Snapshot(1, record.at(1)))
 
     def withdraw(record: JobRecord) -> tuple[JobRecord, None]:
         return record.withdraw(tickets[1].id, wall=0.0), None
 
-    op = update_record(state, own_session, "vm", withdraw, deadline=clock.now + 30)
+    op = update_record(state, own_session, KEY, withdraw, deadline=clock.now + 30)
     effect, version = next(op), 1
     while isinstance(effect, Commit):
         version += 1
@@ -217,7 +213,7 @@ def test_appended_request_that_can_start_commits_its_own_grant(
     store = ContendedStore(state, clock)
     for _ in range(2):
         store.conflict()
-    agent = new_ticket(state, store.other_session, JobSpec("x", agent=AgentJob.QUERY))
+    agent = new_ticket(state, store.other_session, JobRequest("x", agent=AgentJob.QUERY))
     value = encode(JobRecord().request(agent, wall=0.0)[1])
     assert value is not None
     commit: Any = store.op.send(Versioned(50, appended(value, 49, store.effect.line)))
@@ -242,11 +238,11 @@ def test_failed_begin_schedules_the_removal_of_its_appended_ticket(
     other = Session("other", 10.0, clock.now)
     busy, free = (
         encode(JobRecord().request(new_ticket(state, other, spec), wall=0.0)[1])
-        for spec in (JobSpec("x", job=Job.MODIFY), JobSpec("x", agent=AgentJob.QUERY))
+        for spec in (JobRequest("x", job=Job.MODIFY), JobRequest("x", agent=AgentJob.QUERY))
     )
     assert free is not None
     state.start_session("mine", clock.now)
-    op = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 5.0)
+    op = begin(state, "vm", JobRequest("x", job=Job.MODIFY), 5.0)
     next(op)
     op.send(Stale(1, busy))
     effect: Any = op.send(Stale(2, busy))
@@ -264,7 +260,7 @@ def test_failed_begin_schedules_the_removal_of_its_appended_ticket(
 
     with pytest.raises(expected_error):
         fail()
-    assert list(state.cleanup.pending) == [("vm", "mine.1")], "housekeeping must remove the ticket"
+    assert list(state.cleanup.pending) == [(KEY, "mine.1")], "housekeeping must remove the ticket"
 
 
 def test_step_is_not_granted_by_the_commit_that_ends_its_async_job(
@@ -275,17 +271,19 @@ def test_step_is_not_granted_by_the_commit_that_ends_its_async_job(
         state.start_session("mine", clock.now),
         state.start_session("dead", clock.now),
     )
-    async_ticket = new_ticket(state, own_session, JobSpec("x", job=Job.ASYNC, kind=AsyncJob.SAVE))
-    step = JobSpec("x", job=Job.ASYNC_NESTED, kind=AsyncJob.SAVE, parent=async_ticket.id)
+    async_ticket = new_ticket(
+        state, own_session, JobRequest("x", job=Job.ASYNC, kind=AsyncJob.SAVE)
+    )
+    step = JobRequest("x", job=Job.ASYNC_NESTED, kind=AsyncJob.SAVE, parent=async_ticket.id)
     record = JobRecord()
     for ticket in (
         async_ticket,
-        new_ticket(state, dead, JobSpec("x", job=Job.QUERY)),
+        new_ticket(state, dead, JobRequest("x", job=Job.QUERY)),
         new_ticket(state, own_session, step),
-        new_ticket(state, dead, JobSpec("x", job=Job.MODIFY)),
+        new_ticket(state, dead, JobRequest("x", job=Job.MODIFY)),
     ):
         record = record.request(ticket, wall=0.0)[1]
-    state.observe("vm", Snapshot(5, record.at(5)))
+    state.observe(KEY, Snapshot(5, record.at(5)))
     deadline = clock.now + 30
     op = update_record(
         state,
@@ -315,7 +313,7 @@ class SmallStore:
         self.record = JobRecord()
         for number in range(waiters + 1):
             ticket = new_ticket(
-                state, state.start_session(f"s{number}", clock.now), JobSpec("x", job=Job.MODIFY)
+                state, state.start_session(f"s{number}", clock.now), JobRequest("x", job=Job.MODIFY)
             )
             self.record = self.record.request(ticket, wall=0.0)[1]
         self.session = state.start_session("mine", clock.now)
@@ -323,7 +321,7 @@ class SmallStore:
 
     def commit(self, edit: Any) -> Commit:
         """Run a change and return the first commit that the store accepts."""
-        op = update_record(self.state, self.session, "vm", edit, deadline=math.inf)
+        op = update_record(self.state, self.session, KEY, edit, deadline=math.inf)
         effect: Any = next(op)
         while True:
             if isinstance(effect, Read):
@@ -370,7 +368,7 @@ def test_a_commit_that_is_too_large_without_waiters_raises(
 
 def test_no_waiter_is_dropped_because_of_a_cached_record(state: ClientState, clock: Clock) -> None:
     store = SmallStore(state, clock, 50)
-    state.cache.snapshots["vm"] = Snapshot(0, store.record)
+    state.cache.snapshots[KEY] = Snapshot(0, store.record)
     store.record = store.record.dequeue([f"s{number}.1" for number in range(5, 51)])
     # Four waiters remain in the store, and the end grants the job to the first.
     assert len(decode("vm", 2, store.commit(store.end).value).queue) == 3

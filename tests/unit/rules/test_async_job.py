@@ -14,24 +14,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distjob import clock
-from distjob.protocol.begin import JobSpec, begin
+from distjob.protocol.begin import begin
 from distjob.protocol.effects import Read
 from distjob.protocol.housekeeping import housekeeping_loop
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.wait import dispatch
 from distjob.rules.async_job import (
     adopt,
     amend,
-    clear,
     confirm,
     detach,
     find_async_job,
-    release_atomically,
+    progress_time,
     request_abort,
     same_job,
 )
 from distjob.rules.codec import decode, encode
+from distjob.rules.eviction import clear, release_atomically
 from distjob.rules.jobs import DEFAULT_MASK, AsyncJob, Job, OnOwnerLoss, mask_of
-from distjob.rules.progress_time import progress_time
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Left, Owner, Progress, Ticket, Verdict
 from distjob.rules.wakeups import displaced_sessions, woken
@@ -367,7 +367,7 @@ def test_wakeup_that_arrives_before_the_reply_to_begin_triggers_a_read(taken):
     """Wake-ups use another connection, so one can arrive before the client tracks the job."""
     state = client_state(owner=OWNER)
     state.start_session("s1", clock.monotonic())
-    op = begin(state, "vm", JobSpec("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
+    op = begin(state, "vm", JobRequest("api", job=Job.ASYNC, kind=AsyncJob.BACKUP), 1.0)
     granted = decode("vm", 5, next(op).value)
     # If `taken`, the job was evicted instead, and the record is gone.
     aborting = with_abort_request(granted)

@@ -16,7 +16,8 @@ from distjob.rules import codec
 from distjob.rules.async_job import adopt, amend, detach
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, mask_of
-from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
+from distjob.rules.queue import MAX_QUEUE_LENGTH
+from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Holder, Owner, Ticket
 
 OWNER = Owner("ctl", "host", 7)

@@ -5,8 +5,9 @@ import pickle
 import pytest
 
 from distjob import Job, JobTimeout
-from distjob.protocol.begin import JobSpec, begin
+from distjob.protocol.begin import begin
 from distjob.protocol.effects import Commit, Receive
+from distjob.protocol.requests import JobRequest
 from distjob.rules.codec import decode, encode
 from distjob.rules.delays import MAX_DELAYS, DelayLog
 from distjob.rules.messages import delays_text
@@ -78,7 +79,7 @@ def test_timeout_names_the_job_that_used_most_of_the_wait():
     clock = Clock()
     state = client_state(clock=clock, ttl=60.0)
     state.start_session("mine", 0.0)
-    op = begin(state, "vm", JobSpec("x", job=Job.MODIFY), 8.0)
+    op = begin(state, "vm", JobRequest("x", job=Job.MODIFY), 8.0)
     next(op)
     joined = op.send(Stale(1, encode(queue_of("resize", "attach"))))
     op.send(Committed(2))

@@ -15,12 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distjob import Client, JobEvicted, JobTimeout, clock
-from distjob.protocol.begin import JobSpec, begin
+from distjob.protocol.begin import begin
 from distjob.protocol.effects import Commit
+from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState
-from distjob.rules.async_job import clear
 from distjob.rules.codec import decode, encode
-from distjob.rules.eviction import acknowledge_eviction, evict_tickets, eviction_of
+from distjob.rules.eviction import acknowledge_eviction, clear, evict_tickets, eviction_of
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
@@ -140,7 +140,7 @@ def test_next_commit_removes_the_notices_of_ended_sessions() -> None:
     with_notice = evict_tickets(record_with("a", "b"), ["b"], OPERATOR, "", wall=2.0).end(
         "a", wall=3.0
     )
-    op = begin(state_with_session(), "vm", JobSpec("api", job=Job.MODIFY), 1.0)
+    op = begin(state_with_session(), "vm", JobRequest("api", job=Job.MODIFY), 1.0)
     assert isinstance(next(op), Commit)
     sent = op.send(Stale(7, encode(with_notice)))
     assert isinstance(sent, Commit)
@@ -154,7 +154,7 @@ def test_next_commit_removes_the_notices_of_ended_sessions() -> None:
 
 def test_evicted_waiter_does_not_requeue_after_losing_its_session() -> None:
     state = state_with_session()
-    op = begin(state, "vm", JobSpec("api", job=Job.MODIFY), 5.0)
+    op = begin(state, "vm", JobRequest("api", job=Job.MODIFY), 5.0)
     held = record_with("a")
     assert isinstance(next(op), Commit)
     commit = op.send(Stale(5, encode(held)))

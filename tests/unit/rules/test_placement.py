@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distjob import BadRequest, Claim, Placement
+from distjob.placement import rules
 from distjob.rules import codec
-from distjob.rules import placement as rules
 
 
 def on(*hosts: str) -> Placement:

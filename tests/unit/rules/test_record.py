@@ -19,9 +19,10 @@ from distjob.rules.async_job import amend, detach
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, PLAIN_JOBS, AgentJob, AsyncJob, Job, Slot, mask_of
 from distjob.rules.messages import full_text
-from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
+from distjob.rules.queue import MAX_QUEUE_LENGTH
+from distjob.rules.record import SHORT_QUEUE, JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
-from distjob.rules.wakeups import SHORT_QUEUE, affected_waiters, watched, woken
+from distjob.rules.wakeups import affected_waiters, watched, woken
 from distjob.testing.engine.model import ModelRecord
 
 OWNER = Owner("ctl", "host", 7)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from distjob.rules.reserved import public_name, subject
 
-from distjob.protocol.state import SWEEPER
-from distjob.rules.reserved import HISTORIES, PLACEMENTS, RESOURCES, KeySpace, public_name, subject
+from distjob._util.keys import HISTORIES, PLACEMENTS, RESOURCES, KeySpace
+from distjob.rules.vm import SWEEPER
 
 NAMES = [
     name

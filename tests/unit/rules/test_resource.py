@@ -12,24 +12,25 @@ import zlib
 
 import msgspec
 import pytest
+from distjob.rules.pause import due, pause, resume
 
 from distjob import RecordError
-from distjob.rules import codec
-from distjob.rules.async_job import clear, detach
-from distjob.rules.messages import timeout_text
-from distjob.rules.pause import due, pause, resume
-from distjob.rules.record import JobRecord
-from distjob.rules.reserved import RESOURCES
-from distjob.rules.resource import (
-    MAX_PLACES,
+from distjob._util.keys import RESOURCES
+from distjob.limits.rules import (
+    MAX_PERMITS,
     Place,
     ResourceRecord,
     Terms,
     bind,
     configured_limit,
     encode_terms,
-    request_place,
+    request_permit,
 )
+from distjob.rules import codec
+from distjob.rules.async_job import detach
+from distjob.rules.eviction import clear
+from distjob.rules.messages import timeout_text
+from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Left, Owner, Ticket, Verdict
 from distjob.rules.wakeups import watched, woken
 
@@ -59,7 +60,7 @@ def committed(record: JobRecord) -> JobRecord:
 def with_requests(record: JobRecord | None = None, **requests: Terms) -> JobRecord:
     record = record or JobRecord()
     for name, terms in requests.items():
-        record = committed(request_place(record, ticket(name, terms), wall=0.0, wait=True)[1])
+        record = committed(request_permit(record, ticket(name, terms), wall=0.0, wait=True)[1])
     return record
 
 
@@ -85,7 +86,7 @@ def test_requests_are_admitted_in_order_up_to_the_smallest_limit(requests, expec
 
 
 def test_a_resource_without_a_limit_has_the_maximum_number_of_places() -> None:
-    places = tuple(Place(ticket(str(n), SHARED), 0.0, token=1) for n in range(MAX_PLACES))
+    places = tuple(Place(ticket(str(n), SHARED), 0.0, token=1) for n in range(MAX_PERMITS))
     assert ResourceRecord(places=places[1:]).admits(ticket("a", SHARED))
     assert not ResourceRecord(places=places).admits(ticket("a", SHARED))
 
@@ -111,11 +112,11 @@ def test_the_first_waiter_watches_all_holders_and_is_woken_when_they_change() ->
 
 def test_a_pause_grants_nothing_but_lets_holders_and_waiters_come_and_go() -> None:
     paused = pause(JobRecord())
-    assert request_place(paused, ticket("a", SHARED), wall=0.0, wait=False) == (
+    assert request_permit(paused, ticket("a", SHARED), wall=0.0, wait=False) == (
         Verdict.BUSY,
         paused,
     )
-    assert names(request_place(paused, ticket("a", SHARED), wall=0.0, wait=True)[1]) == ("", "a")
+    assert names(request_permit(paused, ticket("a", SHARED), wall=0.0, wait=True)[1]) == ("", "a")
     record = pause(with_requests(a=EXCLUSIVE, b=SHARED)).end("a", wall=0.0)
     assert names(record) == ("", "b")
     assert names(resume(record).promote(0.0)) == ("b", "")
@@ -148,14 +149,14 @@ def test_a_timeout_names_five_holders_and_the_waiter_at_the_head_of_the_queue() 
 @pytest.mark.parametrize("seed", range(5))
 def test_random_changes_keep_the_limits_the_order_and_distinct_tokens(seed: int) -> None:
     choose = random.Random(seed).choice
-    capacities = {EXCLUSIVE: 1, one_of(2): 2, one_of(3): 3, SHARED: MAX_PLACES}
+    capacities = {EXCLUSIVE: 1, one_of(2): 2, one_of(3): 3, SHARED: MAX_PERMITS}
     record, capacity_of, tokens, most = JobRecord(), {}, {}, 0
     for number in range(400):
         record = record.promote(0.0)
         if choose([True, False]) or not record.count():
             terms = choose(list(capacities))
             capacity_of[str(number)] = capacities[terms]
-            record = request_place(record, ticket(str(number), terms), wall=0.0, wait=True)[1]
+            record = request_permit(record, ticket(str(number), terms), wall=0.0, wait=True)[1]
         else:
             name = choose(sorted(record.sessions()))
             record = choose([record.drop(name, wall=0.0), record.evict({name}, wall=0.0)])

@@ -16,7 +16,8 @@ from distjob.backend.appending import appended
 from distjob.errors import RecordError
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
-from distjob.rules.record import MAX_QUEUE_LENGTH, JobRecord
+from distjob.rules.queue import MAX_QUEUE_LENGTH
+from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Owner, Ticket
 from distjob.rules.wakeups import watched

@@ -17,15 +17,12 @@ from distjob.aio import AsyncClient
 from distjob.cli.output.json_format import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
-from distjob.protocol.status import (
-    JobStatus,
-    PlaceStatus,
-    ResourceStatus,
-    VMStatus,
-    unreadable_status,
-)
-from distjob.rules.history import History
+from distjob.history.rules import History
+from distjob.limits.kind import PlaceStatus
+from distjob.limits.status import ResourceStatus
+from distjob.protocol.status import unreadable_status
 from distjob.rules.jobs import Slot
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 from distjob.serve import metrics as metrics_module
 from distjob.serve import snapshot as snapshot_module

@@ -14,7 +14,7 @@ from distjob.errors import (
     OutcomeUnknown,
     WrongJob,
 )
-from distjob.protocol.status import JobStatus
+from distjob.rules.status import JobStatus
 from distjob.testing.engine.model import ModelRecord
 from distjob.testing.sim.checkers.base import BaseChecker, CommitDiff
 from distjob.testing.sim.history import AbortCall

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from copy import copy
 
-from distjob.protocol.state import SWEEPER
+from distjob.rules.vm import SWEEPER
 from distjob.testing.engine.model import ModelRecord, ModelTicket
 from distjob.testing.sim.checkers.async_jobs import AsyncJobChecker
 from distjob.testing.sim.checkers.base import BaseChecker, CommitDiff
@@ -47,7 +47,7 @@ class CommitChecker(BaseChecker):
         """Check that the session ``author`` was right to replace the VM's record with ``value``."""
         if not self.alive(author):
             self.fail("session expiry", f"{vm}: the expired session {author} made a commit")
-        if vm == SWEEPER:
+        if vm == SWEEPER.name:
             return  # Not a VM but the clients' own cleanup lock, so no user call belongs to it.
         calls = self.history.calls_on(vm)
         self.observe(vm, calls)

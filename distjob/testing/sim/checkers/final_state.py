@@ -9,7 +9,7 @@ A ticket is a request's entry in a VM's record. Housekeeping is a client's backg
 
 from __future__ import annotations
 
-from distjob.protocol.state import SWEEPER
+from distjob.rules.vm import SWEEPER
 from distjob.testing.engine.model import ModelRecord
 from distjob.testing.sim.checkers.base import BaseChecker
 from distjob.testing.sim.history import Lease
@@ -32,7 +32,7 @@ class FinalStateChecker(BaseChecker):
                 if call.in_progress:
                     self.fail("liveness", f"{vm}: {call.name} never returned")
         for vm, stored in cluster.server.scan():
-            if vm == SWEEPER:
+            if vm == SWEEPER.name:
                 continue  # A client keeps the sweeper's lock until it closes.
             record = ModelRecord(stored.value)
             live = [t["id"] for t in record.owned_tickets() if self.alive(t["session"])]
@@ -41,9 +41,9 @@ class FinalStateChecker(BaseChecker):
                 self.fail("no leaks", f"{vm}: {record} remains; tickets of live sessions: {live}")
         for machine in cluster.machines:
             state = machine.state
-            held = state.holdings.by_vm.keys() - {SWEEPER}
+            held = state.holdings.by_key.keys() - {SWEEPER}
             remaining = (
-                state.waiting.by_vm,
+                state.waiting.by_key,
                 state.cleanup.pending,
                 held,
                 state.holdings.with_pending_progress,
@@ -79,7 +79,7 @@ class FinalStateChecker(BaseChecker):
         """Check that the store is empty after the final cleanup."""
         for vm, stored in self.cluster.server.scan():
             # A crashed controller's sweeper lock is no leak: the next sweeper removes it.
-            if vm != SWEEPER:
+            if vm != SWEEPER.name:
                 self.fail("no leaks", f"{vm}: {ModelRecord(stored.value)} remains")
         if sessions := self.cluster.server.live_sessions():
             self.fail("no leaks", f"sessions remain: {sessions}")

@@ -40,7 +40,7 @@ class InvalidLeaseChecker:
             if not self._is_stored(held):
                 del self._invalid_since[machine, held]
             elif cluster.now > max(since, cluster.disturbed_until) + cluster.ttl + ALLOWANCE:
-                name = f"{held.ticket.id} of {held.vm}"
+                name = f"{held.ticket.id} of {held.key.stored}"
                 cluster.fail("lease removal", f"{name} has been invalid since {since:.1f}")
             else:
                 self._invalid_since[machine, held] = min(since, cluster.now)
@@ -48,6 +48,6 @@ class InvalidLeaseChecker:
 
     def _is_stored(self, held: HeldJob) -> bool:
         server = self._cluster.server
-        stored = server.read(held.vm)
-        owners = decode(held.vm, stored.version, stored.value).owners()
+        stored = server.read(held.key.stored)
+        owners = decode(held.key.stored, stored.version, stored.value).owners()
         return server.alive(held.session.id) and any(o.ticket.id == held.ticket.id for o in owners)

@@ -55,7 +55,7 @@ from distjob.errors import (
     QueueFull,
     WrongJob,
 )
-from distjob.protocol.begin import JobSpec
+from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.state import HeldJob
 from distjob.testing.sim.checkers.aborts import AbortChecker
 from distjob.testing.sim.checkers.async_jobs import AsyncJobChecker
@@ -89,7 +89,7 @@ class Checker(BaseChecker):
     # -- begin calls ---------------------------------------------------------------------------
 
     def begin_started(
-        self, machine: Machine, vm: str, spec: JobSpec, wait: float | None
+        self, machine: Machine, vm: str, spec: JobRequest | AdoptRequest, wait: float | None
     ) -> BeginCall:
         """Record a begin or adopt call. ``wait`` is its timeout in seconds, or None for no wait.
 

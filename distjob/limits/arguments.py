@@ -1,8 +1,4 @@
-"""Validates the arguments of the client's calls about resources, as arguments.py does for VMs.
-
-The protocol knows a resource by its store key, `RESOURCES.key_of` its name. The name itself selects
-the shard.
-"""
+"""Validates the arguments of the client's calls about resources, and builds their operations."""
 
 from __future__ import annotations
 
@@ -15,16 +11,16 @@ from typing import cast
 
 from distjob.drivers.arguments import check_tickets, parse_labels
 from distjob.errors import BadRequest
+from distjob.limits.kind import RESOURCE, PlaceStatus
+from distjob.limits.protocol import PermitRequest
+from distjob.limits.rules import MAX_PERMITS, Terms, configured_limit, encode_terms
+from distjob.limits.status import ResourceStatus
 from distjob.protocol import admin
 from distjob.protocol import begin as begin_ops
-from distjob.protocol.begin import JobSpec
-from distjob.protocol.begin_many import Part
+from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
-from distjob.protocol.status import PlaceStatus, ResourceStatus
 from distjob.rules.labels import decode_labels
-from distjob.rules.reserved import RESOURCES
-from distjob.rules.resource import MAX_PLACES, Terms, configured_limit, encode_terms
 from distjob.validation import Seconds, check_hold, check_label, check_vm, check_wait
 
 log = logging.getLogger("distjob")
@@ -38,12 +34,14 @@ def check_resource(name: object) -> str:
 def check_limit(name: str, limit: object) -> int:
     """Return ``limit`` if it is a valid limit for the resource or the pattern ``name``."""
     if isinstance(limit, int) and not isinstance(limit, bool):
-        if 1 <= limit <= MAX_PLACES:
+        if 1 <= limit <= MAX_PERMITS:
             return int(limit)
         got = str(limit) if abs(limit) < 1e18 else "a number far out of range"
     else:
         got = f"{limit!r:.80}"
-    raise BadRequest(f"resource {name!r}: a limit must be an int from 1 to {MAX_PLACES}, got {got}")
+    raise BadRequest(
+        f"resource {name!r}: a limit must be an int from 1 to {MAX_PERMITS}, got {got}"
+    )
 
 
 def check_limits(limits: object) -> Mapping[str, int]:
@@ -55,7 +53,7 @@ def check_limits(limits: object) -> Mapping[str, int]:
     return {pattern: check_limit(pattern, n) for pattern, n in limits.items()}
 
 
-def resource_spec(
+def permit_request(
     name: str,
     limits: Mapping[str, int],
     *,
@@ -64,16 +62,16 @@ def resource_spec(
     api: str = "",
     labels: object = None,
     hold: Seconds | None = None,
-) -> JobSpec:
+) -> PermitRequest:
     """Describe a request for the resource ``name``. ``limits`` has the client's limits by pattern.
 
     The request is exclusive unless it has a ``limit`` or is ``shared``.
     """
-    key = RESOURCES.key_of(check_resource(name))
+    check_resource(name)
     if not isinstance(shared, bool):
         raise BadRequest(
             f"resource {name!r}: shared must be True or False, got {shared!r:.80};"
-            " pass a number of places as limit="
+            " pass a number of permits as limit="
         )
     terms = Terms()
     if shared or limit is not None:
@@ -82,9 +80,9 @@ def resource_spec(
         terms = Terms(shared=True, limit=min(given, default=0))
         if terms.limit and "*" in name:
             warn_about_pattern(name)
-    return JobSpec(
+    return PermitRequest(
         check_label("api", api or "acquire"),
-        more=encode_terms(terms, decode_labels(parse_labels(key, labels))),
+        more=encode_terms(terms, decode_labels(parse_labels(name, labels, "resource"))),
         hold=math.inf if hold is None else check_hold(hold),
     )
 
@@ -99,10 +97,10 @@ def warn_about_pattern(name: str) -> None:
     )
 
 
-def place_parts(limits: object, configured: Mapping[str, int], api: str) -> list[tuple[str, Part]]:
+def permit_items(limits: object, configured: Mapping[str, int], api: str) -> list[Item]:
     """Describe the ``limits`` of a begin call: each resource's name and request, sorted by name.
 
-    ``configured`` has the client's limits by pattern. The places get the ``api`` of the job.
+    ``configured`` has the client's limits by pattern. The permits get the ``api`` of the job.
     """
     if limits is None:
         return []
@@ -112,7 +110,7 @@ def place_parts(limits: object, configured: Mapping[str, int], api: str) -> list
             " for example limits={'host-a/out': 2}"
         )
     wanted = limits if isinstance(limits, Mapping) else dict.fromkeys(map(check_resource, limits))
-    parts = []
+    items = []
     for name in sorted(map(check_resource, wanted)):
         value = wanted[name]
         if value is None and configured_limit(configured, name) is None:
@@ -126,23 +124,27 @@ def place_parts(limits: object, configured: Mapping[str, int], api: str) -> list
                 f" got {value!r:.80}"
             )
         limit = None if isinstance(value, str) else value
-        spec = resource_spec(name, configured, limit=limit, shared=value != "exclusive", api=api)
-        parts.append((name, Part(RESOURCES.key_of(name), spec)))
-    return parts
+        request = permit_request(
+            name, configured, limit=limit, shared=value != "exclusive", api=api
+        )
+        items.append(Item(name, request))
+    return items
 
 
-def acquire(state: ClientState, name: str, spec: JobSpec, wait: Seconds | None) -> Op[HeldJob]:
-    """Build the operation that takes a place and waits ``wait`` seconds, or the default time."""
+def acquire(
+    state: ClientState, name: str, request: PermitRequest, wait: Seconds | None
+) -> Op[HeldJob]:
+    """Build the operation that takes a permit and waits ``wait`` seconds, or the default time."""
     timeout = state.wait if wait is None else check_wait(wait)
-    return begin_ops.begin(state, RESOURCES.key_of(name), spec, timeout)
+    return begin_ops.begin(state, name, request, timeout)
 
 
 def evict(
     state: ClientState, name: str, tickets: Iterable[str], reason: str
 ) -> Op[list[PlaceStatus]]:
     """Build the operation that removes holders and waiters of a resource by force."""
-    key = RESOURCES.key_of(name)
-    operation = admin.evict(state, key, check_tickets(key, tickets), check_label("reason", reason))
+    tickets, reason = check_tickets(name, tickets, "resource"), check_label("reason", reason)
+    operation = admin.evict(state, name, tickets, reason, RESOURCE)
     return cast("Op[list[PlaceStatus]]", operation)
 
 

@@ -1,6 +1,6 @@
 """The changes that a host makes to its own claims, for the libvirt hook and for ``sync``.
 
-A *claim* says that a host has a process of a VM; see rules/placement.py. Only the host itself knows
+A *claim* says that a host has a process of a VM; see rules.py. Only the host itself knows
 that, so these operations are not methods of the client.
 """
 
@@ -11,11 +11,10 @@ from shlex import quote
 
 from distjob import clock
 from distjob.client import Client
-from distjob.drivers.arguments import check_host
 from distjob.errors import WrongHost
-from distjob.protocol import placement as ops
-from distjob.rules import placement as rules
-from distjob.rules.placement import Claim, Placement
+from distjob.placement import protocol as ops
+from distjob.placement import rules
+from distjob.placement.rules import Claim, Placement, check_host
 from distjob.validation import check_vm
 
 

@@ -1,53 +1,67 @@
-"""Write, read and expire the histories of VMs (see rules/history.py).
+"""Write, read and expire the histories of VMs (see rules.py).
 
 Operations put entries into `HistoryBuffer`. The history loop, which only a client with the setting
 runs, writes them with one commit for each VM. No job ever waits for that loop.
 
 A commit whose reply is lost is simply repeated, because entries merge by ticket id. It is not
-*settled* (see update.py): that would make the store reject the session's other commits in transit.
+*settled* (see protocol/update.py): that would make the store reject the session's other commits in
+transit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
-from distjob.errors import BackendUnavailable, ClientClosed, RecordError
-from distjob.hooks import HistoryDropped
+from distjob._util.keys import HISTORIES
+from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, RecordError
+from distjob.history import codec as history_codec
+from distjob.history.buffer import MAX_PENDING, HistoryBuffer
+from distjob.history.codec import ALL_VMS, Stamp, StoredHistory
+from distjob.history.rules import (
+    MAX_WRITE_DELAY,
+    History,
+    HistoryEntry,
+    HistoryGap,
+    HistorySettings,
+    Outcome,
+    blocker_of,
+    crash_gaps,
+    entry_in_record,
+    merge,
+    select,
+)
+from distjob.hooks import HistoryDropped, How
 from distjob.protocol.effects import (
     CloseSession,
     Op,
     Read,
     Remaining,
     Report,
+    Scanned,
     Wait,
     perform,
 )
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.keepalive import create_session
+from distjob.protocol.retry import GRACE, SessionEnded, live_session, with_retries
 from distjob.protocol.rewrite import rewrite
-from distjob.protocol.state import ClientState, Session
-from distjob.protocol.state.history import MAX_PENDING, HistoryBuffer
+from distjob.protocol.state import ClientState, Extension, HeldJob, Session
+from distjob.protocol.state.extension import Failure, Removal
 from distjob.protocol.status import PAGE, PAGE_PAUSE
-from distjob.protocol.update import GRACE, SessionEnded, live_session, with_retries
-from distjob.rules import codec, history_codec
-from distjob.rules.history import (
-    MAX_WRITE_DELAY,
-    History,
-    HistoryEntry,
-    HistoryGap,
-    Outcome,
-    crash_gaps,
-    entry_in_record,
-    merge,
-    select,
-)
-from distjob.rules.history_codec import ALL_VMS, Stamp, StoredHistory
-from distjob.rules.reserved import HISTORIES, is_reserved
+from distjob.rules import codec
+from distjob.rules.eviction import eviction_of
+from distjob.rules.jobs import Slot
+from distjob.rules.keys import Key, Kind
+from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
+from distjob.rules.vm import SWEEPER, VM
 from distjob.store import Entry, Versioned
+
+HISTORY = Kind(HISTORIES)
 
 WRITE_DELAY = 1.0
 """Seconds for which entries are collected before they are written."""
@@ -61,13 +75,111 @@ _IDLE_WAIT = 86_400.0
 _STORE_ERRORS = (BackendUnavailable, ClientClosed, SessionEnded)
 
 
+class HistoryExtension(Extension):
+    """What every client does for the histories: report removals, and expire old entries."""
+
+    def __init__(self, state: ClientState) -> None:
+        self.state = state
+
+    def jobs_removed(self, key: Key, jobs: Sequence[Holder], how: Removal, reason: str) -> Op[None]:
+        if _has_history(key) and how != "expired":
+            yield from self.report(key.name, jobs, Outcome(how), reason)
+
+    def report(self, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str) -> Op[None]:
+        """Record that this client has evicted or discarded ``jobs``."""
+        return _report_removal(self.state, vm, jobs, outcome, reason)
+
+    def swept(self, scanned: Scanned, _statuses: object) -> Op[None]:
+        return _remove_old_entries(self.state, scanned)
+
+
+class Recorder(HistoryExtension):
+    """The extension of a client with the ``history`` setting, which records all that it sees."""
+
+    def __init__(self, state: ClientState, settings: HistorySettings) -> None:
+        super().__init__(state)
+        self.buffer = HistoryBuffer(
+            settings, state.owner.controller, state.clock, state.new_signal(), state.outbox.emit
+        )
+
+    def loops(self) -> Mapping[str, Callable[[], Op[None]]]:
+        return {"distjob-history": partial(_history_loop, self.state, self.buffer)}
+
+    def job_ended(self, held: HeldJob, ended_at: float) -> None:
+        if _has_history(held.key):
+            self.buffer.add_ended(held, ended_at)
+
+    def job_lost(self, held: HeldJob, reason: str, cause: How) -> None:
+        if _has_history(held.key):
+            self.buffer.add_lost(held, reason, cause)
+
+    def job_adopted(self, held: HeldJob, before: Record) -> None:
+        if _has_history(held.key):
+            job, by = dict(before.holders())[Slot.ASYNC], self.state.owner
+            self.buffer.add(held.key.name, job, Outcome.ADOPTED, held.ticket.asked, by=by)
+
+    def request_failed(self, key: Key, ticket: Ticket, how: Failure, record: Record) -> None:
+        if not _has_history(key):
+            return
+        add = partial(self.buffer.add, key.name, ticket, self_reported=True)
+        behind = tuple(blocker_of(holder) for _, holder in record.blockers(ticket))
+        if how == "timed out":
+            add(Outcome.TIMED_OUT, behind=behind)
+        elif how == "retried":
+            add(Outcome.GAVE_UP, behind=behind, reason="the call tries again")
+        elif how == "gave up":
+            add(Outcome.GAVE_UP)
+        elif notice := eviction_of(record, ticket.id):
+            add(Outcome.EVICTED, by=notice.by, reason=notice.reason or None)
+
+    def sessions_removed(
+        self, key: Key, record: Record, sessions: Collection[str], wall: float
+    ) -> None:
+        if _has_history(key):
+            self.buffer.add_expired(key.name, record, sessions, wall)
+
+    def report(self, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str) -> Op[None]:
+        yield from ()
+        for job in jobs:
+            self.buffer.add(vm, job, outcome, by=self.state.owner, reason=reason or None)
+
+    def closing(self) -> None:
+        self.buffer.wakeup.set()
+
+    def flush(self) -> Op[None]:
+        return _write_at_close(self.state, self.buffer)
+
+    def closed(self) -> None:
+        if self.buffer.size:
+            why = f"the client was closed before it could write {self.buffer.size} of them"
+            self.state.outbox.emit(HistoryDropped(why=why))
+
+
+def create_extension(state: ClientState, setting: object) -> HistoryExtension:
+    """Return the extension for a client's ``history`` argument. Raises `BadRequest`."""
+    if not isinstance(setting, HistorySettings | bool):
+        kind = type(setting).__name__
+        raise BadRequest(f"history must be a bool or distjob.config.HistorySettings, got {kind}")
+    if setting is False:
+        return HistoryExtension(state)
+    return Recorder(state, HistorySettings() if setting is True else setting)
+
+
+def buffer_of(state: ClientState) -> HistoryBuffer | None:
+    """Return the unwritten entries of a client, or None if it records no history."""
+    return next((each.buffer for each in state.extensions if isinstance(each, Recorder)), None)
+
+
+def _has_history(key: Key) -> bool:
+    return key.kind is VM and key != SWEEPER
+
+
 # -- writing -----------------------------------------------------------------------------------
 
 
-def history_loop(state: ClientState) -> Op[None]:
+def _history_loop(state: ClientState, buffer: HistoryBuffer) -> Op[None]:
     """Write the buffered entries until the client closes. Sleep while there are none."""
-    buffer = state.outbox.history
-    while buffer is not None and not state.closing:
+    while not state.closing:
         buffer.wakeup.clear()
         if not (buffer.by_vm or buffer.gap):
             yield from perform(Wait(_IDLE_WAIT, buffer.wakeup))
@@ -84,7 +196,7 @@ def history_loop(state: ClientState) -> Op[None]:
             yield from perform(Report("writing the history", error))
 
 
-def write_at_close(state: ClientState, buffer: HistoryBuffer) -> Op[None]:
+def _write_at_close(state: ClientState, buffer: HistoryBuffer) -> Op[None]:
     """Write the last entries, after the client's session and all its jobs have ended."""
     if not (buffer.by_vm or buffer.gap):
         return
@@ -97,13 +209,6 @@ def write_at_close(state: ClientState, buffer: HistoryBuffer) -> Op[None]:
             yield from _write_all(state, buffer, temporary, deadline, closing=True)
         state.set_deadline(state.clock.monotonic() + GRACE)
         yield from perform(CloseSession(temporary.id))
-
-
-def report_unwritten(state: ClientState, buffer: HistoryBuffer) -> None:
-    """Warn about the entries that a closed client could not write."""
-    if buffer.size:
-        why = f"the client was closed before it could write {buffer.size} of them"
-        state.outbox.emit(HistoryDropped(why=why))
 
 
 def _write_all(
@@ -151,7 +256,7 @@ def _write(state: ClientState, buffer: HistoryBuffer, session: Session, vm: str)
 
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     try:
-        yield from rewrite(session, HISTORIES.key_of(vm), edit)
+        yield from rewrite(session, Key(HISTORY, vm), edit)
     except RecordError as error:  # a retry would fail too
         state.outbox.emit(HistoryDropped(why=str(error)))
     buffer.remove(vm, pending)
@@ -159,19 +264,14 @@ def _write(state: ClientState, buffer: HistoryBuffer, session: Session, vm: str)
         buffer.gap = None
 
 
-def report_removal(
-    state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str = ""
+def _report_removal(
+    state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str
 ) -> Op[None]:
-    """Record that this client has evicted or discarded ``jobs``. A failure of the store is ignored.
+    """Add an eviction or a discard to a history that exists, within the limits of that history.
 
-    An operator's client often lacks the setting. It then adds its report at once, but only to a
-    history that exists, and within the limits of that history.
+    This is for an operator's client, which often lacks the setting. A store failure is ignored.
     """
-    if (buffer := state.outbox.history) is not None:
-        for job in jobs:
-            buffer.add(vm, job, outcome, by=state.owner, reason=reason or None)
-        return
-    if not jobs or is_reserved(vm) or (session := state.session) is None:
+    if (session := state.session) is None:
         return
     wall = round(state.clock.wall(), 3)
     fields = {"ended": wall, "by": state.owner, "reason": reason or None}
@@ -186,18 +286,20 @@ def report_removal(
 
     state.set_deadline(state.clock.monotonic() + GRACE)
     with suppress(RecordError, *_STORE_ERRORS):
-        yield from rewrite(session, HISTORIES.key_of(vm), edit)
+        yield from rewrite(session, Key(HISTORY, vm), edit)
 
 
-def remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None]:
+def _remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None]:
     """Remove the entries that are too old from the histories in the result of a scan.
 
     Raises `BackendUnavailable` or `ClientClosed`.
     """
     histories = {
-        key: stored.value
+        Key(HISTORY, vm): stored.value
         for key, stored in scanned
-        if HISTORIES.name_of(key) is not None and isinstance(stored, Versioned) and stored.value
+        if (vm := HISTORIES.name_of(key)) is not None
+        and isinstance(stored, Versioned)
+        and stored.value
     }
     confirmed = history_codec.confirm_by_others(_now(state), histories.values()).confirmed
 
@@ -228,7 +330,7 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
 
     Raises `BackendUnavailable`, `RecordError` or `ClientClosed`.
     """
-    buffer = state.outbox.history
+    buffer = buffer_of(state)
 
     def attempt() -> Op[History]:
         state.check_open()
@@ -262,7 +364,7 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
 
 
 def _read_stored(vm: str) -> Op[StoredHistory | None]:
-    value = (yield from perform(Read(HISTORIES.key_of(vm)))).value
+    value = (yield from perform(Read(Key(HISTORY, vm)))).value
     return None if value is None else history_codec.decode(vm, value)
 
 
@@ -273,7 +375,7 @@ def _closed(entry: HistoryEntry) -> HistoryEntry:
 
 def _present_entries(vm: str) -> Op[list[HistoryEntry]]:
     """Return an entry for each holder and waiter in the record of ``vm``."""
-    stored = yield from perform(Read(vm))
+    stored = yield from perform(Read(Key(VM, vm)))
     record = codec.decode(vm, stored.version, stored.value)
     sessions = record.sessions()
     remaining = (yield from perform(Remaining(sessions))) if sessions else {}

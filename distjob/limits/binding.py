@@ -1,9 +1,9 @@
-"""The link between an async job and the places that it has in resources (resource.py).
+"""The link between an async job and the permits that it has in resources (rules.py).
 
-A place that is *bound* to a job stays taken while its owner's session lives or the job exists. The
+A permit that is *bound* to a job stays taken while its owner's session lives or the job exists. The
 two are in different records, and possibly in different stores, so each names the other:
 
-- The place has the job's VM and id in `Place.bound`.
+- The permit has the job's VM and id in `Permit.bound`.
 - The job has a `Binding` in its holder's extension data, as ``{"limits": {...}}``. Earlier releases
   preserve that data without reading it, also when they adopt the job.
 
@@ -18,28 +18,28 @@ from msgspec.structs import replace
 
 from distjob.rules.async_job import confirm
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AsyncHolder, Holder
+from distjob.rules.ticket import AsyncHolder
 
 
 class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The link from an async job to its places."""
+    """The link from an async job to its permits."""
 
     job: str
     """The job's id."""
     resources: tuple[str, ...]
     """The names of the resources."""
     joint: bool = False
-    """The places are also for other jobs of the same ``begin_many`` call."""
+    """The permits are also for other jobs of the same ``begin_many`` call."""
 
 
 class _Extension(msgspec.Struct):
     limits: Binding | None = None
 
 
-def binding_of(holder: Holder) -> Binding | None:
-    """Return the binding of an async job, or None if it was begun without limits."""
+def binding_of(more: msgspec.Raw) -> Binding | None:
+    """Return the binding in the extension data of an async job, or None if it has no limits."""
     try:
-        return msgspec.json.decode(holder.more, type=_Extension).limits if holder.more else None
+        return msgspec.json.decode(more, type=_Extension).limits if more else None
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None  # Data of another shape belongs to a newer release.
 
@@ -49,14 +49,14 @@ def find_job(record: JobRecord, job_id: str) -> AsyncHolder | None:
     running = record.async_
     if running is None:
         return None
-    binding = binding_of(running)
+    binding = binding_of(running.more)
     return running if job_id == (binding.job if binding else running.ticket.id) else None
 
 
 def bind_job(record: JobRecord, binding: Binding) -> JobRecord:
-    """Record the places of a new async job, and only now let the job outlive its owner."""
+    """Record the permits of a new async job, and only now let the job outlive its owner."""
     running = record.owned(binding.job)
-    if running is None or binding_of(running):
+    if running is None or binding_of(running.more):
         return record
     fields = msgspec.json.decode(running.more, type=dict[str, msgspec.Raw]) if running.more else {}
     more = msgspec.Raw(msgspec.json.encode({**fields, "limits": binding}))

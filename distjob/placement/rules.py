@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import msgspec
 
+from distjob._util.keys import PLACEMENTS
 from distjob.errors import BadRequest, RecordError
 from distjob.rules import codec
-from distjob.rules.record import JobRecord
-from distjob.rules.reserved import PLACEMENTS
+from distjob.rules.keys import Key, Kind
 from distjob.store import ABSENT
+from distjob.validation import check_label
 
+PLACEMENT = Kind(PLACEMENTS)
 MAX_VM_BYTES = PLACEMENTS.max_prefixed_bytes
 """The longest name of a VM that can be claimed."""
 
@@ -66,6 +68,23 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     def others(self, host: str) -> tuple[Claim, ...]:
         """Return the claims of all hosts except ``host``."""
         return tuple(claim for claim in self.claims if claim.host != host)
+
+
+def check_host(host: object) -> str:
+    """Return ``host`` if it is a valid name of a host. Raise BadRequest otherwise."""
+    if not (name := check_label("a host's name", host)):
+        raise BadRequest("a host's name must not be empty")
+    return name
+
+
+def check_powered_off(host: object, powered_off: object) -> str:
+    """Return the host's name. Raise BadRequest unless the caller states that it is powered off."""
+    name = check_host(host)
+    if powered_off is not True:
+        raise BadRequest(
+            f"host {name!r} may still run its guests. Power it off, then pass powered_off=True"
+        )
+    return name
 
 
 # -- changes ---------------------------------------------------------------------------------------
@@ -129,8 +148,8 @@ class _Extension(msgspec.Struct, frozen=True):
     placement: _Stored
 
 
-def key_of(vm: str) -> str:
-    """Return the reserved name under which the placement of ``vm`` is stored.
+def key_of(vm: str) -> Key[Kind]:
+    """Return the key under which the placement of ``vm`` is stored.
 
     Raises:
         BadRequest: The VM's name is too long to be part of a reserved name.
@@ -141,7 +160,7 @@ def key_of(vm: str) -> str:
             f"VM name {vm[:40]!r}... is {size} bytes in UTF-8, but the limit for a placement is"
             f" {MAX_VM_BYTES}; use the VM's UUID"
         )
-    return PLACEMENTS.key_of(vm)
+    return Key(PLACEMENT, vm)
 
 
 def vm_of(key: str) -> str | None:
@@ -153,8 +172,7 @@ def encode(placement: Placement) -> bytes | None:
     """Return the bytes to store, or None for a VM without claims, whose value is deleted."""
     if not placement.claims:
         return None
-    extension = msgspec.json.encode(_Extension(_Stored(placement.name, placement.claims)))
-    return codec.frame(JobRecord(more=msgspec.Raw(extension)))
+    return codec.wrap(_Extension(_Stored(placement.name, placement.claims)))
 
 
 def decode(vm: str, version: int, value: bytes | None) -> Placement:

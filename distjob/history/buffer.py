@@ -1,6 +1,6 @@
 """The history entries that this client has not written to the store yet.
 
-Operations only append to this buffer. The history loop (protocol/history.py) writes the entries in
+Operations only append to this buffer. The history loop (protocol.py) writes the entries in
 the background, and removes them once the store has confirmed the write.
 """
 
@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
-from distjob.hooks import Event, HistoryDropped, How
-from distjob.protocol.effects import Clock, Signal
-from distjob.rules.history import (
+from distjob.history.rules import (
     HistoryEntry,
     HistoryGap,
     HistorySettings,
@@ -20,13 +18,12 @@ from distjob.rules.history import (
     entry_in_record,
     entry_of,
 )
+from distjob.hooks import Event, HistoryDropped, How
+from distjob.protocol.effects import Clock, Signal
+from distjob.protocol.state import HeldJob
 from distjob.rules.jobs import AgentJob, Job
-from distjob.rules.record import JobRecord
-from distjob.rules.reserved import is_reserved
+from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
-
-if TYPE_CHECKING:
-    from distjob.protocol.state.holdings import HeldJob
 
 MAX_PENDING = 20_000
 """The most entries in the buffer. Further ones are dropped, and leave a gap."""
@@ -67,7 +64,7 @@ class HistoryBuffer:
         offset, ticket = self._clock.wall() - self._clock.monotonic(), held.ticket
         granted, ended = held.granted_at + offset, now + offset
         item = ticket, held.token, granted, ended, held.detaches, held.error, held.end_note
-        self._add(held.vm, ticket, item)
+        self._add(held.key.name, ticket, item)
 
     def add_lost(self, held: HeldJob, reason: str, cause: How) -> None:
         """Record a job that was lost. After a freeze, the loss is dated at the job's deadline."""
@@ -80,12 +77,11 @@ class HistoryBuffer:
             detaches = cause == "hold" or held.session.is_valid(now)
             outcome = Outcome.DETACHED if detaches else Outcome.ORPHANED
         # `held.deadline` would not do: it is minus infinity after the eviction of a permit.
-        permits = held.limited.places if held.limited else ()
-        deadlines = [permit.deadline for permit in permits if not permit.ended]
-        end = min(now, held.session.deadline, held.hold_until, *deadlines)
+        expiry = held.dependency.expiry if held.dependency else now
+        end = min(now, held.session.deadline, held.hold_until, expiry)
         period = held.granted_at + offset, end + offset
         entry = _held_entry(held.ticket, held.token, period, outcome, reason=reason or None)
-        self._add(held.vm, held.ticket, entry)
+        self._add(held.key.name, held.ticket, entry)
 
     # -- any client's requests -----------------------------------------------------------------
 
@@ -98,9 +94,7 @@ class HistoryBuffer:
         ticket = job if isinstance(job, Ticket) else job.ticket
         self._add(vm, ticket, entry_in_record(job, outcome, **fields))
 
-    def add_expired(
-        self, vm: str, record: JobRecord, sessions: Collection[str], wall: float
-    ) -> None:
+    def add_expired(self, vm: str, record: Record, sessions: Collection[str], wall: float) -> None:
         """Record the requests of the ended ``sessions``, removed from ``record`` at ``wall``."""
         reason = "its session ended"
         holders = {holder.ticket.id: holder for holder in record.owners()}.values()
@@ -116,8 +110,6 @@ class HistoryBuffer:
         if not self.settings.queries and _is_query(ticket):
             return
         pending = self.by_vm.get(vm)
-        if pending is None and is_reserved(vm):
-            return
         # One more than `keep` stays, so that the write notices that older entries were removed.
         if pending is not None and len(pending) > self.settings.keep:
             pending.append(item)

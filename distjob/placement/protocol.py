@@ -1,4 +1,4 @@
-"""Read and change placements: the hosts on which each VM has a process (see rules/placement.py).
+"""Read and change placements: the hosts on which each VM has a process (see rules.py).
 
 A host's entry in a placement is its *claim*. It stays until it is released, and never expires.
 
@@ -18,10 +18,10 @@ from typing import TypeAlias
 import msgspec
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
+from distjob.placement import rules
+from distjob.placement.rules import Placement
 from distjob.protocol.effects import Commit, Op, Read, Scan, perform
-from distjob.protocol.rewrite import rewrite
-from distjob.protocol.state import ClientState, Session
-from distjob.protocol.update import (
+from distjob.protocol.retry import (
     ENDED_BY_STORE,
     GRACE,
     SessionEnded,
@@ -29,8 +29,8 @@ from distjob.protocol.update import (
     lose_session,
     with_retries,
 )
-from distjob.rules import placement as rules
-from distjob.rules.placement import Placement
+from distjob.protocol.rewrite import rewrite
+from distjob.protocol.state import ClientState, Session
 from distjob.store import Marked, Reply, Unreadable, Versioned
 
 Edit: TypeAlias = Callable[[Placement], Placement | None]

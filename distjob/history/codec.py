@@ -27,11 +27,10 @@ from typing import Any
 
 import msgspec
 
+from distjob._util.keys import HISTORIES
 from distjob.errors import RecordError
+from distjob.history.rules import MAX_WRITE_DELAY, HistoryEntry, HistoryGap, merge
 from distjob.rules import codec
-from distjob.rules.history import MAX_WRITE_DELAY, HistoryEntry, HistoryGap, merge
-from distjob.rules.record import JobRecord
-from distjob.rules.reserved import HISTORIES
 
 ALL_VMS = ""
 """The name of the history that has no entries, but the gaps that can affect any VM."""
@@ -234,7 +233,7 @@ def expire(value: bytes, now: Stamp, max_bytes: float) -> bytes | None:
 
 
 def _frame(packed: _Packed) -> bytes:
-    return codec.frame(JobRecord(more=msgspec.Raw(msgspec.json.encode(_Extension(packed)))))
+    return codec.wrap(_Extension(packed))
 
 
 def _unpack(vm: str, value: bytes) -> _Packed:

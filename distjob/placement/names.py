@@ -10,13 +10,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from distjob._util.keys import is_reserved
 from distjob.errors import RecordError
+from distjob.placement import rules as placement
 from distjob.protocol.effects import Op, Scan, Scanned, perform
+from distjob.protocol.retry import with_retries
 from distjob.protocol.state import ClientState
-from distjob.protocol.update import with_retries
-from distjob.rules import codec, placement
+from distjob.rules import codec
 from distjob.rules.labels import decode_labels
-from distjob.rules.reserved import is_reserved
 from distjob.store import Versioned
 
 

@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import asdict, replace
 
-from distjob.rules.history import History, HistoryEntry
+from distjob.history.rules import History, HistoryEntry
 
 _Version = Annotated[str, msgspec.Meta(pattern=r"^1\.[0-9]+$", description="Format version.")]
 

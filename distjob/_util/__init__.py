@@ -1,0 +1,1 @@
+"""Small internal modules that any layer may import."""

@@ -1,0 +1,153 @@
+"""`RESOURCE`: the stored format of a resource's record, and the messages about it.
+
+The record never has log entries, because releases that know no resources would take them for the
+waiters of a VM.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+import msgspec
+from msgspec.structs import asdict
+
+from distjob._util.keys import RESOURCES
+from distjob.limits.rules import MAX_PERMITS, Permit, ResourceRecord, smallest_limit, terms_of
+from distjob.rules import codec
+from distjob.rules.keys import RecordKind
+from distjob.rules.messages import owner_name, shown
+from distjob.rules.packed import PackedQueue, pack, unpack
+from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
+from distjob.rules.record import JobRecord
+from distjob.rules.status import JobStatus
+from distjob.rules.ticket import NO_EXTENSION, Eviction, Holder, Ticket
+
+MAX_NAMED_HOLDERS = 5
+"""A message names this many holders. The error's ``blockers`` has all of them."""
+
+
+class PlaceStatus(JobStatus, frozen=True, kw_only=True):
+    """A holder of a resource, or a request that waits for it.
+
+    ``job`` is ``shared`` or ``exclusive``, and the ``slot`` of a holder is always the sync slot.
+    ``left`` is set if the permit has no owner, because its job is orphaned or detached.
+    """
+
+    shared: bool
+    """Whether this is one permit (True) or the whole resource (False)."""
+    limit: int | None
+    """The limit of this request; None if it has none, or is exclusive."""
+    vms: tuple[str, ...] = ()
+    """The VMs of the async jobs that keep the permit taken even if its owner dies."""
+
+
+class _Stored(
+    msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
+):
+    """The stored form of a `ResourceRecord`."""
+
+    permits: tuple[Permit, ...] = msgspec.field(default=(), name="places")
+    queue: PackedQueue | None = None
+    evicted: tuple[Eviction, ...] = ()
+    more: msgspec.Raw = NO_EXTENSION
+
+
+class _Extension(msgspec.Struct, frozen=True, gc=False):
+    resource: _Stored
+
+
+class _ResourceKind(RecordKind):
+    empty = ResourceRecord()
+
+    def encode(self, record: ResourceRecord) -> bytes | None:
+        if record.idle:
+            return None
+        queue = pack(record.queue) if record.queue else None
+        return codec.wrap(_Extension(_Stored(record.permits, queue, record.evicted, record.more)))
+
+    def decode(self, name: str, version: int, value: bytes | None) -> ResourceRecord:
+        if value is None:
+            return ResourceRecord()
+        return codec.parse(RESOURCES, name, version, value, _unwrap)
+
+    def job_name(self, ticket: Ticket) -> str:
+        return "shared" if terms_of(ticket).shared else "exclusive"
+
+    def timeout_text(
+        self, name: str, record: Record, ticket: Ticket, waited: float, wall: float, *, pause: str
+    ) -> str:
+        text = f"resource {name!r}: the {self.job_name(ticket)} request timed out after"
+        details = self._describe(record, ticket, wall)
+        return "; ".join(filter(None, (f"{text} {waited:.1f} s", *details, pause)))
+
+    def full_text(self, name: str, record: Record, ticket: Ticket, _limit: int, wall: float) -> str:
+        text = (
+            f"resource {name!r}: the {self.job_name(ticket)} request was refused: its record has no"
+            f" room beside {record.count()} holders and waiters"
+        )
+        return "; ".join((text, *self._describe(record, ticket, wall)))
+
+    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> PlaceStatus:  # noqa: ARG002
+        terms = terms_of(holder.ticket)
+        vms = tuple(vm for vm, _ in holder.bound) if isinstance(holder, Permit) else ()
+        return PlaceStatus(
+            **asdict(status), shared=terms.shared, limit=terms.limit or None, vms=vms
+        )
+
+    def _describe(self, record: Record, ticket: Ticket, wall: float) -> list[str]:
+        """Describe what a request waits for: the limit, the holders and the queue."""
+        permits, details = as_resource(record).permits, []
+        limit = smallest_limit((ticket, *(permit.ticket for permit in permits)))
+        if limit and all(terms_of(permit.ticket).shared for permit in permits):
+            details.append(f"{len(permits)} of {limit} permits are taken")
+        for permit in permits[:MAX_NAMED_HOLDERS]:
+            is_own = permit.ticket.session == ticket.session and not permit.owner_gone
+            note = " (this same client)" if is_own else ""
+            details.append(f"held by {self._describe_holder(permit, wall)}{note}")
+        if len(permits) > MAX_NAMED_HOLDERS:
+            details.append(f"held by {len(permits) - MAX_NAMED_HOLDERS} more")
+        if record.queue and (first := record.queue[0]).id != ticket.id:
+            details.append(
+                f"the first waiter is {owner_name(first.owner)}, {self.job_name(first)},"
+                f" api {shown(first.api)}"
+            )
+        return details
+
+    def _describe_holder(self, permit: Permit, wall: float) -> str:
+        ticket, seconds = permit.ticket, max(0.0, wall - permit.since)
+        text = (
+            f"{owner_name(ticket.owner)}, {self.job_name(ticket)} for {seconds:.1f} s,"
+            f" api {shown(ticket.api)}, token {permit.token}"
+        )
+        if permit.bound:
+            text += f", for VM {', '.join(repr(vm) for vm, _ in permit.bound)}"
+        if permit.owner_gone:
+            text += f", {permit.owner_gone}: adopt or discard that job"
+        return text
+
+
+RESOURCE: RecordKind = _ResourceKind(RESOURCES)
+
+
+def as_resource(record: Record) -> ResourceRecord:
+    """Return the record of a key of the kind `RESOURCE`, with its type."""
+    return cast("ResourceRecord", record)
+
+
+def _unwrap(wrapper: JobRecord, version: int) -> ResourceRecord:
+    """Return the resource in the extension data of ``wrapper``, with its tokens filled in."""
+    if not wrapper.idle:
+        raise ValueError("it has the jobs of a VM")
+    stored = msgspec.json.decode(wrapper.more, type=_Extension).resource
+    queue = unpack(stored.queue) if stored.queue else ()
+    tickets = (*(permit.ticket for permit in stored.permits), *queue)
+    if not all(0 <= terms_of(ticket).limit <= MAX_PERMITS for ticket in tickets):
+        raise ValueError("a limit is out of range")
+    if len({ticket.id for ticket in tickets}) < len(tickets):
+        raise ValueError("a ticket occurs twice")
+    if any(not 0 <= permit.token <= version for permit in stored.permits):
+        raise ValueError("a token is larger than the record's version")
+    if len(queue) > MAX_QUEUE_LENGTH:
+        raise ValueError(f"the queue has more than {MAX_QUEUE_LENGTH} waiters")
+    record = ResourceRecord(stored.permits, queue=queue, evicted=stored.evicted, more=stored.more)
+    return record.at(version)

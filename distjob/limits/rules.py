@@ -1,0 +1,239 @@
+"""The state of one resource as an immutable record, and the pure functions that change it.
+
+A request is *shared* (one permit) or *exclusive* (the whole resource).
+
+The record has no limit of its own. Each ticket (request) carries one in its `Terms`, and a ticket
+is admitted if fewer permits are taken than the smallest limit among the holders and that ticket. An
+exclusive request is one with the limit 1. The queue is strictly first in, first out, so shared
+requests cannot starve an exclusive one.
+
+A holder's token is the version of the commit that granted its permit. To give every holder its own
+token, a commit grants at most one permit. If the next waiter fits as well, it is *due*: the commit
+wakes it, and its client sends the next commit.
+
+A permit can be *bound* to async jobs of VMs. Like such a job, it then outlives its owner's session,
+and can be detached and adopted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from fnmatch import fnmatchcase
+from functools import lru_cache
+from itertools import filterfalse
+from typing import ClassVar, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from distjob.rules.jobs import Slot
+from distjob.rules.queue import Record, TicketFilter
+from distjob.rules.ticket import AsyncHolder, Holder, Ticket, Verdict
+
+MAX_PERMITS = 1000
+"""The most holders of one resource, because each request and release rewrites the whole record."""
+
+
+class Terms(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
+    """The mode and the limit of a request for a resource, stored in its ticket's extension data."""
+
+    shared: bool = False
+    limit: int = 0
+    """For a shared request, the most holders that it accepts, including itself; 0 means any."""
+
+    @property
+    def capacity(self) -> int:
+        """The most permits that may be taken while this ticket has one."""
+        return (self.limit or MAX_PERMITS) if self.shared else 1
+
+
+class Permit(AsyncHolder, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True):
+    """A holder of a resource. Of an async job's fields it uses ``outlives`` and ``owner_gone``."""
+
+    bound: tuple[tuple[str, str], ...] = ()
+    """The VM and the id of each async job that the permit is bound to."""
+
+
+class _Extension(msgspec.Struct, omit_defaults=True):
+    resource: Terms
+    labels: dict[str, str] = {}
+
+
+def encode_terms(terms: Terms, labels: Mapping[str, str]) -> msgspec.Raw:
+    """Return the extension data of a ticket with these terms and labels."""
+    return msgspec.Raw(msgspec.json.encode(_Extension(terms, dict(labels)), order="sorted"))
+
+
+def decode_terms(more: msgspec.Raw) -> Terms:
+    """Return the terms in a ticket's extension data. Raises `msgspec.DecodeError` without them."""
+    return _decode_terms(bytes(more))
+
+
+@lru_cache(maxsize=4 * MAX_PERMITS)  # each admission looks at the terms of all holders
+def _decode_terms(more: bytes) -> Terms:
+    return msgspec.json.decode(more, type=_Extension).resource
+
+
+def terms_of(ticket: Ticket) -> Terms:
+    """Return the terms of a resource's ticket."""
+    return decode_terms(ticket.more)
+
+
+def configured_limit(limits: Mapping[str, int], name: str) -> int | None:
+    """Return the smallest limit whose shell pattern matches ``name``; None if none matches.
+
+    A pattern also matches the name that is spelled the same, such as ``[::1]/out``.
+    """
+    matches = (n for pattern, n in limits.items() if pattern == name or fnmatchcase(name, pattern))
+    return min(matches, default=None)
+
+
+def smallest_limit(tickets: Iterable[Ticket]) -> int | None:
+    """Return the smallest limit that one of these shared tickets has; None if none has one."""
+    return min(filter(None, (terms_of(ticket).limit for ticket in tickets)), default=None)
+
+
+class ResourceRecord(Record, frozen=True, gc=False):
+    """The holders and waiters of one resource."""
+
+    detaches_untracked: ClassVar[bool] = True
+    """The job of a bound permit may still exist. Detaching an unbound permit removes it."""
+
+    permits: tuple[Permit, ...] = ()
+    """The holders, oldest first."""
+    suspended: bool = False
+    """The store pauses grants; see rules/queue.py. This field is not stored."""
+
+    # -- queries -------------------------------------------------------------------------------
+
+    @property
+    def idle(self) -> bool:
+        return not (self.permits or self.queue or self.evicted)
+
+    @property
+    def paused(self) -> bool:
+        """Whether the pending commit can grant nothing: it grants a permit already, or must not."""
+        return self.suspended or not all(permit.token for permit in self.permits)
+
+    def holders(self) -> Iterator[tuple[Slot, Holder]]:
+        """Yield each permit. All of them are reported as the sync slot."""
+        return ((Slot.SYNC, permit) for permit in self.permits)
+
+    def lasting(self, ticket_id: str) -> Permit | None:
+        return next((permit for permit in self.permits if permit.ticket.id == ticket_id), None)
+
+    def bound_to(self, job: tuple[str, str]) -> Permit | None:
+        """Return the permit that is bound to ``job``, a VM and a job id, or None."""
+        return next((permit for permit in self.permits if job in permit.bound), None)
+
+    def has_room(self, ticket: Ticket) -> bool:
+        """Return whether the limits of ``ticket`` and of all holders allow one more permit."""
+        tickets = (ticket, *(permit.ticket for permit in self.permits))
+        return all(len(self.permits) < terms_of(each).capacity for each in tickets)
+
+    def due(self) -> list[Ticket]:
+        return [ticket for ticket in self.queue[:1] if self.has_room(ticket)]
+
+    def fitting(self) -> list[Ticket]:
+        """Return the first waiters for which there is room. Each needs only its own commit."""
+        capacity = min((terms_of(p.ticket).capacity for p in self.permits), default=MAX_PERMITS)
+        for index, ticket in enumerate(self.queue):
+            capacity = min(capacity, terms_of(ticket).capacity)
+            if len(self.permits) + index >= capacity:
+                return list(self.queue[:index])
+        return list(self.queue)
+
+    def admits(self, ticket: Ticket) -> bool:
+        """Return whether this ticket can start now: no other waits before it, and it fits."""
+        is_first = not self.queue or self.queue[0].id == ticket.id
+        return is_first and not self.paused and self.has_room(ticket)
+
+    def blockers(self, ticket: Ticket) -> tuple[tuple[Slot, Holder], ...]:  # noqa: ARG002
+        """Return all holders. They block the first waiter, and so all others."""
+        return tuple(self.holders())
+
+    # -- changes -------------------------------------------------------------------------------
+
+    def detach(self, ticket_id: str, *, wall: float) -> Self | None:
+        permit = self.owned(ticket_id)
+        if permit is not None and not permit.outlives:
+            # No job is bound to this permit, so nothing would ever remove it if it had no owner.
+            return self.remove((ticket_id,), wall=wall)
+        return super().detach(ticket_id, wall=wall)
+
+    def with_pause(self, *, paused: bool) -> Self:
+        return replace(self, suspended=paused)
+
+    def to_replicate(self, new: Self) -> Permit | None:
+        """Return the permit that ``new`` binds to other jobs."""
+        before = {permit.ticket.id: permit.bound for permit in self.permits}
+        for permit in new.permits:
+            if permit.outlives and before.get(permit.ticket.id, permit.bound) != permit.bound:
+                return permit
+        return None
+
+    def at(self, version: int) -> Self:
+        return replace(self, permits=tuple(permit.minted(version) for permit in self.permits))
+
+    def promote(self, wall: float) -> Self:
+        """Grant the first waiter its permit if it can start."""
+        if not self.queue or not self.admits(self.queue[0]):
+            return self
+        return replace(self.grant(self.queue[0], wall), queue=self.queue[1:])
+
+    def without(self, free: TicketFilter, drop: TicketFilter) -> Self:
+        permits = tuple(permit for permit in self.permits if not free(permit.ticket))
+        return replace(self, permits=permits, queue=tuple(filterfalse(drop, self.queue)))
+
+    def with_lasting(self, old: AsyncHolder, new: AsyncHolder) -> Self:
+        return replace(
+            self, permits=tuple(new if permit is old else permit for permit in self.permits)
+        )
+
+    def grant(self, ticket: Ticket, wall: float) -> Self:
+        return replace(self, permits=(*self.permits, Permit(ticket, wall)))
+
+
+def request_permit(
+    record: ResourceRecord, ticket: Ticket, *, wall: float, wait: bool, senior: bool = False
+) -> tuple[Verdict, ResourceRecord]:
+    """Grant, queue or refuse a request, as `Record.request` does.
+
+    A ``senior`` request has waited before, and joins the queue ahead of those that asked later.
+    """
+    verdict, new = record.request(ticket, wall=wall, wait=wait)
+    if senior and verdict is Verdict.WAITING and new is not record:
+        queue = record.queue
+        index = next((i for i, other in enumerate(queue) if other.asked > ticket.asked), len(queue))
+        new = replace(record, queue=(*queue[:index], ticket, *queue[index:])).promote(wall)
+        verdict = Verdict.GRANTED if new.owned(ticket.id) else verdict
+    return verdict, new
+
+
+def bind(
+    record: ResourceRecord, ticket_id: str, jobs: tuple[tuple[str, str], ...]
+) -> ResourceRecord:
+    """Bind the permit of this ticket to ``jobs``. Return ``record`` if the ticket owns none."""
+    permit = record.lasting(ticket_id)
+    if permit is None or permit.owner_gone or permit.bound == jobs:
+        return record
+    return record.with_lasting(permit, replace(permit, bound=jobs, outlives=bool(jobs)))
+
+
+def adopt_permit(
+    record: ResourceRecord, ticket: Ticket, job: tuple[str, str]
+) -> tuple[Verdict, ResourceRecord]:
+    """Give the permit that is bound to this job to ``ticket``, with its terms and a new token.
+
+    The permit may still have an owner: the caller has adopted the job, which decides.
+    """
+    if record.owned(ticket.id):
+        return Verdict.GRANTED, record
+    permit = record.bound_to(job)
+    if permit is None:
+        return Verdict.WRONG_JOB, record
+    if record.paused:
+        return Verdict.BUSY, record
+    new_owner = replace(ticket, more=permit.ticket.more)
+    adopted = replace(permit, ticket=new_owner, token=0, owner_gone=None)
+    return Verdict.GRANTED, record.with_lasting(permit, adopted)

@@ -1,0 +1,7 @@
+"""Placements: the hosts on which a process of each VM exists.
+
+rules.py        claims and their stored format, as pure functions
+protocol.py     read and change placements
+host.py         a host's changes to its own claims, for the libvirt hook and ``sync``
+names.py        find a VM by its name in libvirt
+"""

@@ -1,0 +1,212 @@
+"""Build the request for each attempt of the compare-and-set loop in update.py.
+
+**Wake-ups.** A commit names the sessions to wake; see rules/wakeups.py.
+
+**Pauses.** While the store refuses grants, the edit runs on a record that grants nothing; see
+rules/queue.py. On such a store, a commit says whether it grants, and whether it needs the replicas.
+
+**Contention.** After repeated conflicts, a change that only joins or leaves the queue is appended
+to the record as a log entry, which needs no version check; see rules/tail.py.
+
+**Size limit.** A record that is too large for the store must not block its VM. So the commit is
+repeated without the newest waiters, which then request their jobs again. Only a change that adds a
+waiter, or that is too large even with an empty queue, raises `RecordError`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from distjob.errors import OutcomeUnknown, RecordError
+from distjob.protocol.effects import Append, Commit
+from distjob.protocol.state import ClientState, Snapshot
+from distjob.rules.async_job import same_job
+from distjob.rules.codec import sessions_to_notify
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
+from distjob.rules.tail import count_entries, log_entry_for
+from distjob.rules.ticket import AsyncHolder, Ticket
+from distjob.rules.wakeups import woken
+from distjob.store import Marked, Reply, Stale, Versioned
+
+R = TypeVar("R")
+
+LONG_QUEUE = 4
+"""The number of waiters from which the heuristics for contention treat a queue as long."""
+PACK_INTERVAL = 16
+"""Of this many waiters that join a long queue, one tries a commit, which packs the log entries."""
+MAX_DROPPED_WAKEUPS = 32
+"""A commit that drops waiters for lack of room wakes at most this many of their sessions.
+
+Wake-ups count towards the size of a commit. The other sessions poll within half a TTL.
+"""
+
+
+class CommitBuilder:
+    """Builds the requests of one `update_record` call. ``author`` is the session that writes."""
+
+    __slots__ = (
+        "_dropped",
+        "_sent_size",
+        "appended",
+        "author",
+        "conflicts",
+        "excess",
+        "key",
+        "new",
+        "state",
+        "unreplicated",
+        "wall",
+    )
+    new: Record
+    """The record that the last request writes."""
+    wall: float
+    """The wall-clock time of the grants in that record."""
+
+    def __init__(self, state: ClientState, key: Key, author: str) -> None:
+        self.state = state
+        self.key = key
+        self.author = author
+        self.conflicts = 0
+        self.appended = False
+        """This update has sent an append, and no commit has found a later write."""
+        self.unreplicated: AsyncHolder | None = None
+        """The holder whose change in the last commit must reach the replicas."""
+        self.excess = 0
+        """How many waiters the next commit drops so that the record fits."""
+        self._dropped: Sequence[Ticket] = ()
+        self._sent_size = 0
+        """The bytes in the last commit; 0 once it is answered."""
+
+    def build(
+        self,
+        snapshot: Snapshot,
+        edit: Callable[[Any], tuple[Record, R]],
+        ended: frozenset[str],
+        maybe_applied: Sequence[R],
+    ) -> tuple[Append | Commit | None, R]:
+        """Remove the ``ended`` sessions, grant the waiters that can start, and apply ``edit``.
+
+        Return the request that writes the outcome, or None if nothing is to be written, and the
+        result of ``edit``. ``maybe_applied`` is not empty if an unanswered commit may be applied.
+        """
+        wall = self.wall = self.state.clock.wall()
+        paused = self.state.paused()
+        old = snapshot.record.with_pause(paused=True) if paused else snapshot.record
+        record = old.evict(ended, wall=wall) if ended else old
+        new, result = edit(record.promote(wall) if record.queue else record)
+        if new is old and not (maybe_applied and self._must_rewrite(old)):
+            must_notify = self.appended and sessions_to_notify(snapshot.value)
+            if not must_notify:
+                return None, result
+        new = new.with_pause(paused=False) if paused else new
+        self.new = self._fit(snapshot.record, new) if self.excess else new
+        return self._request(snapshot, self.new, ended), result
+
+    def note_reply(self, reply: Reply | Versioned | None) -> None:
+        """Process a reply other than a successful commit, or None if the store was unreachable."""
+        self._sent_size = 0
+        self.conflicts += isinstance(reply, Stale | Versioned)
+        if isinstance(reply, Stale):
+            self.appended, self.excess, self._dropped = False, 0, ()
+
+    def make_room(self, error: RecordError, *, from_store: bool) -> None:
+        """Prepare a smaller commit if the last one was too large; otherwise raise ``error``.
+
+        ``from_store`` means that the record came from the store during this update. If it came from
+        the cache, no waiter is dropped yet: the caller reads the record first.
+        """
+        size, self._sent_size = self._sent_size, 0
+        if not size or not (error.too_large or size > self.state.max_record_size):
+            raise error
+        if from_store:
+            if not self.new.queue:
+                raise error
+            self.excess += 1 + self.excess // 4
+
+    def _request(self, snapshot: Snapshot, new: Record, ended: frozenset[str]) -> Append | Commit:
+        """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
+        due = new.due() if new.queue else ()  # these waiters must be woken to commit their grants
+        if (
+            not due
+            and self._may_append(snapshot, new)
+            and (log_entry := log_entry_for(snapshot.record, new, self.author))
+        ):
+            self.appended = True
+            return Append(self.key, log_entry, self.author)
+        wake = woken(snapshot.record, new, self.author)
+        if snapshot.value:
+            wake |= sessions_to_notify(snapshot.value)
+        if due:
+            wake |= {ticket.session for ticket in due}
+        if self._dropped:
+            dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
+            wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
+        value = self._encode(snapshot.record, new)
+        self._sent_size = len(value or b"")
+        return Commit(self.key, snapshot.version, value, self.author, wake - ended)
+
+    def _may_append(self, snapshot: Snapshot, new: Record) -> bool:
+        """Return whether to append. The store does not check the size of an append.
+
+        So waiters join by append only up to half the size limit. The other half is for the appends
+        that other clients send at the same time.
+        """
+        # Only a commit can enforce ``max_queued``.
+        if self._dropped or self.state.max_queued or not self.is_contended(snapshot):
+            return False
+        joins = len(new.queue) > len(snapshot.record.queue)
+        return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
+
+    def is_contended(self, snapshot: Snapshot) -> bool:
+        """Return whether contention is so high that an append is better than compare-and-set.
+
+        A commit is otherwise preferable. It notifies the holder of the new waiter, so that the
+        holder's end does not conflict, and it packs the log entries into the queue.
+
+        One conflict is normal, because the first attempt assumes an idle VM. At a long queue, the
+        second attempt would probably fail too, so it is made only if it is time to pack.
+        """
+        if self.conflicts == 1 and len(snapshot.record.queue) >= LONG_QUEUE:
+            return (count_entries(snapshot.value) + 1) % PACK_INTERVAL != 0
+        return self.conflicts > 1
+
+    def _fit(self, old: Record, new: Record) -> Record:
+        """Return ``new`` without the waiters for which the store has no room.
+
+        Raises:
+            RecordError: There is no room for the waiter that this update adds.
+        """
+        self._dropped = new.overflow(self.excess)
+        if not self._dropped:
+            return new
+        ids = {ticket.id for ticket in self._dropped}
+        if not ids.issubset(ticket.id for ticket in old.queue):
+            msg = f"{self.key}: its record has no room for another waiter; try again later"
+            raise RecordError(msg, too_large=True)
+        return new.dequeue(ids)
+
+    def _encode(self, old: Record, new: Record) -> bytes | None:
+        """Encode ``new``. If the store can lose writes, flag grants and changes to replicate."""
+        value = self.key.kind.encode(new)
+        if value is None or not self.state.pauses:
+            return value
+        marked = Marked(value)
+        marked.exclusive = 0 in [holder.token for holder in new.owners()]
+        self.unreplicated = old.to_replicate(new) or self.unreplicated
+        marked.replicated = self.unreplicated is not None
+        return marked
+
+    def _must_rewrite(self, record: Record) -> bool:
+        """Return whether an unanswered commit that needed the replicas must be repeated.
+
+        A read shows only that the primary has it. Raises OutcomeUnknown if its holder is gone,
+        since a fail-over may have lost it.
+        """
+        if self.unreplicated is None:
+            return False
+        if any(same_job(holder, self.unreplicated) for _, holder in record.holders()):
+            return True
+        msg = "the store did not confirm a change of the async job, which has ended or was lost"
+        raise OutcomeUnknown(f"{self.key}: {msg}", **self.key.fields)

@@ -1,0 +1,187 @@
+"""`HeldJob`: the state behind a lease."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Protocol
+
+from distjob.hooks import How
+from distjob.protocol.effects import Op, Signal
+from distjob.protocol.state.session import Session
+from distjob.rules.fence import Fence, Origin, fence_of
+from distjob.rules.jobs import Job
+from distjob.rules.keys import Key
+from distjob.rules.queue import Record
+from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Progress
+
+
+class HeldJob:
+    """A granted job: the state behind a lease. All times are on the local monotonic clock."""
+
+    __slots__ = (
+        "_fence",
+        "abort",
+        "abort_callbacks",
+        "dependency",
+        "detaches",
+        "detaches_on_error",
+        "end_note",
+        "ended",
+        "error",
+        "evicted",
+        "granted_at",
+        "hold_until",
+        "key",
+        "loss_callbacks",
+        "loss_cause",
+        "more",
+        "part_of",
+        "pending_progress",
+        "phase",
+        "progress",
+        "progress_due",
+        "session",
+        "ticket",
+        "token",
+        "used",
+        "watchers",
+    )
+
+    def __init__(  # noqa: PLR0917  there is only one caller
+        self,
+        key: Key,
+        holder: Holder,
+        record: Record,
+        session: Session,
+        granted_at: float,
+        adopted: bool = False,
+    ) -> None:
+        self.key = key
+        self.ticket = holder.ticket
+        self.token = holder.token
+        self._fence: Fence | Record = record
+        """The record of the grant, until `fence` replaces it with the result."""
+        self.session = session
+        self.granted_at = granted_at
+        self.ended = False
+        """The holder has started to end or detach the job."""
+        self.error = ""
+        """How the holder's work has failed, such as the type of an exception, or empty."""
+        self.end_note = ""
+        """What was unusual about the job's end, or empty."""
+        self.detaches = adopted
+        """Background cleanup detaches the job instead of ending it."""
+        self.detaches_on_error: bool | None = None
+        """Whether an exception in the lease's block detaches the job; None if its type decides."""
+        self.hold_until = math.inf
+        """The hold limit: when the job is lost even though its session is alive."""
+        self.loss_cause: How | None = None
+        """How the job was lost; None until the loss has been reported."""
+        self.evicted = False
+        """The job was removed from the record while its session was alive."""
+        self.loss_callbacks: tuple[Callable[[], None], ...] = ()
+        self.abort_callbacks: tuple[Callable[[AbortRequest], None], ...] = ()
+        self.watchers: tuple[Signal, ...] = ()
+        """Signals to set when the job is lost, ends, or is asked to abort."""
+        self.used = False
+        """Whether the owner of an async job has changed it or begun a step.
+
+        If so, and the job may outlive its owner, a garbage-collected lease detaches the job.
+        """
+        self.phase = ""
+        self.progress: Progress | None = None
+        self.abort: AbortRequest | None = None
+        self.pending_progress: Progress | None = None
+        """Progress that has not been written to the store yet."""
+        self.progress_due = 0.0
+        """The earliest time for the next write of progress."""
+        self.dependency: Dependency | None = None
+        """What else must be held for this job, or the async job of this step, to be valid."""
+        self.part_of: Dependency | None = None
+        """The dependency of other jobs to which this one belongs."""
+        self.more = holder.more
+        """The holder's extension data at the time of the grant."""
+        if isinstance(holder, AsyncHolder):
+            self.phase, self.progress, self.abort = holder.phase, holder.progress, holder.abort
+
+    @property
+    def fence(self) -> Fence:
+        """The job's fence. It is computed on first use, because many jobs never need it."""
+        fence = self._fence
+        if not isinstance(fence, Fence):
+            origin: Origin = "resource" if self.key.fields["resource"] else "vm"
+            fence = self._fence = fence_of(fence, self.ticket.id, origin)
+        return fence
+
+    @property
+    def name(self) -> str:
+        """The job's name, such as ``modify``."""
+        return self.key.kind.job_name(self.ticket)
+
+    @property
+    def is_async(self) -> bool:
+        """Whether this is an async job."""
+        return self.ticket.job is Job.ASYNC
+
+    @property
+    def may_orphan(self) -> bool:
+        """Whether the job stays in the record, without an owner, when its session ends."""
+        return self.ticket.stays
+
+    @property
+    def deadline(self) -> float:
+        """The time until which the job is certain to be held without another renewal."""
+        own = min(self.session.deadline, self.hold_until)
+        return own if self.dependency is None else min(own, self.dependency.deadline)
+
+    def is_valid(self, now: float) -> bool:
+        """Return whether the job is certain to be held at ``now``."""
+        return (
+            not self.ended
+            and not self.evicted
+            and now < self.hold_until
+            and self.session.is_valid(now)
+            and (self.dependency is None or not self.dependency.is_lost(now))
+        )
+
+    def wake_watchers(self) -> None:
+        """Set all signals in `watchers`."""
+        for signal in self.watchers:
+            signal.set()
+
+
+class Dependency(Protocol):
+    """Other holdings, in any shard, without which a job is not valid. An ordinary job has none."""
+
+    @property
+    def deadline(self) -> float:
+        """The time until which all of them are certain to be held without another renewal."""
+
+    @property
+    def expiry(self) -> float:
+        """Like `deadline`, but as if none of them had been evicted."""
+
+    def is_lost(self, now: float) -> bool:
+        """Return whether one of them was lost."""
+
+    def describe_loss(self) -> str:
+        """Name the one that was lost first, and the cause."""
+
+    def refresh(self) -> Op[None]:
+        """Check in the store that they still exist."""
+
+    def renew_every(self, seconds: float) -> None:
+        """Renew their sessions at least this often."""
+
+    def release(self, job: HeldJob, *, ended: bool) -> Op[None]:
+        """Note that ``job`` no longer needs them. ``ended``: the store has confirmed its end."""
+
+    def note_interrupted(self, job: HeldJob) -> None:
+        """Release them in the background, because the end of ``job`` has raised."""
+
+    def review(self, job: HeldJob) -> Op[None]:
+        """Act on the loss of ``job`` or of one of them; see `Holdings.to_review`."""
+
+    def ends_at_close(self, held: HeldJob) -> bool:
+        """Return whether ``held``, the job or one of them, must not outlive a closing client."""

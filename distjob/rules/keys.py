@@ -1,0 +1,111 @@
+"""Keys: the kind and the name of each stored value.
+
+The protocol identifies every record by a `Key`. The key's `RecordKind` supplies all that differs
+between kinds of records, so the protocol never asks which kind it has. `distjob.rules.vm` defines
+the kind `VM`; a feature defines its own kind in its own package.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypedDict, TypeVar
+
+import msgspec
+
+from distjob._util.keys import VMS, KeySpace
+from distjob.rules.queue import Record
+from distjob.rules.status import JobStatus
+from distjob.rules.ticket import Holder, Ticket
+
+
+class Kind:
+    """A kind of stored value, which has its own range of store keys."""
+
+    def __init__(self, space: KeySpace) -> None:
+        self.space = space
+
+
+class RecordKind(Kind, ABC):
+    """A kind of `Record`: its stored format, and how messages and statuses describe its tickets.
+
+    ``wall`` is the current wall-clock time.
+    """
+
+    empty: ClassVar[Record]
+    """The record of a key that has no value."""
+
+    @abstractmethod
+    def encode(self, record: Any, /) -> bytes | None:
+        """Return the bytes to store, or None for an idle record, whose value is deleted."""
+
+    @abstractmethod
+    def decode(self, name: str, version: int, value: bytes | None, /) -> Record:
+        """Decode the value that is stored at ``version``. Raises `RecordError`."""
+
+    @abstractmethod
+    def job_name(self, ticket: Ticket) -> str:
+        """Return what ``ticket`` requests, such as ``modify``."""
+
+    @abstractmethod
+    def timeout_text(
+        self,
+        name: str,
+        /,
+        record: Record,
+        ticket: Ticket,
+        waited: float,
+        wall: float,
+        *,
+        pause: str,
+    ) -> str:
+        """Return the message of `JobTimeout`. ``pause`` describes a pause during the wait."""
+
+    @abstractmethod
+    def full_text(
+        self, name: str, /, record: Record, ticket: Ticket, limit: int, wall: float
+    ) -> str:
+        """Return the message of `QueueFull`. ``limit`` is the client's ``max_queued``."""
+
+    def libvirt_text(self, record: Record, ticket: Ticket, *, full: bool = False) -> str:  # noqa: ARG002
+        """Return libvirt's own message for a timeout or a ``full`` queue, if it has one."""
+        return ""
+
+    @abstractmethod
+    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> JobStatus:
+        """Return the ``status`` of a holder or a waiter with the fields of this kind filled in."""
+
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    K_co = typing_extensions.TypeVar("K_co", bound=Kind, covariant=True, default=RecordKind)
+else:
+    K_co = TypeVar("K_co", bound=Kind, covariant=True)
+
+
+class KeyFields(TypedDict):
+    """The attributes by which errors and events identify a key."""
+
+    vm: str
+    resource: bool
+
+
+class Key(msgspec.Struct, Generic[K_co], frozen=True, gc=False, cache_hash=True):
+    """Identifies a stored value. In an annotation, a plain ``Key`` is the key of a `Record`."""
+
+    kind: K_co
+    name: str
+
+    @property
+    def stored(self) -> str:
+        """The key in the store. Only the effects need it."""
+        return self.kind.space.key_of(self.name)
+
+    @property
+    def fields(self) -> KeyFields:
+        """The keyword arguments for an error or an event about this key."""
+        return {"vm": self.name, "resource": self.kind.space is not VMS}
+
+    def __str__(self) -> str:
+        """Return the start of a message, such as ``VM 'web-1'``."""
+        return f"{self.kind.space.noun} {self.name!r}"

@@ -1,0 +1,100 @@
+"""The public descriptions of a VM's holders and waiters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
+from distjob.rules.labels import EXCLUSIVE, NO_LABELS
+from distjob.rules.ticket import AbortRequest, Left, Progress
+
+
+class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A job that is held, or a request that waits in the queue."""
+
+    job: str
+    """The job's type, such as ``modify``, ``agent query``, ``async migration out`` or ``nested step
+    of backup``.
+    """
+    slot: Slot | None
+    """The slot that the job holds; None for a waiter."""
+    token: int
+    """The fencing token of the grant; 0 for a waiter."""
+    api: str
+    """The description that was passed as ``api`` to the begin."""
+    controller: str
+    """The name of the controller that holds or requests the job."""
+    host: str
+    """The controller's host name."""
+    pid: int
+    """The controller's process id."""
+    session: str
+    """The id of the controller's session."""
+    seconds: float
+    """Seconds since the grant, or since the request for a waiter. Subject to wall-clock skew."""
+    alive: bool
+    """Whether the session is alive. If not, the next request for the VM removes the job."""
+    ticket: str
+    """The id of the request. Pass it to `Client.evict` or `Client.abort` to select this job."""
+    phase: str = ""
+    """Async jobs only: the phase that the owner has set."""
+    progress: Progress | None = None
+    """Async jobs only: the progress that the owner has last reported."""
+    abort: AbortRequest | None = None
+    """Async jobs only: the request to abort the job, if there is one."""
+    on_owner_loss: OnOwnerLoss | None = None
+    """Async jobs only: what happens to the job when its owner's session ends."""
+    left: Left | None = None
+    """Async jobs only: why the job has no owner (detached or orphaned); None if it has one.
+
+    If this is set, ``alive`` is False and the job stays until it is adopted or discarded.
+    """
+    waits_for: tuple[str, ...] = ()
+    """Waiters only: the tickets of the holders that block the request."""
+    labels: Mapping[str, str] = NO_LABELS
+    """The labels that were passed to the begin, as a read-only dict."""
+    progress_seconds: float | None = None
+    """Seconds since the progress last changed; None if unknown. Subject to wall-clock skew."""
+
+    @property
+    def on_hold(self) -> bool:
+        """Whether this is a manual hold (``distjob hold``), which has no owner on purpose."""
+        return (
+            self.job == f"async {AsyncJob.MAINTENANCE}"
+            and self.left is Left.DETACHED
+            and EXCLUSIVE not in self.labels
+        )
+
+    @property
+    def needs_owner(self) -> bool:
+        """Whether this async job is detached or orphaned, and is not a manual hold."""
+        return self.left is not None and not self.on_hold
+
+
+class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """All jobs of one VM at one version of its record."""
+
+    vm: str
+    """The VM's name."""
+    version: int
+    """The record's version, which rises with each change; 0 if the record is unreadable."""
+    holders: tuple[JobStatus, ...]
+    """One entry for each occupied slot. A job with the sync and the agent slot appears twice."""
+    waiters: tuple[JobStatus, ...]
+    """The queue, oldest first."""
+    mask: Mask | None
+    """The sync job types that the running async job allows; None if there is no async job."""
+    unreadable: str = ""
+    """If the record is unreadable, the reason and what to do. Its jobs are then unknown."""
+
+    @property
+    def idle(self) -> bool:
+        """Whether the VM has no holders and no waiters. False if the record is unreadable."""
+        return not (self.holders or self.waiters or self.unreadable)
+
+    @property
+    def long(self) -> JobStatus | None:
+        """The async job, with or without an owner; None if there is none."""
+        return next((job for job in self.holders if job.slot is Slot.ASYNC), None)

@@ -1,0 +1,43 @@
+"""`VM`: the kind of record that holds the jobs of a VM."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from distjob._util.keys import SWEEPER_NAME, VMS
+from distjob.rules import codec, messages
+from distjob.rules.async_job import progress_time
+from distjob.rules.keys import Key, RecordKind
+from distjob.rules.record import JobRecord
+from distjob.rules.status import JobStatus
+from distjob.rules.ticket import AsyncHolder, Holder
+
+
+class _VMKind(RecordKind):
+    empty = JobRecord()
+
+    encode = staticmethod(codec.encode)
+    decode = staticmethod(codec.decode)
+    job_name = staticmethod(messages.job_name)
+    timeout_text = staticmethod(messages.timeout_text)
+    full_text = staticmethod(messages.full_text)
+    libvirt_text = staticmethod(messages.libvirt_text)
+
+    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> JobStatus:
+        if not isinstance(holder, AsyncHolder):
+            return status
+        changed = progress_time(holder)
+        return replace(
+            status,
+            phase=holder.phase,
+            progress=holder.progress,
+            progress_seconds=None if changed is None else max(0.0, wall - changed),
+            abort=holder.abort,
+            on_owner_loss=holder.ticket.on_owner_loss,
+        )
+
+
+VM: RecordKind = _VMKind(VMS)
+
+SWEEPER = Key(VM, SWEEPER_NAME)
+"""The reserved VM whose job elects the client that sweeps the namespace."""
