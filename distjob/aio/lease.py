@@ -79,10 +79,9 @@ class Lease(BaseLease):
     @copy_doc(blocking.Lease.end)
     async def end(self) -> None:
         """End the job. The next waiter is granted its job in the same round trip."""
+        self._runner.check_process()  # a call from another event loop must leave the job held
         try:
             await self._runner.run(lease_ops.end(self._runner.state, self._held))
-        except DistjobError:
-            raise
         except BaseException:
             self._finish_in_background(detach=False)
             raise
@@ -202,10 +201,9 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
     @copy_doc(blocking.AsyncJobLease.detach)
     async def detach(self) -> None:
         """Give up ownership without ending the job, so that it can be taken with `Client.adopt`."""
+        self._runner.check_process()  # a call from another event loop must leave the job held
         try:
             await self._runner.run(async_job_ops.detach_job(self._runner.state, self._held))
-        except DistjobError:
-            raise
         except BaseException:
             self._finish_in_background(detach=True)
             raise

@@ -176,13 +176,22 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
         state.schedule_cleanup(held.key, ticket.id, detaches=detaches, may_orphan=held.may_orphan)
         raise
     finally:
-        state.holdings.remove(held)
-        if not held.ended:  # `Holdings.lose_all` skips a job that is being ended: report it here
-            state.holdings.mark_lost(held, session.loss_reason, session.loss_cause)
-        else:
-            state.holdings.emit_ended(held, now)
+        try:
+            _report_release(state, held, now)
+        except BaseException:  # from a signal handler
+            _report_release(state, held, now)
+            raise
     if held.dependency is not None:
         yield from held.dependency.release(held, ended=not detaches)
+
+
+def _report_release(state: ClientState, held: HeldJob, ended_at: float) -> None:
+    """Stop tracking the job, and report its end or its loss. Safe to call twice."""
+    state.holdings.remove(held)
+    if held.ended:
+        state.holdings.emit_ended(held, ended_at)
+    else:  # `Holdings.lose_all` skips a job that is being ended: report it here
+        state.holdings.mark_lost(held, held.session.loss_reason, held.session.loss_cause)
 
 
 def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[bool]) -> Op[None]:

@@ -26,6 +26,7 @@ class HeldJob:
         "dependency",
         "detaches",
         "detaches_on_error",
+        "end_emitted",
         "end_note",
         "ended",
         "error",
@@ -68,6 +69,8 @@ class HeldJob:
         """The holder has started to end or detach the job."""
         self.error = ""
         """How the holder's work has failed, such as the type of an exception, or empty."""
+        self.end_emitted = False
+        """The hooks are not told about the end again."""
         self.end_note = ""
         """What was unusual about the job's end, or empty."""
         self.detaches = adopted

@@ -84,8 +84,10 @@ class Holdings:
         """
         for extension in self._outbox.extensions:
             extension.job_ended(held, ended_at)
-        if not self._outbox.has_hooks:
+        # An interrupted call is repeated. The history merges the two entries, but hooks cannot.
+        if not self._outbox.has_hooks or held.end_emitted:
             return
+        held.end_emitted = True
         job, seconds = held.name, self._clock.monotonic() - held.granted_at
         self._outbox.emit(
             Ended(

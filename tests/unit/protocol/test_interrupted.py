@@ -30,7 +30,7 @@ import distjob
 from distjob import Client, Job, JobTimeout, Lease
 from distjob.aio import AsyncClient
 from distjob.config import load, open_backend
-from distjob.hooks import Event, Waiting
+from distjob.hooks import Ended, Event, Waiting
 from distjob.protocol.state import HOUSEKEEPING
 from distjob.store import ABSENT, Missed
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
@@ -246,6 +246,30 @@ def test_interrupted_end_ends_the_job_while_the_lease_is_referenced(
             if len(places) == 1:
                 lease.end()
             wait_until_idle(jobs, other, tracer.place)
+    assert len(places) > 100
+
+
+def test_interrupted_end_is_recorded_in_the_history(server: MemoryServer, other: Client) -> None:
+    """The hooks may miss the end, but do not see it twice."""
+    places, points, events = Places(), dict[str, str](), list[Event]()
+    with Client(MemoryStore(server), ttl=60.0, history=True, hooks=[events.append]) as jobs:
+        while True:
+            lease = jobs.begin(f"vm-{len(places)}", Job.MODIFY, wait=5)
+            with Tracer(places) as tracer, suppress(Interrupted):
+                lease.end()
+            if not tracer.place:
+                break
+            if len(places) == 1:
+                lease.end()
+            points[lease.vm] = tracer.place
+            wait_until_idle(jobs, other, tracer.place)
+    outcomes = {
+        place: [entry.outcome for entry in other.history(vm).entries]
+        for vm, place in points.items()
+    }
+    assert {place: found for place, found in outcomes.items() if found != ["ended"]} == {}
+    ended = [event.vm for event in events if isinstance(event, Ended)]
+    assert len(ended) == len(set(ended))
     assert len(places) > 100
 
 
