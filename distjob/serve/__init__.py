@@ -2,7 +2,7 @@
 
 One `poller.Poller` reads the store and updates a `snapshot.NamespaceSnapshot`. The present state
 is served from that snapshot, so the load on the store does not depend on the number of browsers.
-Only the requests in ``history.py`` and the authenticated ones in ``actions.py`` access the store
+Only the requests for a history and the authenticated ones in ``actions.py`` access the store
 directly. ``page/`` has the files that run in the browser.
 
 This package needs the ``web`` extra.

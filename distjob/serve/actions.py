@@ -1,9 +1,6 @@
 """The HTTP endpoints that need a bearer token: abort, discard and evict.
 
 Every action is logged with the user's name. Abort and evict also put the name in their reason.
-
-Abort asks the owner of an async job to stop it. Discard ends an async job that has no owner. Evict
-removes any holder or waiter of a VM or resource by force. A ticket is the unique id of one request.
 """
 
 from __future__ import annotations

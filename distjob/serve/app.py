@@ -1,9 +1,6 @@
 """The ASGI application: routes, static files, read-only endpoints, and error status codes.
 
-The endpoints in this module use the poller's snapshot and never access the store themselves.
-
-The poller is the background task that reads the store. A VM is busy while it has any job or waiter,
-and idle otherwise.
+The endpoints use the poller's snapshot. It has no past jobs, so a history is read from the store.
 """
 
 from __future__ import annotations
@@ -12,9 +9,11 @@ import asyncio
 import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from datetime import UTC, datetime, tzinfo
 from importlib.resources import files
 from itertools import chain
 from typing import TYPE_CHECKING, Any
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 from starlette.applications import Starlette
@@ -35,15 +34,17 @@ from distjob.errors import (
     QueueFull,
     WrongJob,
 )
+from distjob.history.json_form import history_data
+from distjob.history.rules import select
 from distjob.rules.status import VMStatus
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
-from distjob.serve.history import HistoryHandler
 from distjob.serve.metrics import CONTENT_TYPE, exposition
 from distjob.serve.middleware import SecurityMiddleware
 from distjob.serve.poller import Poller
 from distjob.serve.snapshot import NamespaceSnapshot, status_to_dict
 from distjob.store import ABSENT
+from distjob.times import parse_period
 from distjob.validation import check_vm
 
 if TYPE_CHECKING:
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 MAX_STREAMS = 1_000
+MAX_READS = 4
+"""The number of histories that are read at once. Further requests wait."""
+_HISTORY_PARAMETERS = ("vm", "since", "at", "tz")
 _PAGE_PATHS = {"index.html": "/", "history.html": "/history"}
 _MEDIA_TYPES = {
     "html": "text/html",
@@ -229,3 +233,37 @@ class _ReadHandlers:
 
 
 _UNBUFFERED = {"x-accel-buffering": "no"}  # Otherwise nginx would buffer the events.
+
+
+class HistoryHandler:
+    """Reads histories with the poller's client. Like the other reads, this needs no token."""
+
+    def __init__(self, poller: Poller) -> None:
+        self._poller = poller
+        self._reads = asyncio.Semaphore(MAX_READS)
+
+    async def get(self, request: Request) -> Response:
+        """Return a VM's history and the server's time, or status 400 or 503."""
+        query = request.query_params
+        if unknown := [name for name in query if name not in _HISTORY_PARAMETERS]:
+            raise HTTPException(400, f"unknown parameter {unknown[0]!r}; use since, at or tz")
+        vm = check_vm(request.path_params.get("vm") or query.get("vm", ""))
+        since, at = (query.get(name, "").strip() or None for name in ("since", "at"))
+        start, end = parse_period(since, at, _zone(query.get("tz", "")))
+        # Not every date is valid as a number, or as a datetime in UTC. `select` applies the rest.
+        first = datetime.fromtimestamp(min(max(start, 0), clock.wall()), UTC) if start else None
+        async with self._reads:
+            snapshot, client = await self._poller.fresh_snapshot(), self._poller.client
+            if snapshot.error or client is None:
+                raise HTTPException(503, snapshot.error)
+            history = select(await client.history(vm, since=first), start, end)
+        return JSONResponse(msgspec.to_builtins(history_data(history)) | {"now": clock.wall()})
+
+
+def _zone(name: str) -> tzinfo | None:
+    """Return the time zone with this IANA name, or None for the server's own."""
+    try:
+        return ZoneInfo(name) if name else None
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        text = f"tz must be a time zone such as Europe/Berlin or UTC, got {name!r:.60}"
+        raise HTTPException(400, text) from None

@@ -3,8 +3,6 @@
 A browser that has fallen too far behind gets the full state, so an update is never larger than
 that. Each status is encoded once, and all updates share that JSON. An update is produced in small
 chunks, so a slow reader holds no copy of it. This module does no I/O and knows nothing about HTTP.
-
-A VM or resource is busy while it has any holder or waiter, and idle otherwise.
 """
 
 from __future__ import annotations

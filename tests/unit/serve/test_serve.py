@@ -26,8 +26,8 @@ from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 from distjob.serve import metrics as metrics_module
 from distjob.serve import snapshot as snapshot_module
+from distjob.serve.app import MAX_READS, HistoryHandler
 from distjob.serve.auth import TokenFile
-from distjob.serve.history import MAX_READS, HistoryHandler
 from distjob.serve.metrics import exposition
 from distjob.serve.poller import Poller
 from distjob.serve.snapshot import HISTORY_SECONDS, MAX_HISTORY_ITEMS, NamespaceSnapshot
