@@ -240,10 +240,12 @@ class BackendUnavailable(DistjobError):
 
     Backends must set this. The client then determines the outcome, or raises `OutcomeUnknown`.
     """
+    full: bool = False
+    """Whether the store refuses the write until an operator frees space, so no call retries it."""
 
-    def __init__(self, message: str, *, unanswered: bool = False) -> None:
+    def __init__(self, message: str, *, unanswered: bool = False, full: bool = False) -> None:
         super().__init__(message)
-        self.unanswered = unanswered
+        self.unanswered, self.full = unanswered, full
 
 
 class ClientClosed(DistjobError):

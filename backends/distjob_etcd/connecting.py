@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import msgspec
 
@@ -112,7 +114,18 @@ async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> No
     dry_run = Commit(layout, "", ABSENT, b"", fake_session, (fake_session,)).request()
     dry_run.MergeFrom(settle_request(layout, fake_session, FIRST))
     dry_run.MergeFrom(Append(layout, "", b"", fake_session).request())
-    await cluster.request(TXN, dry_run, change=True)
+    with _unless_full():
+        await cluster.request(TXN, dry_run, change=True)
+
+
+@contextmanager
+def _unless_full() -> Iterator[None]:
+    """Skip a check that a full etcd rejects, so that an operator can still read the store."""
+    try:
+        yield
+    except EtcdFault as fault:
+        if not fault.full:
+            raise
 
 
 async def _count_voters(cluster: Cluster) -> int:
@@ -137,12 +150,13 @@ def voters_of(response: rpc.MemberListResponse) -> int:
 
 async def _detect_guarantees(cluster: Cluster, voters: int) -> Guarantees:
     """Return the cluster's guarantees. The shortest TTL is measured by requesting a 1 s lease."""
-    lease = new_lease()
-    grant = rpc.LeaseGrantRequest(ID=lease, TTL=1)
-    granted = await cluster.request(GRANT, grant, change=True)
-    await revoke(cluster, lease, cluster.deadline())
     guarantees = CLUSTER if voters > 1 else SINGLE
-    return msgspec.structs.replace(guarantees, shortest_ttl=float(granted.TTL))
+    lease, shortest = new_lease(), guarantees.shortest_ttl
+    with _unless_full():
+        granted = await cluster.request(GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=1), change=True)
+        shortest = float(granted.TTL)
+        await revoke(cluster, lease, cluster.deadline())
+    return msgspec.structs.replace(guarantees, shortest_ttl=shortest)
 
 
 def check_version(status: rpc.StatusResponse, name: str) -> None:

@@ -57,7 +57,7 @@ _ADVICE_BY_ERROR: tuple[tuple[str, str], ...] = (
     ("revision of auth store is old", _LOGIN_ADVICE),
     ("user name not found", _LOGIN_ADVICE),
     ("permission denied", _PERMISSION_ADVICE),
-    (_NO_SPACE, "the storage quota is exceeded (NOSPACE); compact, defragment, disarm the alarm"),
+    (_NO_SPACE, "the store is full (NOSPACE); compact, defragment, and disarm the alarm"),
     ("request is too large", "raise etcd's --max-request-bytes to its default of 1.5 MiB"),
     ("too many operations", "a commit wakes too many sessions; raise etcd's --max-txn-ops"),
     ("too many requests", "the server is overloaded"),
@@ -146,7 +146,7 @@ class Failure(NamedTuple):
 
         A quota error does not count. The Put, Txn or LeaseGrant that exceeds the quota is applied
         and then rejected. Later ones are rejected without being applied, but with the same error
-        text (see `distjob_etcd.quota`).
+        text (see `distjob_etcd.source`).
         """
         return self.unsent or (self.rejected and not self.quota_exceeded)
 
@@ -255,7 +255,7 @@ class EtcdFault(Fault):
     ) -> None:
         # `unfit` marks a permanent error, which a retry cannot fix.
         super().__init__(text, advice, made=made, unfit=permanent)
-        self.failure = failure
+        self.failure, self.full = failure, failure.quota_exceeded
 
 
 CANCELLED = Failure(Code.CANCELLED, "the client cancelled the call or closed its channel")

@@ -15,6 +15,24 @@ this client are treated as lost, even if their keys are in the backup.
 
 **Every read includes the identity of the namespace**, because channels reconnect without notice. A
 write needs no such check: it depends on the session's key, which no other cluster has.
+
+**A commit that is rejected for the storage quota may have been applied.** But once the rejection
+has arrived, the commit is no longer in flight, so the history of the VM's key shows the outcome.
+This follows from etcd's source (3.4 to 3.6 and the main branch), which rejects in three places:
+
+- quotaKVServer (api/v3rpc/quota.go) rejects before anything is proposed to the other members.
+- quotaApplierV3 (etcdserver/apply.go, later apply/quota.go) applies the whole transaction,
+  including its notifications of waiters, and then rejects it.
+- applierV3Capped, which is active while the alarm is raised, rejects without applying.
+
+The last two respond from the proposal's single position in the Raft log (applyEntryNormal).
+EtcdServer.raftRequest proposes a request again only if it was rejected, unapplied, for an old auth
+revision. etcd's own client, in a gRPC proxy, resends only requests that no connection had accepted
+(isSafeRetryMutableRPC).
+
+Older releases do not count a put in a nested transaction, so an end could pass the quota that way.
+distjob does not use this: etcd has fixed it as a bug (pull request 22134), and in a cluster of
+mixed releases only some members would apply the write.
 """
 
 from __future__ import annotations
@@ -31,8 +49,18 @@ from distjob.backend.settling import Numbers
 from distjob.backend.source import Fault, Feed
 from distjob.clock import wall
 from distjob.errors import RecordError
-from distjob.store import Ended, Entry, Gone, Guarantees, Reply, Settled, Stale, Versioned, Void
-from distjob_etcd import quota
+from distjob.store import (
+    Committed,
+    Ended,
+    Entry,
+    Gone,
+    Guarantees,
+    Reply,
+    Settled,
+    Stale,
+    Versioned,
+    Void,
+)
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, KEEP_ALIVE, RANGE, REVOKE, TIME_TO_LIVE, TXN
@@ -207,8 +235,8 @@ class EtcdSource:
                 TXN, commit.request(), change=True, deadline=deadline, group_key=commit.group_key
             )
         except EtcdFault as fault:
-            if fault.failure.quota_exceeded:
-                return await quota.resolve_commit(self.cluster, commit, fault, deadline)
+            if fault.full:
+                return await resolve_commit(self.cluster, commit, fault, deadline)
             if not fault.failure.request_too_large:
                 raise
             size = 0 if value is None else len(value)
@@ -349,6 +377,53 @@ class EtcdSource:
         self._lost_sessions.discard(session)
 
 
+async def resolve_commit(
+    cluster: Cluster, commit: Commit, rejection: EtcdFault, deadline: float
+) -> Reply:
+    """Reconstruct the reply to ``commit`` from the history of the VM's key.
+
+    If the commit was applied, it is the write that directly follows the expected version, so the
+    history is walked back to that point. The walk cannot pass a deletion, which leaves no trace,
+    and the outcome then stays unknown. The exception is a commit that expected no record: anything
+    that it wrote before the deletion has been undone.
+
+    An identical value written by another client counts as this commit. That is safe, because a
+    value that grants a job contains the unique id of the request that it grants.
+
+    Raises:
+        EtcdFault: ``rejection``. Its ``made`` is set to "no" if the commit was certainly not
+            applied.
+    """
+    request = commit.layout.vm_request(commit.vm)
+    try:
+        response = latest = await cluster.request(RANGE, request, deadline=deadline)
+        while response.kvs and _is_later_write(response.kvs[0], commit):
+            if response.kvs[0].mod_revision == response.kvs[0].create_revision:
+                response = rpc.RangeResponse()  # the key did not exist before this write
+                continue
+            request.revision = response.kvs[0].mod_revision - 1
+            response = await cluster.request(RANGE, request, deadline=deadline)
+    except EtcdFault as error:  # for example, the history has been compacted
+        raise rejection from error
+    # The revision at which the walk stopped; 0 if the key did not exist there.
+    reached = response.kvs[0].mod_revision if response.kvs else 0
+    if reached > commit.revision:
+        return Committed(version=commit.layout.base + reached)
+    if commit.revision and not reached:  # a deletion hides the outcome
+        raise rejection
+    current = commit.layout.decode_record(latest.kvs)
+    if current.version == commit.expected:
+        # The version is unchanged, so mark the write as not applied (`made` is "no").
+        rejection.made = "no"
+        raise rejection
+    return Stale(version=current.version, value=current.value)
+
+
+def _is_later_write(kv: rpc.KeyValue, commit: Commit) -> bool:
+    """Return whether ``kv`` was written after the expected version and differs from the commit."""
+    return bool(kv.mod_revision > commit.revision and kv.value != commit.value)
+
+
 def new_base() -> int:
     """Return a new version base: the microseconds since the Unix epoch."""
     return round(wall() * 1e6)
@@ -389,8 +464,14 @@ def _check_identity(cluster: Cluster, identity: Identity, response: rpc.TxnRespo
 
 async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) -> None:
     """Create the namespace if it is missing, and load its version base. Raises `Fault`."""
-    request = layout.create_namespace_request(new_base())
-    response = await cluster.request(TXN, request, change=True, idempotent=True, deadline=deadline)
+    # Read first, because a full etcd rejects a transaction that contains a put, even an unused one.
+    request = layout.read_with_identity(layout.format_request())
+    response = await cluster.request(TXN, request, deadline=deadline)
+    if not response.responses[-1].response_range.kvs:
+        request = layout.create_namespace_request(new_base())
+        response = await cluster.request(
+            TXN, request, change=True, idempotent=True, deadline=deadline
+        )
     if not response.responses[-1].response_range.kvs:  # sessions or records, but no format key
         request = layout.create_format_request(await infer_format(cluster, layout))
         response = await cluster.request(TXN, request, change=True, idempotent=True)

@@ -201,7 +201,9 @@ def to_fault(
     searched = f"{type(error).__name__} {error if is_error_reply else ''}"
     for rule in _ERROR_RULES:
         if re.search(rule.pattern, searched):
-            return Fault(text, rule.advice, why=rule.why, unfit=rule.unfit)
+            fault = Fault(text, rule.advice, why=rule.why, unfit=rule.unfit)
+            fault.full = rule.why is FaultKind.FULL
+            return fault
     applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
     if is_error_reply:
         # A proxy may send it for a command that it has forwarded, and a script after a write.

@@ -250,4 +250,4 @@ async def told(steps: Coroutine[Any, Any, T], *, connecting: bool = False) -> T:
 
 
 def _unavailable(fault: Fault) -> BackendUnavailable:
-    return BackendUnavailable(str(fault), unanswered=fault.made == "unknown")
+    return BackendUnavailable(str(fault), unanswered=fault.made == "unknown", full=fault.full)

@@ -35,6 +35,9 @@ class Fault(Exception):
     The arguments are stored as the attributes of the same names.
     """
 
+    full = False
+    """Whether the store is full; see `distjob.errors.BackendUnavailable.full`."""
+
     def __init__(
         self,
         text: str,

@@ -19,9 +19,18 @@ from distjob.protocol.state import ClientState, Session
 from distjob.store import Void
 
 
-def open_first_session(state: ClientState) -> Op[Session]:
-    """Open a new client's session, with retries. Raises `BackendUnavailable`."""
-    return (yield from with_retries(state, partial(open_session, state)))
+def open_first_session(state: ClientState) -> Op[Session | None]:
+    """Open a new client's session, with retries. Raises `BackendUnavailable`.
+
+    A full store can still be read, so the client then starts without a session.
+    """
+    try:
+        yield from with_retries(state, partial(open_session, state))
+    except BackendUnavailable as error:
+        if not error.full:
+            raise
+        _note_failure(state, None, error)
+    return state.session
 
 
 def open_session(state: ClientState) -> Op[Session]:
@@ -63,14 +72,15 @@ def keepalive_loop(state: ClientState) -> Op[None]:
             if not isinstance(error, BackendUnavailable):
                 yield from perform(Report("renewing the session", error))
             failure_duration = state.clock.monotonic() - now
-            _note_failure(state, session, str(error) or type(error).__name__)
+            _note_failure(state, session, error)
             yield from perform(Wait(state.ttl / 20, wakeup))
 
 
-def _note_failure(state: ClientState, session: Session | None, error: str) -> None:
+def _note_failure(state: ClientState, session: Session | None, cause: Exception) -> None:
     """Record a failed attempt to renew ``session``, or to open one if it is None."""
+    error = str(cause) or type(cause).__name__
     if session is None:
-        state.sessions.note_open_failed(error)
+        state.sessions.note_open_failed(error, store_full=getattr(cause, "full", False))
         return
     session.note_renewal_failed(error)
     if session.alive:

@@ -40,9 +40,9 @@ def with_retries(state: ClientState, operation: Callable[[], Op[R]]) -> Op[R]:
     while True:
         try:
             return (yield from operation())
-        except BackendUnavailable:
+        except BackendUnavailable as error:
             failures += 1
-            if state.clock.monotonic() + backoff(failures) >= deadline:
+            if error.full or state.clock.monotonic() + backoff(failures) >= deadline:
                 raise
         yield from perform(Wait(backoff(failures)))
 
@@ -73,7 +73,7 @@ def live_session(state: ClientState, deadline: float) -> Op[Session]:
     """Return a valid session, waiting for the keep-alive loop to open one if necessary.
 
     Raises:
-        BackendUnavailable: There is no session by ``deadline``.
+        BackendUnavailable: There is no session by ``deadline``, or the store is too full for one.
         ClientClosed: The client is closing.
     """
     while True:
@@ -84,6 +84,9 @@ def live_session(state: ClientState, deadline: float) -> Op[Session]:
         if session is not None:  # after a freeze, this call can run before the keep-alive loop
             yield from lose_session(state, session, session.timeout_reason)
         timeout = deadline - state.clock.monotonic()
+        if state.sessions.store_full:
+            msg = f"this client cannot open a session{state.sessions.error_suffix}"
+            raise BackendUnavailable(msg, full=True)
         if timeout <= 0:
             raise BackendUnavailable(
                 "this client's session has ended and the store has not opened another yet"

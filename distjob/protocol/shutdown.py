@@ -76,6 +76,9 @@ def _end_session(state: ClientState, reason: str, cause: How) -> Op[None]:
                 yield from update_record(state, session, key, edit, deadline=deadline)
             except RecordError:
                 continue  # the tickets end with the session anyway
+            except BackendUnavailable as error:
+                if not error.full:  # a full store still lets the session end
+                    raise
     except SessionEnded:
         return
     yield from perform(CloseSession(session.id))

@@ -214,7 +214,7 @@ class _Retry(Generic[R]):
         self.unanswered = None
 
     def back_off(self, error: BackendUnavailable | ClientClosed) -> Op[None]:
-        """Sleep before the next attempt, or raise after the deadline or if the store is closed.
+        """Sleep before the next attempt, or raise after the deadline or on a closed or full store.
 
         The first failure is always retried at once, because a pooled connection may be dead.
         """
@@ -222,7 +222,7 @@ class _Retry(Generic[R]):
             self.failures += 1
             if self.failures == 1:
                 return
-            if self.state.clock.monotonic() < self.deadline:
+            if self.state.clock.monotonic() < self.deadline and not error.full:
                 yield from perform(Wait(backoff(self.failures)))
                 return
         if self.unanswered or self.maybe_applied:

@@ -154,6 +154,8 @@ class Sessions:
         """
         self.error_suffix = ""
         """``": <error>"`` with the store's last error while there is no session, or empty."""
+        self.store_full = False
+        """Whether that error says that the store is full."""
         self.ready = ready
         """Set while there is a session, and when the client closes."""
         self.keepalive_wakeup = keepalive_wakeup
@@ -164,6 +166,7 @@ class Sessions:
     def retire(self, session: Session) -> None:
         """Move ``session``, the current one, to the lost sessions."""
         self.current, self.error_suffix = None, session.error_suffix
+        self.store_full = False
         self.lost.append(session)
 
     def forget(self, session: Session) -> None:
@@ -178,9 +181,9 @@ class Sessions:
             session.interval = seconds
             self.keepalive_wakeup.set()
 
-    def note_open_failed(self, error: str) -> None:
+    def note_open_failed(self, error: str, *, store_full: bool) -> None:
         """Remember why a new session could not be opened."""
-        self.error_suffix = f": {error}"
+        self.error_suffix, self.store_full = f": {error}", store_full
 
     def suspect_current(self, now: float) -> None:
         """Make the keep-alive loop check at once whether the current session has ended."""

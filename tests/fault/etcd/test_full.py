@@ -1,4 +1,5 @@
-"""An etcd that has exceeded its storage quota: rejected commits are resolved, and jobs can end.
+"""An etcd that has exceeded its storage quota: rejected commits are resolved, it can be read,
+and jobs end if that needs only a deletion.
 
 etcd applies the write that exceeds the quota, but still rejects it. The same happens to concurrent
 writes until the NOSPACE alarm is raised. After that, etcd applies only deletions, and rejects other
@@ -13,30 +14,37 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from distjob import Client, Job, Lease
+from distjob import Client, Job, Lease, OutcomeUnknown
 from distjob.backend.opened import Blocking
 from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Reply, Stale, Store, Versioned
+from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
-from distjob_etcd import EtcdSettings, backend, quota
+from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import parse_version
 from distjob_etcd.faults import Code, EtcdFault, Failure
+from distjob_etcd.source import resolve_commit
 from support.backends.etcd import open_async_etcd, open_etcd, source_of
 from support.servers import EtcdNode
 from support.wait import until
 
 TTL = 10.0
+HOUR = 3600.0
 WORKERS = 12
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 
@@ -74,6 +82,7 @@ def refuses_even_deletions(node: EtcdNode) -> bool:
 def free_space(node: EtcdNode) -> None:
     """Free space as an operator would: delete, compact, defragment, and disarm the alarm."""
     node.cli("del", "--prefix", "distjob/default/vm/big-")
+    node.cli("del", "--prefix", "distjob/other/")
     node.cli("compact", str(node.status()["header"]["revision"]))
     node.cli("defrag")
     node.cli("alarm", "disarm")
@@ -104,15 +113,79 @@ def test_full_server_rejects_writes_but_lets_jobs_end(small_server: EtcdNode) ->
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def client(request: pytest.FixtureRequest, small_server: EtcdNode) -> Iterator[Any]:
-    """Yield a blocking client, or an asyncio client behind a blocking wrapper."""
-    settings, options = settings_for(small_server), {"controller": "one", "ttl": TTL}
+def new_client(request: pytest.FixtureRequest, small_server: EtcdNode) -> Callable[[], Any]:
+    """Return a factory of blocking clients, or of asyncio clients behind a blocking wrapper.
+
+    With their TTL and wait, a call that kept retrying would exceed the test's timeout.
+    """
+    arguments = settings_for(small_server), "default", HOUR
     if request.param == "asyncio":
-        client: Any = ProxyClient(partial(open_async_etcd, settings, "default", TTL), **options)
-    else:
-        client = Client(open_etcd(settings, "default", TTL), **options)
-    with client:
+        return lambda: ProxyClient(partial(open_async_etcd, *arguments), ttl=HOUR, wait=HOUR)
+    return lambda: Client(open_etcd(*arguments), ttl=HOUR, wait=HOUR)
+
+
+@pytest.fixture
+def client(new_client: Callable[[], Any]) -> Iterator[Any]:
+    with new_client() as client:
         yield client
+
+
+def fill_from_outside(node: EtcdNode) -> None:
+    """Use up the quota in another namespace."""
+    if refuses_even_deletions(node):
+        pytest.skip("this release of etcd rejects every transaction when it is full")
+    with contextlib.closing(open_etcd(settings_for(node), "other", TTL)) as store:
+        failed(lambda: fill(store, store.open_session(60.0, "me"), set()))
+
+
+def test_full_server_refuses_at_once_and_lets_the_client_close(
+    small_server: EtcdNode, new_client: Callable[[], Any]
+) -> None:
+    with new_client() as other, new_client() as client:
+        alone = client.begin("vm-1", Job.MODIFY)
+        backup = client.begin_async("vm-2", "backup")
+        step = backup.nested()
+        other_reader = other.acquire("template", shared=True)
+        reader = client.acquire("template", shared=True)
+        fill_from_outside(small_server)
+        assert failed(lambda: client.begin("vm-3", Job.MODIFY)).full
+        alone.end()
+        for lease in (step, reader):  # the record is not empty afterwards
+            with pytest.raises(OutcomeUnknown, match=r"has not ended yet.*the store is full"):
+                lease.end()
+        client.close()
+        assert other.status("vm-2").idle
+        other_reader.check()
+
+
+def test_client_that_connects_to_a_full_server_reads_and_later_begins(
+    small_server: EtcdNode, client: Any, new_client: Callable[..., Any]
+) -> None:
+    lease = client.begin("vm", Job.MODIFY)
+    fill_from_outside(small_server)
+    with new_client() as late:
+        assert [status.vm for status in late.list()] == ["vm"]
+        assert not late.status("vm").idle
+        assert failed(lambda: late.begin("vm-2", Job.MODIFY)).full
+    with Client(connected(small_server), ttl=TTL) as late:
+        free_space(small_server)
+        try_until(lambda: late.begin("vm-2", Job.MODIFY)).end()
+    lease.end()
+
+
+def test_commands_can_look_at_a_full_server(small_server: EtcdNode, tmp_path: Path) -> None:
+    config = tmp_path / "distjob.yaml"
+    config.write_text(json.dumps({"etcd": {"endpoints": [small_server.address]}}))
+
+    def run(*arguments: str) -> str:
+        command = [sys.executable, "-m", "distjob", "--config", str(config), *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+    with Client(connected(small_server), ttl=TTL) as client, client.begin("vm-1", Job.MODIFY):
+        fill_from_outside(small_server)
+        assert "modify" in run("ls")
+        assert "modify" in run("status", "vm-1")
+        assert "has raised NOSPACE" in run("doctor")
 
 
 def test_begin_rejected_by_a_full_server_does_not_hold_the_job(
@@ -182,7 +255,7 @@ def resolve(store: Store, expected: int) -> Reply:
     refusal = Failure(Code.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
     commit = Commit(source._layout, "vm", expected, OWN_VALUE, "me", ())
     # `now` runs a coroutine synchronously.
-    return now(quota.resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
+    return now(resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
 
 
 def unresolved_outcome(store: Store, expected: int) -> str:

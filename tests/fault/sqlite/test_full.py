@@ -6,12 +6,14 @@ import os
 import sqlite3
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from distjob import BackendUnavailable, ConfigError, connect
+from support.wait import until
 
 
 @pytest.fixture
@@ -74,6 +76,23 @@ def test_jobs_can_be_ended_on_a_full_disk(disk: Path) -> None:
         for lease in held:
             lease.end()
         assert jobs.list() == []
+
+
+def test_full_disk_lets_a_client_connect_and_jobs_end_that_leave_a_record(disk: Path) -> None:
+    settings = {"sqlite": {"path": str(disk / "jobs.db")}}
+    with connect(settings) as jobs, ThreadPoolExecutor(1) as pool:
+        backup = jobs.begin_async("vm-1", "backup")
+        step = backup.nested()
+        readers = [jobs.acquire("template", shared=True) for _ in range(2)]
+        first = jobs.begin("vm-2", "modify")
+        waiter = pool.submit(lambda: jobs.begin("vm-2", "modify").end())
+        until(lambda: jobs.status("vm-2").waiters)
+        fill(disk)
+        for lease in (step, *readers, first):
+            lease.end()
+        waiter.result()
+        with connect(settings) as operator:
+            assert [status.vm for status in operator.list()] == ["vm-1"]
 
 
 @pytest.mark.parametrize("jobs_held", [20, 2500], ids=["a new file", "one that has grown"])
