@@ -20,7 +20,7 @@ import msgspec
 
 from distjob import clock
 from distjob.bench import workers
-from distjob.bench.baselines import open_baseline
+from distjob.bench.baselines import Baseline
 from distjob.bench.comparison import Comparison, run_comparison
 from distjob.bench.context import BenchContext
 from distjob.bench.locks.registry import PEERS, importable
@@ -39,7 +39,7 @@ from distjob.bench.measures import (
 from distjob.bench.results import Report, ResultRow
 from distjob.client import connect
 from distjob.config import Settings
-from distjob.errors import BadRequest
+from distjob.errors import BadRequest, ConfigError
 
 
 class Measure(NamedTuple):
@@ -128,6 +128,31 @@ def run(
                 bench.close()
             finally:
                 baseline.clear_namespace()
+
+
+def open_baseline(settings: Settings) -> Baseline:
+    """Connect the baseline for the backend in ``settings``. Raise `ConfigError` if it has none."""
+    match settings.backend:
+        case "sqlite":
+            from distjob.bench.baselines.on_sqlite import SqliteBaseline
+
+            return SqliteBaseline(settings)
+        case "redis":
+            from distjob.bench.baselines.on_redis import RedisBaseline
+
+            return RedisBaseline(settings)
+        case "etcd":
+            from distjob.bench.baselines.on_etcd import EtcdBaseline
+
+            return EtcdBaseline(settings)
+        case "zookeeper":
+            from distjob.bench.baselines.on_zookeeper import ZookeeperBaseline
+
+            return ZookeeperBaseline(settings)
+    raise ConfigError(
+        f"distjob bench does not support the backend {settings.backend!r};"
+        " use sqlite, redis, etcd or zookeeper"
+    )
 
 
 def _select_cases(

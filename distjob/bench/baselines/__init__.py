@@ -9,8 +9,6 @@ from time import perf_counter
 from typing import Protocol
 
 from distjob.bench.results import quantile
-from distjob.config import Settings
-from distjob.errors import ConfigError
 
 VALUE = b"x" * 250
 """A value of about the size of a record with one job."""
@@ -34,31 +32,6 @@ class Baseline(Protocol):
 
     def close(self) -> None:
         """Close the client, and remove any files that only the benchmark created."""
-
-
-def open_baseline(settings: Settings) -> Baseline:
-    """Connect the baseline for the backend in ``settings``. Raise `ConfigError` if it has none."""
-    match settings.backend:
-        case "sqlite":
-            from distjob.bench.baselines.on_sqlite import SqliteBaseline
-
-            return SqliteBaseline(settings)
-        case "redis":
-            from distjob.bench.baselines.on_redis import RedisBaseline
-
-            return RedisBaseline(settings)
-        case "etcd":
-            from distjob.bench.baselines.on_etcd import EtcdBaseline
-
-            return EtcdBaseline(settings)
-        case "zookeeper":
-            from distjob.bench.baselines.on_zookeeper import ZookeeperBaseline
-
-            return ZookeeperBaseline(settings)
-    raise ConfigError(
-        f"distjob bench does not support the backend {settings.backend!r};"
-        " use sqlite, redis, etcd or zookeeper"
-    )
 
 
 def time_writes(baseline: Baseline, times: int, *, writes: int = 1) -> dict[str, float]:
