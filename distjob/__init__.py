@@ -16,6 +16,49 @@ not guarantee that a change is applied exactly once.
 
 Timeouts and deadlines use the local clock. Clocks of different machines are never compared; only
 their rates must agree, to within a few percent.
+
+Terms
+-----
+
+All modules use these terms without defining them again.
+
+job
+    The right to work on a VM. A *sync job* is short, an *agent job* uses the guest agent, and an
+    *async job* is long, such as a migration; it is unrelated to asyncio. A VM has one *slot* for
+    each of the three.
+step, mask
+    An async job works in steps, which are nested sync jobs. Its mask lists the other sync jobs that
+    it allows.
+store, record
+    The store keeps one versioned record for each busy VM, with its holders and its queue of
+    waiters. A *commit* replaces a record by compare-and-set.
+session
+    A client's presence in the store, which expires unless it is renewed within its *TTL*.
+ticket
+    The entry of one request in a record. It belongs to a session, and its id is never reused.
+token, fence
+    A job's token is the version of the commit that granted it. A fence has the tokens with which a
+    *guard* rejects the earlier holders.
+owner, orphan
+    The owner of an async job is the client that holds it. The job can stay without one: the owner
+    *detaches* it, or it is orphaned when the owner's session ends. Another client can *adopt* it.
+hold limit
+    The longest time for which a job may be held, from the argument ``hold``. It is unrelated to a
+    *manual hold*, the async job without an owner that ``distjob hold`` creates.
+wake-up
+    The store's message to a session that a record has changed. It is only a hint.
+in doubt, settle
+    A commit is in doubt if its reply was lost. Settling a session makes the store reject its
+    commits that are still in transit.
+pause
+    The time for which a store that may have lost writes refuses grants.
+housekeeping, sweep
+    Housekeeping is a client's background cleanup. A sweep removes the tickets of expired sessions
+    from all records.
+resource, permit
+    A resource is a name with a limit on its holders, each of which has a permit.
+placement, claim
+    The placement of a VM lists the hosts that run it, each with a claim.
 """
 
 from __future__ import annotations

@@ -3,13 +3,9 @@
 Theory of operation
 -------------------
 
-The store keeps one *record* for each VM, which lists the holders of its jobs and a queue of
-waiters. Each request is a *ticket* that belongs to the *session* of a client. The store knows
-nothing about jobs: it offers compare-and-set on records, sessions that expire, and wake-up
-messages. `distjob.rules` computes the next record; this package gets it into the store.
-
-A *sync job* is short. An *async job* is long, such as a migration, and is unrelated to asyncio. It
-works in *steps* (nested sync jobs), and its *mask* lists the other sync jobs that it allows.
+The store knows nothing about jobs: it offers compare-and-set on records, sessions that expire, and
+wake-ups. `distjob.rules` computes the next record; this package gets it into the store. The terms
+are defined in `distjob`.
 
 Every operation is a generator that yields *effects*, such as "read this record", and receives their
 replies. A driver performs the effects in threads, on asyncio, or in a simulation. The code between
@@ -27,30 +23,41 @@ Caches, wake-up messages and local locks only save time.
 Modules
 -------
 
+An ordinary begin and end:
+
     effects.py        the effects, and the interface of a driver
     state/            the state that the operations share
-    update.py         the compare-and-set loop, with retries and in-doubt commits
+    requests.py       the types of requests, and the edit that each makes
     begin.py          acquire one job
-    begin_many.py     acquire jobs on several VMs, all or none
-    limits.py         acquire jobs together with places in resources; adopt both
-    places.py         release the places of a job, and report their loss
-    bound.py          remove the places whose async jobs are gone
-    shards.py         run an operation in the store of another shard
+    lease.py          check, end and expire a held job
+    update.py         the compare-and-set loop, and its handling of commits in doubt
+    commit.py         build the request for each attempt of that loop
+    retry.py          settle a session, retry after an outage, wait for a new session
     wait.py           wait in the queue and dispatch wake-ups
     withdraw.py       remove timed-out and abandoned tickets
-    lease.py          check, end and expire a held job
+
+Other calls:
+
+    begin_many.py     acquire jobs on several VMs, all or none
     async_job.py      mask, phase, progress, abort requests and detaching
     admin.py          abort, discard or evict the jobs of other clients
     status.py         read-only queries
-    placement.py      read and change the hosts on which a VM runs
-    history.py        write, read and expire the past jobs of each VM
-    rewrite.py        the compare-and-set loop for placements and histories
-    names.py          find a VM by its libvirt name
+
+In the background:
+
     keepalive.py      open and renew the session
     recovery.py       verify held jobs after the store may have lost writes
-    housekeeping.py   the background loops for cleanup and user callbacks
-    sweep.py          remove the tickets of expired sessions from all VMs
+    housekeeping.py   the loops for cleanup and user callbacks
+    sweep.py          remove the tickets of expired sessions from all records
     shutdown.py       close the client
+
+Helpers:
+
     coalesce.py       run one request for many concurrent callers
     fanout.py         run many small operations concurrently
+    rewrite.py        the compare-and-set loop for values without a queue
+    shards.py         run an operation in the store of another shard
+
+A feature attaches through `RecordKind`, `Request`, `Extension` and `Dependency`. This package
+imports none of the features.
 """

@@ -129,7 +129,8 @@ class CommitBuilder:
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         due = new.due() if new.queue else ()  # these waiters must be woken to commit their grants
         if (
-            not due
+            len(new.queue) != len(snapshot.record.queue)
+            and not due
             and self._may_append(snapshot, new)
             and (log_entry := log_entry_for(snapshot.record, new, self.author))
         ):

@@ -31,7 +31,10 @@ class Extension:
         return {}
 
     def job_ended(self, held: HeldJob, ended_at: float) -> None:
-        """Note that this client has ended or detached a job, at this time of the local clock."""
+        """Note that this client has ended or detached a job, at this time of the local clock.
+
+        After an interruption, this can be called twice for one job.
+        """
 
     def job_lost(self, held: HeldJob, reason: str, cause: How) -> None:
         """Note that this client has lost a job."""

@@ -79,12 +79,11 @@ class Holdings:
     def emit_ended(self, held: HeldJob, ended_at: float) -> None:
         """Report a job that was ended or abandoned to the extensions and the hooks.
 
-        ``ended_at`` precedes the commit of the end, so that the job never seems to overlap the
-        next.
+        ``ended_at`` precedes the commit of the end, so the job never seems to overlap the next.
         """
         for extension in self._outbox.extensions:
             extension.job_ended(held, ended_at)
-        # An interrupted call is repeated. The history merges the two entries, but hooks cannot.
+        # An interrupted call is repeated. Extensions tolerate that, but hooks may not.
         if not self._outbox.has_hooks or held.end_emitted:
             return
         held.end_emitted = True
