@@ -101,6 +101,9 @@ if TYPE_CHECKING:
 
     __version__: str
 
+# Modules of earlier releases, such as distjob.logs, are imported from this folder.
+__path__.append(f"{__path__[0]}/_compat/top_level")
+
 _LAZY_NAMES = {
     "Client": "distjob.client",
     "connect": "distjob.client",
@@ -209,4 +212,4 @@ if not TYPE_CHECKING:  # type checkers see the imports above
         return value
 
     def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__, "__version__"})
+        return [*__all__, "__version__"]

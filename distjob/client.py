@@ -15,8 +15,9 @@ from os import PathLike
 from types import TracebackType
 from typing import Any, Literal, Never, Self, cast
 
-from distjob import clock
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
+from distjob._util import clock
+from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
@@ -24,6 +25,7 @@ from distjob.drivers.blocking import Cancellation, Connection, run_plan
 from distjob.errors import BadRequest, DistjobError
 from distjob.history import protocol as history_ops
 from distjob.history.rules import History, HistorySettings
+from distjob.history.times import TimeLike, parse_period
 from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.limits import arguments as resource_args
@@ -49,8 +51,6 @@ from distjob.rules.jobs import (
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
-from distjob.times import TimeLike, parse_period
-from distjob.validation import Limits, Seconds, check_hold, check_vm, check_wait
 
 
 class Client(BaseClient):
@@ -554,7 +554,7 @@ class Client(BaseClient):
             vm: The VM's name.
             since: Omit the jobs that ended before this time. It is text such as ``"03:12"``,
                 ``"yesterday 03:12"`` or ``"2h ago"``, a datetime, or seconds since the epoch; see
-                `distjob.times.parse_time`.
+                `distjob.history.times.parse_time`.
             at: Return only the jobs that were held or waited for at this time. ``"03:12"`` covers
                 that whole minute.
 

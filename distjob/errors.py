@@ -28,14 +28,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from distjob import _install_check
+from distjob._util import install_check
 
 if TYPE_CHECKING:
     from distjob.rules.delays import Delay
     from distjob.rules.ticket import Holder, Owner
 
 # Checked here because every program imports this module, even if __init__.py was overwritten.
-_install_check.warn_if_damaged()
+install_check.warn_if_damaged()
 
 
 class DistjobError(Exception):

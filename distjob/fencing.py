@@ -29,7 +29,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, overload
 
-from distjob.enum_arguments import parse_enum
+from distjob._util.sqlitefile.faults import FileFault
+from distjob._util.sqlitefile.file import SqliteFile
+from distjob._util.sqlitefile.filesystems import IN_MEMORY, NETWORK, filesystems, find_alias
+from distjob._validation import check_vm, check_wait, parse_enum
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -40,10 +43,6 @@ from distjob.errors import (
 )
 from distjob.rules.fence import Fence, Origin, origin_of
 from distjob.rules.jobs import Slot
-from distjob.sqlitefile.faults import FileFault
-from distjob.sqlitefile.file import SqliteFile
-from distjob.sqlitefile.filesystems import IN_MEMORY, NETWORK, filesystems, find_alias
-from distjob.validation import check_vm, check_wait
 
 if TYPE_CHECKING:
     from sqlite3 import Connection

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
+from distjob._validation import Seconds, check_label, check_wait
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Cancellation, Runner, run_plan
 from distjob.errors import DistjobError
@@ -22,7 +23,6 @@ from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.validation import Seconds, check_label, check_wait
 
 
 class Lease(BaseLease):

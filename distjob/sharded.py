@@ -16,7 +16,8 @@ from importlib import import_module
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from distjob import clock, deadline
+from distjob._util import clock, deadline
+from distjob._validation import check_vm
 from distjob.drivers.blocking import Connection
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
@@ -24,7 +25,6 @@ from distjob.protocol.effects import Op
 from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.store import Guarantees, Store
-from distjob.validation import check_vm
 
 if TYPE_CHECKING:
     from distjob.client import connect as connect  # noqa: PLC0414

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any
 
 import distjob
-from distjob import Job, JobTimeout, clock
+from distjob import Job, JobTimeout
+from distjob._util import clock
 from support.plugins.processes import started
 
 VMS = [f"vm-{number}" for number in range(10)]

@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+from distjob._util.clock import wall
 from distjob.backend.appending import appended
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
 from distjob.backend.world import World
-from distjob.clock import wall
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import RANGE, TXN

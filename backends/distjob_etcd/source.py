@@ -42,12 +42,12 @@ import secrets
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
+from distjob._util.clock import wall
 from distjob._util.keys import describe_key
 from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.migration import OldLayout
 from distjob.backend.settling import Numbers
 from distjob.backend.source import Fault, Feed
-from distjob.clock import wall
 from distjob.errors import RecordError
 from distjob.store import (
     Committed,

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from distjob._util.clock import wall
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.source import Fault
 from distjob.backend.world import now
-from distjob.clock import wall
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Router, Server

@@ -14,9 +14,9 @@ import math
 import re
 from typing import Any
 
+from distjob._util.deadline import left
 from distjob.backend.source import Fault
 from distjob.backend.world import World
-from distjob.deadline import left
 from distjob_redis.client.server import Command, Router, parse_info
 from distjob_redis.faults import FaultKind
 from distjob_redis.layout import PAUSE_REASON, REGISTER

@@ -15,8 +15,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from distjob._util.text import suggestion
 from distjob.backend.sections import Mistake, host_and_port
-from distjob.validation import suggestion
 
 MAX_DB = 65535
 _MAX_SOCKET_PATH = 107

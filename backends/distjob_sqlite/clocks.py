@@ -10,13 +10,13 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from distjob import clock
+from distjob._util import clock
 
 _OFFSETS = Path("/proc/self/timens_offsets")
 
 
 def clock_name() -> str:
-    """Return an id of `distjob.clock.monotonic`. Processes with the same id read the same time.
+    """Return an id of `clock.monotonic`. Processes with the same id read the same time.
 
     The id is the boot id, plus the offset of the time namespace if there is one.
 

@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from distjob._util.sqlitefile.faults import FileFault
+from distjob._util.sqlitefile.file import SqliteFile
+from distjob._util.sqlitefile.filesystems import NETWORK, filesystems, find_alias
 from distjob.backend.source import Fault
 from distjob.errors import ConfigError
-from distjob.sqlitefile.faults import FileFault
-from distjob.sqlitefile.file import SqliteFile
-from distjob.sqlitefile.filesystems import NETWORK, filesystems, find_alias
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.faults import corruption_error, translate_fault
 from distjob_sqlite.migration import migrating

@@ -9,9 +9,9 @@ import stat
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from distjob._util.sqlitefile.faults import FileFault
 from distjob.backend.source import Fault
 from distjob.errors import RecordError
-from distjob.sqlitefile.faults import FileFault
 
 _DESCRIPTORS_TO_CONNECT = 8
 """More file descriptors than a connect needs. A failed attempt has closed its own again."""

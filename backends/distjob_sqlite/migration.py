@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
 from distjob.backend.source import Fault
 from distjob.backend.world import World

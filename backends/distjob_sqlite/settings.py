@@ -10,10 +10,10 @@ from typing import Annotated
 
 import msgspec
 
+from distjob._util.text import check_path
 from distjob.backend.sections import Mistake, check_stray_characters
 from distjob.errors import BadRequest
 from distjob.store import Guarantees
-from distjob.validation import check_path
 from distjob_sqlite.paths import default_path
 
 FILE = Guarantees(

@@ -24,7 +24,7 @@ from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.appending import appended
 from distjob.backend.settling import Settling
 from distjob.backend.source import Feed

@@ -20,10 +20,10 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.protocol.states import ZnodeStat
 from kazoo.security import ACL, Permissions
 
+from distjob._util.clock import wall
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
 from distjob.backend.source import Fault
-from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.probes import list_servers
 from distjob_zookeeper.client.requests import (

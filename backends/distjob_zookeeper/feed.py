@@ -26,8 +26,8 @@ import msgspec
 from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import EventType, WatchedEvent
 
+from distjob._util.clock import monotonic
 from distjob.backend.source import EVERYBODY, Fault, Feed
-from distjob.clock import monotonic
 from distjob.store import Ended, Event, Missed
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.connection import Connection

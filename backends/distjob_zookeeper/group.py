@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, NamedTuple
 
+from distjob._util.deadline import left, suspended
 from distjob.backend.source import Fault
-from distjob.deadline import left, suspended
 from distjob_zookeeper.client.requests import MultiFailure, Requester, multi
 from distjob_zookeeper.commit import Commit
 

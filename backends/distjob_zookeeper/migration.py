@@ -25,11 +25,11 @@ from typing import Any, NamedTuple
 
 from kazoo.exceptions import NoNodeError
 
+from distjob._util.clock import wall
 from distjob.backend.appending import appended
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
 from distjob.backend.source import Fault
 from distjob.backend.world import World
-from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from kazoo.exceptions import NoNodeError
 
+from distjob._util.clock import wall
 from distjob.backend.source import Fault
-from distjob.clock import wall
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import MultiFailure, exists, get_children, get_data, multi
 from distjob_zookeeper.connecting import check_format

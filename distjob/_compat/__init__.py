@@ -14,6 +14,7 @@ program that uses none never loads it.
     settings.py     a session TTL below the store's minimum
     cli.py          ``distjob run`` and ``adopt`` without ``--``; ``distjob abort --wait``
     modules.py      modules that have moved
+    top_level/      former modules of ``distjob`` itself; this folder is on ``distjob.__path__``
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from distjob._compat import warn_deprecated
+from distjob._validation import Seconds, check_wait
 from distjob.errors import JobTimeout
-from distjob.validation import Seconds, check_wait
 
 if TYPE_CHECKING:
     from distjob import Client, JobStatus

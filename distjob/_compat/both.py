@@ -9,7 +9,7 @@ import threading
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
 
-from distjob._forwarding import ForwardingStore
+from distjob.backend._forwarding import ForwardingStore
 from distjob.backend.world import now
 
 __all__ = ["Blocking", "Lock", "ThreadLock", "now"]

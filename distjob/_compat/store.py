@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from distjob._compat import warn_deprecated
-from distjob._forwarding import ForwardingStore, forwarded
+from distjob.backend._forwarding import ForwardingStore, forwarded
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.store import (

@@ -14,8 +14,9 @@ from types import TracebackType
 from typing import Any, Literal, Never, Self, cast
 
 from distjob import client as blocking
-from distjob import clock
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
+from distjob._util import clock
+from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
 from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
@@ -26,6 +27,7 @@ from distjob.drivers.aio import AsyncConnection, run_plan
 from distjob.errors import DistjobError
 from distjob.history import protocol as history_ops
 from distjob.history.rules import History, HistorySettings
+from distjob.history.times import TimeLike, parse_period
 from distjob.hooks import Hook
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
@@ -49,8 +51,6 @@ from distjob.rules.jobs import (
 )
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.store import AsyncStore
-from distjob.times import TimeLike, parse_period
-from distjob.validation import Limits, Seconds, check_hold, check_vm, check_wait
 
 
 class AsyncClient(BaseClient):

@@ -10,6 +10,7 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overloa
 
 from distjob import lease as blocking
 from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
+from distjob._validation import Seconds, check_label, check_wait
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncRunner, run_plan
@@ -22,7 +23,6 @@ from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.validation import Seconds, check_label, check_wait
 
 
 class Lease(BaseLease):

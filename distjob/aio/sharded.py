@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any
 
-from distjob import clock, deadline
+from distjob._util import clock, deadline
+from distjob._validation import check_vm
 from distjob.drivers.aio import NOT_OPEN, AsyncConnection
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed
@@ -21,7 +22,6 @@ from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.sharded import check_placement
 from distjob.store import AsyncStore
-from distjob.validation import check_vm
 
 
 class AsyncSingleRouter:

@@ -19,7 +19,7 @@ import logging
 import uuid
 from typing import Literal, TypeAlias
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.source import Fault
 
 log = logging.getLogger("distjob")

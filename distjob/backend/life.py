@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 import threading
 
+from distjob._util.deadline import left
 from distjob.backend.world import World
-from distjob.deadline import left
 from distjob.errors import BackendUnavailable
 
 CLOSED = "this store was closed; connect a new one"

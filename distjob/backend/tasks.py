@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.world import Bell, Lock
 from distjob.errors import BackendUnavailable
 

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Collection
 from typing import Literal, TypeVar
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.world import Bell, Lock
 

@@ -13,9 +13,9 @@ from typing import Annotated, Any
 
 import msgspec
 
+from distjob._util.redact import HIDDEN, is_secret, redacted
 from distjob.backend.sections import Mistake
 from distjob.errors import ConfigError
-from distjob.redact import HIDDEN, is_secret, redacted
 
 
 def _text_meta(noun: str) -> msgspec.Meta:

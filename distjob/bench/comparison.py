@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from distjob import clock
+from distjob._util import clock
 from distjob.bench.results import ResultRow, Spread
 
 Sampler = Callable[[], Mapping[str, float]]

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from distjob import clock
+from distjob._util import clock
 from distjob.bench import workers
 from distjob.bench.baselines import Baseline
 from distjob.bench.comparison import Comparison, run_comparison

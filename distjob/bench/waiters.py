@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, contextmanager
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-from distjob import clock
+from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.bench.comparison import MeasurementFailed
 from distjob.bench.counting import Counts, counted_client

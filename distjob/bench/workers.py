@@ -20,7 +20,7 @@ from multiprocessing.connection import Connection, wait
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from distjob import clock
+from distjob._util import clock
 from distjob.bench.comparison import MeasurementFailed
 
 REPLY_TIMEOUT = 120.0

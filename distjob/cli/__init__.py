@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 
-from distjob.extras import missing_extra
+from distjob._util.extras import missing_extra
 
 _OPTIONAL_PACKAGES = ("click", "rich")
 

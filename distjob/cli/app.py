@@ -8,10 +8,10 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
+from distjob._util.text import suggestion
 from distjob.cli.options import group_options
 from distjob.cli.output import exit_code, fail, log_to_stderr
 from distjob.errors import DistjobError
-from distjob.validation import suggestion
 
 _COMMANDS = {
     name: (f"distjob.cli.{module}", summary)

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from distjob._compat.cli import print_deprecated
+from distjob._util.extras import missing_extra
 from distjob.bench.locks.registry import DISTJOB_LOCKS
 from distjob.bench.output import markdown, plot, terminal_table
 from distjob.bench.results import FORMAT, JSON_NAMES, OLD_NAMES, Report, ResultRow
@@ -29,7 +30,6 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.config import load
-from distjob.extras import missing_extra
 
 _File = click.Path(path_type=Path)
 _TITLES = {name: measure.description for name, measure in MEASURES.items()}

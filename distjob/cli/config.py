@@ -8,11 +8,11 @@ from pathlib import Path
 
 import click
 
+from distjob._util.redact import redacted
 from distjob.cli.options import Source, group_options, source_origin, store_options
 from distjob.cli.output import printable
 from distjob.config import Settings, load
 from distjob.config.backends import find
-from distjob.redact import redacted
 
 
 @click.group()

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import click
 
-from distjob import clock
+from distjob._util import clock
 from distjob._util.keys import PLACEMENTS, RESOURCES
 from distjob.backend.findings import Finding
 from distjob.cli.options import Source, store_options

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import click
 
 from distjob._base import merge_statuses
+from distjob._util.text import suggestion
 from distjob.cli.names import resolve
 from distjob.cli.options import Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
@@ -24,7 +25,6 @@ from distjob.limits.status import ResourceStatus, overview
 from distjob.protocol.status import unreadable_status
 from distjob.rules.status import VMStatus
 from distjob.store import ABSENT
-from distjob.validation import suggestion
 
 F = TypeVar("F", bound=Callable[..., Any])
 SORT_ORDERS = ("vm", "name", "age", "waiting", "controller")

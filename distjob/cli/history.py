@@ -11,7 +11,7 @@ from datetime import datetime
 
 import click
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.names import resolve
 from distjob.cli.options import (
     Source,
@@ -26,7 +26,7 @@ from distjob.cli.output.rows import Row
 from distjob.client import connect
 from distjob.config import load
 from distjob.history.rules import History, HistoryEntry, HistoryGap
-from distjob.times import parse_time
+from distjob.history.times import parse_time
 
 COLUMNS = (
     "requested",

@@ -17,7 +17,8 @@ from shlex import quote
 
 import click
 
-from distjob import clock
+from distjob._util import clock
+from distjob._validation import check_label
 from distjob.cli.names import begin_async_jobs, resolve_for_begin
 from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_argument
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
@@ -27,7 +28,6 @@ from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
 from distjob.rules.jobs import AsyncJob, Job
 from distjob.rules.messages import HOLD_API_PREFIX
-from distjob.validation import check_label
 
 
 class _FutureTime(ParamType):

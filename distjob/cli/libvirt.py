@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli import libvirt_hook
 from distjob.cli.options import Source, group_options, store_options
 from distjob.cli.output import (

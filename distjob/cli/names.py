@@ -18,6 +18,7 @@ from typing import cast
 
 import click
 
+from distjob._validation import check_vm
 from distjob.cli.options import LITERAL
 from distjob.cli.output import print_message
 from distjob.cli.run.places import Places
@@ -30,7 +31,6 @@ from distjob.protocol.begin_many import Item
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.labels import TWIN, as_label
 from distjob.sharded import ShardRouter
-from distjob.validation import check_vm
 
 log = logging.getLogger("distjob")
 

@@ -19,9 +19,10 @@ from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
+from distjob._util.text import suggestion
+from distjob._validation import parse_duration
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
-from distjob.validation import parse_duration, suggestion
 
 Source: TypeAlias = str | Path | None
 """The source of the settings: a store URL, a settings file, or None for the defaults."""

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import click
 
+from distjob._util.extras import missing_extra
 from distjob.cli.options import ListOption, PortOption, Seconds, Source, store_options
 from distjob.cli.output import EX_OSERR, fail, print_message
 from distjob.config import load
-from distjob.extras import missing_extra
 
 _WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11", "prometheus_client")
 _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never bound

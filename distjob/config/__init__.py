@@ -20,17 +20,8 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob.backend.identity import Identity, Write
-from distjob.config import backends
-from distjob.config.build import FILE_SUFFIX, Builder
-from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
-from distjob.config.tree import Node, Source, child_path, read_python
-from distjob.errors import ConfigError
-from distjob.history.rules import HistorySettings
-from distjob.limits.rules import MAX_PERMITS
-from distjob.redact import redacted_repr
-from distjob.store import AsyncStore, Store
-from distjob.validation import (
+from distjob._util.redact import redacted_repr
+from distjob._validation import (
     MAX_LABEL,
     MAX_TTL,
     MAX_WAIT,
@@ -39,6 +30,15 @@ from distjob.validation import (
     check_ttl,
     check_wait,
 )
+from distjob.backend.identity import Identity, Write
+from distjob.config import backends
+from distjob.config.build import FILE_SUFFIX, Builder
+from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
+from distjob.config.tree import Node, Source, child_path, read_python
+from distjob.errors import ConfigError
+from distjob.history.rules import HistorySettings
+from distjob.limits.rules import MAX_PERMITS
+from distjob.store import AsyncStore, Store
 
 __all__ = [
     "HistorySettings",

@@ -15,15 +15,15 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from distjob._util.extras import missing_extra
+from distjob._util.text import suggestion
 from distjob.backend.identity import Identity
 from distjob.backend.opened import Blocking, opened, told
 from distjob.backend.sections import Mistake, check_timeout
 from distjob.backend.threads import Threads
 from distjob.backend.world import now
 from distjob.errors import ConfigError
-from distjob.extras import missing_extra
 from distjob.store import AsyncStore, Backend, Store
-from distjob.validation import suggestion
 
 GROUP = "distjob.backends"
 

@@ -18,6 +18,9 @@ from typing import Any, NoReturn, TypeVar, get_origin
 
 import msgspec
 
+from distjob._util.redact import HIDDEN, is_secret, redacted
+from distjob._util.text import suggestion
+from distjob._validation import check_not_months, parse_duration
 from distjob.backend.credentials import FileText, read_text, trimmed
 from distjob.backend.sections import Mistake
 from distjob.config.field_types import (
@@ -37,8 +40,6 @@ from distjob.config.field_types import (
 )
 from distjob.config.tree import Node, Source, child_path
 from distjob.errors import ConfigError
-from distjob.redact import HIDDEN, is_secret, redacted
-from distjob.validation import check_not_months, parse_duration, suggestion
 
 log = logging.getLogger("distjob")
 FILE_SUFFIX = "_file"

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
+from distjob._util.redact import HIDDEN, is_secret, redacted
 from distjob.config import Common, Settings
 from distjob.config.tree import child_path
-from distjob.redact import HIDDEN, is_secret, redacted
 
 _UNQUOTED = re.compile(r"[A-Za-z/][A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = {"true", "false", "yes", "no", "on", "off", "null", "y", "n"}

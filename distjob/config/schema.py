@@ -11,6 +11,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from distjob._validation import DURATION_PATTERN
 from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX
 from distjob.config.field_types import (
@@ -21,7 +22,6 @@ from distjob.config.field_types import (
     union_members,
 )
 from distjob.errors import ConfigError
-from distjob.validation import DURATION_PATTERN
 
 Schema = dict[str, Any]
 _VARIABLE = "variable"

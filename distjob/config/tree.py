@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
+from distjob._util.redact import printable_key, redacted
 from distjob.errors import ConfigError
-from distjob.redact import printable_key, redacted
 
 
 class Node(msgspec.Struct, kw_only=False):

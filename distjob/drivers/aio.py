@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from math import inf
 from typing import Any, TypeVar
 
-from distjob import deadline
+from distjob._util import deadline
 from distjob.drivers import arguments
 from distjob.drivers.common import (
     background_loops,

@@ -16,8 +16,17 @@ from inspect import iscoroutinefunction
 
 import msgspec
 
-from distjob import clock, deadline
-from distjob.enum_arguments import parse_enum
+from distjob._util import clock, deadline
+from distjob._validation import (
+    Seconds,
+    check_hold,
+    check_label,
+    check_ttl,
+    check_vm,
+    check_wait,
+    is_label,
+    parse_enum,
+)
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
 from distjob.protocol import admin
@@ -31,15 +40,6 @@ from distjob.rules.labels import encode_labels
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
 from distjob.store import Guarantees
-from distjob.validation import (
-    Seconds,
-    check_hold,
-    check_label,
-    check_ttl,
-    check_vm,
-    check_wait,
-    is_label,
-)
 
 MAX_LABELS = 16
 MAX_LABEL_KEY = 63

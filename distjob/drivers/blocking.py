@@ -21,7 +21,7 @@ from math import inf
 from types import FrameType
 from typing import Any, TypeVar
 
-from distjob import clock, deadline
+from distjob._util import clock, deadline
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.drivers import arguments
 from distjob.drivers.common import (

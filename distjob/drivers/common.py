@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from distjob import deadline
+from distjob._util import deadline
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn

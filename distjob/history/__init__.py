@@ -7,4 +7,5 @@ The history observes the protocol as an `Extension`, and is stored apart from th
     buffer.py       the entries that this client has not written yet
     protocol.py     record, write, read and expire entries
     json_form.py    the form for ``--json`` and the HTTP routes
+    times.py        times as people type them, for ``since`` and ``until``
 """

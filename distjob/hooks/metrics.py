@@ -27,7 +27,7 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
-from distjob import clock
+from distjob._util import clock
 from distjob.hooks import (
     Begun,
     Ended,

@@ -23,6 +23,7 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
+from distjob._validation import MAX_LABEL
 from distjob.hooks import (
     Begun,
     Blocker,
@@ -37,7 +38,6 @@ from distjob.hooks import (
     Waiting,
 )
 from distjob.rules.messages import owner_name
-from distjob.validation import MAX_LABEL
 
 _TRACE_IDS = re.compile(r" trace=([0-9a-f]{32})-([0-9a-f]{16})$")
 

@@ -14,6 +14,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from functools import partial
 from typing import Any, TypeVar
 
+from distjob._validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
 from distjob.aio.opening import copy_doc
 from distjob.libvirt import blocking, proxy
@@ -29,7 +30,6 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
-from distjob.validation import Limits, Seconds
 
 T = TypeVar("T")
 

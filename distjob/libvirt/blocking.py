@@ -18,6 +18,7 @@ from contextlib import (
 from functools import partial
 from typing import Any, TypeVar
 
+from distjob._validation import Limits, Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.world import now
 from distjob.client import Client
@@ -34,7 +35,6 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
-from distjob.validation import Limits, Seconds
 
 T = TypeVar("T")
 

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from distjob._util.text import suggestion
+from distjob._validation import parse_enum
 from distjob.drivers.arguments import parse_mask
-from distjob.enum_arguments import parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
-from distjob.validation import suggestion
 
 COVERS: Mapping[Job, frozenset[Job]] = MappingProxyType(
     {

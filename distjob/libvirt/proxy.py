@@ -19,14 +19,13 @@ from xml.etree import ElementTree
 import libvirt
 import libvirt_qemu
 
-from distjob.enum_arguments import parse_enum
+from distjob._validation import Limits, Seconds, check_wait, parse_enum
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import RequiredJobs, table
 from distjob.libvirt.plan import Held, check_limits, jobs_for_block
 from distjob.libvirt.runtime import Runtime
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
-from distjob.validation import Limits, Seconds, check_wait
 
 NOTHING_HELD = Held()
 NO_JOB = RequiredJobs()

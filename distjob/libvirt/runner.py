@@ -12,6 +12,7 @@ from typing import Any
 
 import libvirt
 
+from distjob._validation import Limits, Seconds
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
 from distjob.libvirt import proxy, tracking
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, is_active
@@ -20,7 +21,6 @@ from distjob.libvirt.plan import Held, check_limits, plan_requests
 from distjob.libvirt.proxy import ConnectionCall, DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
 from distjob.rules.jobs import AsyncJobLike, OnOwnerLoss, OnOwnerLossLike
-from distjob.validation import Limits, Seconds
 
 
 async def call_connection(

@@ -9,6 +9,7 @@ from functools import lru_cache
 from operator import attrgetter
 from typing import cast
 
+from distjob._validation import Seconds, check_hold, check_label, check_vm, check_wait
 from distjob.drivers.arguments import check_tickets, parse_labels
 from distjob.errors import BadRequest
 from distjob.limits.kind import RESOURCE, PlaceStatus
@@ -21,7 +22,6 @@ from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.labels import decode_labels
-from distjob.validation import Seconds, check_hold, check_label, check_vm, check_wait
 
 log = logging.getLogger("distjob")
 

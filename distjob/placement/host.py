@@ -9,13 +9,13 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from shlex import quote
 
-from distjob import clock
+from distjob._util import clock
+from distjob._validation import check_vm
 from distjob.client import Client
 from distjob.errors import WrongHost
 from distjob.placement import protocol as ops
 from distjob.placement import rules
 from distjob.placement.rules import Claim, Placement, check_host
-from distjob.validation import check_vm
 
 
 class Host:

@@ -15,11 +15,11 @@ from __future__ import annotations
 import msgspec
 
 from distjob._util.keys import PLACEMENTS
+from distjob._validation import check_label
 from distjob.errors import BadRequest, RecordError
 from distjob.rules import codec
 from distjob.rules.keys import Key, Kind
 from distjob.store import ABSENT
-from distjob.validation import check_label
 
 PLACEMENT = Kind(PLACEMENTS)
 MAX_VM_BYTES = PLACEMENTS.max_prefixed_bytes

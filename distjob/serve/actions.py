@@ -13,7 +13,7 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse, Response
 
-from distjob import clock
+from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
 from distjob.rules.status import JobStatus

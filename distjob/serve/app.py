@@ -22,7 +22,8 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from distjob import clock
+from distjob._util import clock
+from distjob._validation import check_vm
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -36,6 +37,7 @@ from distjob.errors import (
 )
 from distjob.history.json_form import history_data
 from distjob.history.rules import select
+from distjob.history.times import parse_period
 from distjob.rules.status import VMStatus
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
@@ -44,8 +46,6 @@ from distjob.serve.middleware import SecurityMiddleware
 from distjob.serve.poller import Poller
 from distjob.serve.snapshot import NamespaceSnapshot, status_to_dict
 from distjob.store import ABSENT
-from distjob.times import parse_period
-from distjob.validation import check_vm
 
 if TYPE_CHECKING:
     from starlette.requests import Request

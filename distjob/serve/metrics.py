@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from distjob import clock
+from distjob._util import clock
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import JobStatus
 from distjob.serve.poller import Poller

@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 
-from distjob import clock
+from distjob._util import clock
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError

@@ -13,9 +13,9 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from distjob._util.status_json import resource_data, vm_data
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import JobStatus, VMStatus
-from distjob.status_json import resource_data, vm_data
 
 HISTORY_SECONDS = 300.0
 """Seconds of history that are kept for each VM. The page draws them as a coloured strip."""

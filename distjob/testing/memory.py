@@ -18,7 +18,7 @@ from typing import Self, TypeVar
 
 import msgspec
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.appending import appended
 from distjob.backend.opened import Blocking, OpenStore
 from distjob.backend.settling import Settling

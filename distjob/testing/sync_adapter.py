@@ -14,8 +14,8 @@ from concurrent.futures import CancelledError
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from distjob._forwarding import ForwardingStore, forwarded
 from distjob.aio import AsyncClient
+from distjob.backend._forwarding import ForwardingStore, forwarded
 from distjob.backend.world import now
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore

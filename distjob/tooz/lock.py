@@ -18,7 +18,8 @@ from typing import NoReturn
 import tooz
 from tooz import coordination, locking, utils
 
-from distjob import clock
+from distjob._util import clock
+from distjob._validation import MAX_WAIT, check_wait
 from distjob.client import Client
 from distjob.errors import (
     BackendUnavailable,
@@ -33,7 +34,6 @@ from distjob.lease import Lease, ResourceLease
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Job, Slot
 from distjob.tooz.naming import vm_name
-from distjob.validation import MAX_WAIT, check_wait
 
 API_LABEL = "tooz lock"
 """The ``api`` label that marks a job as a tooz lock."""

@@ -9,11 +9,11 @@ from urllib.parse import SplitResult
 
 import msgspec
 
+from distjob._util.redact import printable_key
+from distjob._validation import MAX_LABEL, MAX_VM_BYTES, is_label, parse_duration
 from distjob.config import Settings, has_key, load
 from distjob.errors import ConfigError
-from distjob.redact import printable_key
 from distjob.tooz.stores import SCHEMES, TUNING, last
-from distjob.validation import MAX_LABEL, MAX_VM_BYTES, is_label, parse_duration
 
 PREFIX = "distjob+"
 NAMESPACE = "tooz"

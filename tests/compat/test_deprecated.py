@@ -40,6 +40,7 @@ def python(*args: object) -> subprocess.CompletedProcess[str]:
     [
         ("distjob.metrics", "distjob.hooks.metrics", "Metrics"),
         ("distjob.logs", "distjob.hooks.logs", "LogHook"),
+        ("distjob.times", "distjob.history.times", "parse_time"),
         ("distjob.store", "distjob.backend.findings", "Finding"),
         ("distjob.testing.onloop", "distjob.testing.sync_adapter", "OnLoop"),
         ("distjob.testing.world", "distjob.testing.sim.world", "main"),
@@ -51,6 +52,12 @@ def test_moved_name_is_the_new_object_and_warns_in_the_importing_file(old, new, 
         exec(compile(f"from {old} import {name}", "program.py", "exec"), namespace)
     assert namespace[name] is getattr(importlib.import_module(new), name)
     assert {warning.filename for warning in caught} == {"program.py"}
+
+
+@pytest.mark.parametrize("name", ["clock", "deadline"])
+def test_modules_that_backends_used_keep_their_old_names(name):
+    old, new = (importlib.import_module(f"{base}.{name}") for base in ("distjob", "distjob._util"))
+    assert old is new
 
 
 def test_current_program_does_not_load_the_forwards(settings):

@@ -28,8 +28,8 @@ from distjob import (
     QueueFull,
     RecordError,
     Slot,
-    clock,
 )
+from distjob._util import clock
 from distjob.drivers.common import BACKGROUND_LOOPS
 from distjob.testing.replay import EVENT_TIMEOUT, replay
 from distjob.testing.sync_adapter import ProxyClient

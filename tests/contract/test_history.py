@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from distjob import AgentJob, AsyncJob, Client, DistjobError, Job, clock
+from distjob import AgentJob, AsyncJob, Client, DistjobError, Job
+from distjob._util import clock
 from distjob.rules.codec import decode, encode
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed, Store

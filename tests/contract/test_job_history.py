@@ -7,7 +7,8 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from distjob import JobEvicted, JobTimeout, LeaseLost, Slot, clock
+from distjob import JobEvicted, JobTimeout, LeaseLost, Slot
+from distjob._util import clock
 from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings
 from distjob.history import protocol as history_ops

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.config import backends
 from distjob.store import Settled, Store
 from distjob.testing.contract import EVENT_TIMEOUT, Connect, StoreContract, committed, receive_woken

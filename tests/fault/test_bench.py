@@ -18,7 +18,7 @@ import grpc
 import pytest
 from kazoo.client import KazooClient
 
-from distjob import clock
+from distjob._util import clock
 from distjob.bench.baselines.on_redis import create_client
 from distjob.bench.baselines.on_sqlite import SqliteBaseline
 from distjob.bench.locks.registry import DISTJOB_LOCKS, PEERS

@@ -9,7 +9,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 import redis
 
-from distjob import Job, JobTimeout, clock
+from distjob import Job, JobTimeout
+from distjob._util import clock
 from distjob.bench.locks.registry import DISTJOB
 from distjob.bench.measures.contention import Workload, run_contention
 from distjob.config import load, open_backend

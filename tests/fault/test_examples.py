@@ -14,7 +14,7 @@ import pytest
 
 import distjob
 from distjob import AsyncJob, Client
-from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
+from distjob._util.sqlitefile.filesystems import IN_MEMORY, filesystems
 
 EXAMPLES = Path(__file__).parent.parent.parent / "docs" / "examples"
 SINGLE_NODE_STORES = ["sqlite", "redis", "etcd", "zookeeper"]

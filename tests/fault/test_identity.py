@@ -15,7 +15,7 @@ import pytest
 from kazoo.client import KazooClient
 
 import distjob
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.world import now
 from distjob.cli import init as init_command

@@ -21,7 +21,8 @@ from typing import Any
 import pytest
 from selenium.webdriver.common.by import By
 
-from distjob import clock, connect
+from distjob import connect
+from distjob._util import clock
 from distjob.hooks import Event, Lost, RenewalFailed, SessionLost, SessionOpened
 from distjob.hooks.logs import LogHook
 from support.fixtures.serve import ServeProcess, run_serve

@@ -13,7 +13,8 @@ import pytest
 import redis
 from kazoo.client import KazooClient
 
-from distjob import AsyncJob, BackendUnavailable, Client, Job, LeaseLost, OutcomeUnknown, clock
+from distjob import AsyncJob, BackendUnavailable, Client, Job, LeaseLost, OutcomeUnknown
+from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.protocol.state import HOUSEKEEPING
 from support.fixtures.stores import REAL, settings_of

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from distjob import Client, clock, connect
+from distjob import Client, connect
+from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.serve.middleware import SECURITY_HEADERS
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve

@@ -18,7 +18,8 @@ import msgspec
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
-from distjob import Client, JobTimeout, clock, connect
+from distjob import Client, JobTimeout, connect
+from distjob._util import clock
 from distjob._util.keys import HISTORIES
 from distjob.config import load, open_backend
 from distjob.history.codec import MAX_BYTES, Stamp, StoredHistory, encode

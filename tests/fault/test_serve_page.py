@@ -18,7 +18,8 @@ from anyio.from_thread import start_blocking_portal
 from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
 
-from distjob import AsyncJob, Client, Job, aio, clock, connect
+from distjob import AsyncJob, Client, Job, aio, connect
+from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.store import ABSENT, Committed
 from support.cli import invoke

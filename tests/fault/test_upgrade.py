@@ -22,7 +22,8 @@ import pytest
 
 import distjob
 from compat.releases import RELEASES, WITH_FEATURES, environment_for
-from distjob import Job, clock
+from distjob import Job
+from distjob._util import clock
 from distjob.placement.host import Host
 from distjob.rules import codec
 from distjob.testing.campaign.outcome import judged

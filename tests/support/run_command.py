@@ -1,6 +1,6 @@
 """A harness that runs `distjob run` in subprocesses, on an SQLite store with a short TTL.
 
-`HEARTBEAT_SCRIPT` is a command that logs a timestamp, on the clock of `distjob.clock`, every few
+`HEARTBEAT_SCRIPT` is a command that logs a timestamp, on distjob's deadline clock, every few
 milliseconds. Its log shows for how long the command was running.
 """
 
@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from distjob import clock
+from distjob._util import clock
 from distjob.client import Client, connect
 
 TTL = 4.0

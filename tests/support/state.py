@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from distjob import clock
 from distjob._base import extensions
+from distjob._util import clock
 from distjob.protocol.state import ClientState
 from distjob.rules.keys import Key
 from distjob.rules.ticket import Owner

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from distjob import clock
+from distjob._util import clock
 from distjob.testing.replay import EVENT_TIMEOUT
 
 

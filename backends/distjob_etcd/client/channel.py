@@ -23,7 +23,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.world import World
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.call import Call

@@ -13,11 +13,11 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from distjob._util.deadline import left
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.transport import stays_here, tls_context
 from distjob.backend.world import World
-from distjob.deadline import left
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import (

@@ -24,7 +24,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend import tls
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError

@@ -24,8 +24,8 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
+from distjob._util.deadline import left
 from distjob.backend.source import Fault
-from distjob.deadline import left
 from distjob_redis.client.server import Command, Server
 from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
 from distjob_redis.feed import Channel

@@ -15,7 +15,7 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
-from distjob.deadline import left
+from distjob._util.deadline import left
 from distjob_redis.client.server import Command, Server
 from distjob_redis.client.wire import pack_command, socket_of
 from distjob_redis.feed import Channel

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
+from distjob._util.deadline import left
 from distjob.backend.source import Fault
 from distjob.backend.world import World
-from distjob.deadline import left
 from distjob_redis.client.server import FALLBACK_TIMEOUT, Command, Router, Server, primary_lost
 from distjob_redis.faults import Address, FaultKind
 

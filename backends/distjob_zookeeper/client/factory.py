@@ -14,11 +14,11 @@ from kazoo.protocol.states import KeeperState
 from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL
 
+from distjob._util.extras import missing_extra
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
-from distjob.extras import missing_extra
 from distjob_zookeeper.client.sockets import KazooLogger, SocketHandler
 from distjob_zookeeper.settings import (
     ZookeeperRecipe,

@@ -23,9 +23,9 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException, RolledBackError, RuntimeInconsistency
 from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 
+from distjob._util.deadline import left
 from distjob.backend.source import Fault
 from distjob.backend.world import World
-from distjob.deadline import left
 from distjob_zookeeper import faults
 
 MAX_IN_FLIGHT = 200

@@ -31,8 +31,8 @@ from typing import Any
 
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
+from distjob._util.clock import monotonic
 from distjob.backend.tls import Cause
-from distjob.clock import monotonic
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
 

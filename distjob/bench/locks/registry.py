@@ -7,12 +7,12 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import NamedTuple
 
+from distjob._util.extras import install_command
 from distjob.bench.comparison import MeasurementFailed
 from distjob.bench.locks import jobs, on_etcd, on_files, on_redis, on_zookeeper
 from distjob.bench.locks.lock import AsyncLockFactory, LockFactory
 from distjob.bench.locks.programs import GO, JAVA, Program
 from distjob.config import Settings
-from distjob.extras import install_command
 
 DISTJOB = "distjob"
 

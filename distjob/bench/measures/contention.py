@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from distjob import clock
+from distjob._util import clock
 from distjob.bench.baselines import time_writes
 from distjob.bench.comparison import Comparison, MeasurementFailed, Sampler
 from distjob.bench.context import BenchContext

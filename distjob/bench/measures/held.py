@@ -8,7 +8,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from distjob import clock
+from distjob._util import clock
 from distjob.aio import AsyncClient, Lease
 from distjob.bench.baselines import time_writes
 from distjob.bench.comparison import Comparison, MeasurementFailed

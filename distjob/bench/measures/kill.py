@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from multiprocessing.connection import Connection
 
-from distjob import clock
+from distjob._util import clock
 from distjob.bench.comparison import Comparison, Sampler
 from distjob.bench.context import BenchContext, with_ttl
 from distjob.bench.locks.registry import DISTJOB

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from distjob import clock
+from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.bench.baselines import time_writes
 from distjob.bench.comparison import Comparison

@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.demo.processes import (
     STEP_TIMEOUT,
     ControllerGroup,

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from distjob import clock
+from distjob._util import clock
 from distjob.client import Client, connect
 from distjob.config import SessionSettings, load
 from distjob.errors import DistjobError

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.text import Text
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.output import printable
 
 STEP_TIMEOUT = 15.0

@@ -13,13 +13,13 @@ from typing import Annotated, Any
 
 import msgspec
 
+from distjob._util.status_json import ResourceData, VMData, resource_data, vm_data
 from distjob.backend.findings import Finding
 from distjob.cli.output import stdout_encoding
 from distjob.history.json_form import HistoryData, history_data
 from distjob.history.rules import History
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import VMStatus
-from distjob.status_json import ResourceData, VMData, resource_data, vm_data
 
 VERSION = "1.0"
 _Version = Annotated[str, msgspec.Meta(pattern=r"^1\.[0-9]+$", description="Format version.")]

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.output import printable
 from distjob.limits.kind import MAX_NAMED_HOLDERS, PlaceStatus
 from distjob.limits.status import ResourceStatus

@@ -19,7 +19,7 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.output.rows import ON_HOLD, Row, row_color, sections
 from distjob.history.rules import Outcome
 from distjob.rules.jobs import OnOwnerLoss, Slot

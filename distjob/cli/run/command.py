@@ -15,6 +15,7 @@ from pathlib import Path
 
 import click
 
+from distjob._validation import check_vm
 from distjob.cli.libvirt import idle_host_of
 from distjob.cli.names import begin_async_jobs, resolve_for_begin
 from distjob.cli.options import (
@@ -49,7 +50,6 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
 )
 from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label
-from distjob.validation import check_vm
 
 
 @click.command(cls=WrapperCommand)

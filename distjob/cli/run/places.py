@@ -9,7 +9,8 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 import click
 
-from distjob import clock
+from distjob._util import clock
+from distjob._validation import check_wait
 from distjob.cli.options import complete_resources
 from distjob.client import Client
 from distjob.config import Settings
@@ -17,7 +18,6 @@ from distjob.errors import BadRequest, DistjobError
 from distjob.lease import Lease, Leases
 from distjob.limits.arguments import check_limit, check_resource, warn_about_pattern
 from distjob.limits.rules import configured_limit
-from distjob.validation import check_wait
 
 log = logging.getLogger("distjob")
 

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import NamedTuple
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.run import watchdog
 from distjob.errors import LeaseLost
 from distjob.lease import AsyncJobLease, Lease, Leases

@@ -7,7 +7,7 @@ This file runs as an isolated script (``python -I -S watchdog.py``) and imports 
 library, so that it starts in milliseconds. It has one thread, prints nothing and never blocks on
 another process, so nothing can delay it. It is a subreaper: orphaned descendants become its
 children, so "no children" means that the whole command is gone. Deadlines are readings of
-CLOCK_BOOTTIME, as in `distjob.clock`.
+CLOCK_BOOTTIME, as in `distjob._util.clock`.
 
 The parent and the watchdog exchange messages of the form ``KIND NUMBER`` over a socket. The parent
 sends ``deadline``, ``signal``, ``resume`` and ``abort``. The watchdog reports why the command did
@@ -84,7 +84,7 @@ class Policy(NamedTuple):
 
 
 def now() -> float:
-    """Return the current time on the same clock as `distjob.clock.monotonic`."""
+    """Return the current time on the same clock as `distjob._util.clock.monotonic`."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 

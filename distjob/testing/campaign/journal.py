@@ -26,7 +26,8 @@ from pathlib import Path
 from typing import Any
 
 import distjob
-from distjob import DistjobError, clock
+from distjob import DistjobError
+from distjob._util import clock
 from distjob.hooks import Event, SessionLost
 
 

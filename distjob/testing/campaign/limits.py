@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 import distjob
-from distjob import clock
+from distjob._util import clock
 from distjob.testing.campaign.ground import Blow
 from distjob.testing.campaign.history import read_calls
 from distjob.testing.campaign.journal import Journal

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 import distjob
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, WrongJob
 from distjob.testing.campaign.checker import Gap
 from distjob.testing.campaign.ground import Blow, Ground, network

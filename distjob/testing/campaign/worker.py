@@ -22,7 +22,8 @@ from typing import Any
 import msgspec
 
 import distjob
-from distjob import AgentJob, AsyncJob, Job, OnOwnerLoss, aio, clock
+from distjob import AgentJob, AsyncJob, Job, OnOwnerLoss, aio
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, StaleToken
 from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.register import SHARED, Registers

@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Ended, Store, Versioned
 from distjob.testing.contract.helpers import (

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import (
     Committed,

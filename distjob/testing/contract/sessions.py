@@ -14,7 +14,7 @@ import threading
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.store import ABSENT, Committed, Gone, Stale, Store, Versioned, Woken
 from distjob.testing.contract.helpers import (
     EVENT_TIMEOUT,

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
-from distjob import clock
+from distjob._util import clock
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob.testing.contract.helpers import (
     EVENT_TIMEOUT,

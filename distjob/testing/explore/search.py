@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from distjob import clock
+from distjob._util import clock
 from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.explore.deviations import Deviation, Plan, possible_deviations
 from distjob.testing.explore.schedule import Schedule, StopRun

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.client import connect
 from support.plugins.processes import started
 

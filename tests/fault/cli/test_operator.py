@@ -25,7 +25,8 @@ from typing import Any
 
 import pytest
 
-from distjob import Client, Fence, Slot, clock, connect
+from distjob import Client, Fence, Slot, connect
+from distjob._util import clock
 from distjob.config import load
 from support.leases import keep
 from support.plugins.processes import end, started

@@ -19,7 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from distjob import Fence, Slot, clock
+from distjob import Fence, Slot
+from distjob._util import clock
 from support.run_command import TTL, RunHarness, wait_for_exit
 
 

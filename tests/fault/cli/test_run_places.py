@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.placement.host import Host
 from support.cli import invoke
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit

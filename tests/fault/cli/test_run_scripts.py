@@ -17,7 +17,7 @@ from contextlib import closing
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from support.cli import process
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
 from support.servers.plan import process_plan

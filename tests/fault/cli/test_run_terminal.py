@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from support.run_command import DISTJOB, TIMEOUT, RunHarness
 
 # Runs its arguments in a new session, with stdin as the controlling terminal.

@@ -21,7 +21,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.run import supervise, watchdog
 from distjob.protocol.state import MARGIN
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended, Store, Woken
 from distjob.testing.contract.faults.base import failed

@@ -23,8 +23,9 @@ from typing import Any, TypeVar
 
 import pytest
 
-from distjob import Job, aio, clock
-from distjob.deadline import suspended, wait_until
+from distjob import Job, aio
+from distjob._util import clock
+from distjob._util.deadline import suspended, wait_until
 from distjob.errors import BackendUnavailable
 from distjob.store import (
     ABSENT,

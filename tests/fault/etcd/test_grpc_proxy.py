@@ -17,9 +17,10 @@ from typing import Any
 
 import pytest
 
-from distjob import Client, Job, LeaseLost, clock
+from distjob import Client, Job, LeaseLost
+from distjob._util import clock
+from distjob._util.deadline import suspended, wait_until
 from distjob.config import load, open_backend, open_backend_async
-from distjob.deadline import suspended, wait_until
 from distjob.errors import ConfigError
 from distjob.store import Missed, Store, Woken
 from distjob.testing.contract import try_until

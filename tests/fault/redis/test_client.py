@@ -24,9 +24,9 @@ from distjob import (
     LeaseLost,
     OutcomeUnknown,
     StaleToken,
-    clock,
     connect,
 )
+from distjob._util import clock
 from distjob.fencing import Guard
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot

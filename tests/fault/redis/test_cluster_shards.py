@@ -16,7 +16,7 @@ import pytest
 import redis
 
 import distjob
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.rules.jobs import Job
 from distjob.rules.shards import shard_of

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import redis
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings, backend
 from support.backends.redis import SECRET, assert_password_hidden, open_blocking_store, open_store

@@ -16,7 +16,8 @@ from functools import partial
 import pytest
 from redis.crc import key_slot
 
-from distjob import AsyncJob, Client, Job, OnOwnerLoss, clock
+from distjob import AsyncJob, Client, Job, OnOwnerLoss
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.placement.host import Host
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered

@@ -12,7 +12,7 @@ import pytest
 import redis.asyncio
 from redis._parsers import _AsyncRESP2Parser, _AsyncRESP3Parser
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from redis.credentials import CredentialProvider
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy

@@ -20,10 +20,11 @@ from typing import Any
 
 import pytest
 
-from distjob import Client, clock
+from distjob import Client
+from distjob._util import clock
+from distjob._util.sqlitefile.forks import FORKS
 from distjob.config import backends
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
-from distjob.sqlitefile.forks import FORKS
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob_sqlite import SqliteSettings
 from distjob_sqlite.database import Database

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.config import backends
 from distjob.store import Committed, Stale, Store, Versioned
 from distjob_sqlite import SqliteSettings

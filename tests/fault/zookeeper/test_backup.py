@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.store import Gone, Store, Versioned, Void
 from distjob.testing.contract import committed, try_until
 from distjob_zookeeper import restore

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from kazoo.security import make_acl
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import ConfigError, DistjobError
 from distjob.store import ABSENT, Committed
 from distjob.testing.contract import committed, receive_woken, try_until

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
+from distjob._util.deadline import suspended, wait_until
 from distjob.backend.opened import OpenStore
-from distjob.deadline import suspended, wait_until
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy

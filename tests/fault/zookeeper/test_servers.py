@@ -17,7 +17,8 @@ import pytest
 from kazoo.exceptions import AuthFailedError
 from kazoo.protocol.states import KeeperState
 
-from distjob import Client, Job, clock
+from distjob import Client, Job
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import Committed, Versioned
 from distjob.testing.contract import committed, receive_woken, try_until

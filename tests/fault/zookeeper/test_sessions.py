@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.store import ABSENT, Ended, Gone
 from distjob.testing.contract import committed
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, wait_until_ended

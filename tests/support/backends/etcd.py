@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from distjob import clock
+from distjob._util import clock
 from distjob.backend.opened import Blocking
 from distjob.backend.tasks import Tasks
 from distjob.backend.world import now

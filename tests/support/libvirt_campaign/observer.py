@@ -19,7 +19,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from distjob import clock
+from distjob._util import clock
 
 POLL_INTERVAL = 0.2
 """Seconds between status queries. They bound the run of a process that ends without an event."""

@@ -26,7 +26,7 @@ from random import Random
 from typing import Any
 
 import distjob
-from distjob import clock
+from distjob._util import clock
 from distjob.testing.campaign.ground import Ground
 from distjob.testing.campaign.network import Links
 from distjob.testing.tcp_proxy import Proxy

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from distjob import clock
+from distjob._util import clock
 from support.servers.machine import TIMEOUT, Machine
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from support.servers.containers import composed
 from support.servers.node import Group, running, wait_for_server
 from support.servers.plan import Plan

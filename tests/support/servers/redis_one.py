@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from support.servers.containers import composed
 from support.servers.debian import UnavailableError, faketime
 from support.servers.machine import Machine, Process, free_port

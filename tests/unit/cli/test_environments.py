@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from distjob import AsyncJob, BadRequest, ConfigError, Job, connect
+from distjob._util.extras import install_command
 from distjob.cli.serve import serve
 from distjob.config import load
-from distjob.extras import install_command
 from distjob.serve.auth import TokenFile
 from support.cli import invoke, process
 

@@ -13,7 +13,7 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
-from distjob import clock
+from distjob._util import clock
 from distjob.cli.output.rows import job_rows, row_color
 from distjob.cli.output.tables import JobList, distinct_jobs
 from distjob.client import Client

@@ -26,8 +26,8 @@ from distjob import (
     NotOwner,
     QueueFull,
     Slot,
-    clock,
 )
+from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.hooks import Begun, Ended, Event, Lost
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore

@@ -10,11 +10,11 @@ from typing import Any, get_args
 import pytest
 
 from distjob import AgentJob, AsyncJob, BadRequest, Client, Job, OnOwnerLoss, Slot
+from distjob._util.text import suggestion
 from distjob.fencing import Guard
 from distjob.rules import jobs
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
-from distjob.validation import suggestion
 from support.leases import keep
 
 

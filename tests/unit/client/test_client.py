@@ -8,7 +8,8 @@ import threading
 
 import pytest
 
-from distjob import BackendUnavailable, Client, ClientClosed, Job, LeaseLost, OutcomeUnknown, clock
+from distjob import BackendUnavailable, Client, ClientClosed, Job, LeaseLost, OutcomeUnknown
+from distjob._util import clock
 from distjob.store import Missed
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.leases import keep

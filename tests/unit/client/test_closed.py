@@ -22,15 +22,8 @@ from typing import Any
 import pytest
 
 import distjob
-from distjob import (
-    BackendUnavailable,
-    Client,
-    ClientClosed,
-    LeaseLost,
-    OutcomeUnknown,
-    aio,
-    clock,
-)
+from distjob import BackendUnavailable, Client, ClientClosed, LeaseLost, OutcomeUnknown, aio
+from distjob._util import clock
 from distjob.hooks import Event, Lost
 from distjob.store import Reply, Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore

@@ -25,8 +25,8 @@ from distjob import (
     Outcome,
     Owner,
     RecordError,
-    clock,
 )
+from distjob._util import clock
 from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings, load
 from distjob.config.dump import as_yaml

@@ -17,14 +17,8 @@ from typing import Any
 
 import pytest
 
-from distjob import (
-    BadRequest,
-    Client,
-    JobCancelled,
-    LeaseLost,
-    NotOwner,
-    deadline,
-)
+from distjob import BadRequest, Client, JobCancelled, LeaseLost, NotOwner
+from distjob._util import deadline
 from distjob.aio import AsyncClient
 from distjob.hooks import Lost
 from distjob.protocol.effects import Call, CloseSession, Commit, Interrupt, Op

@@ -9,7 +9,8 @@ from typing import NoReturn
 
 import pytest
 
-from distjob import BadRequest, Client, ClientClosed, clock
+from distjob import BadRequest, Client, ClientClosed
+from distjob._util import clock
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.wait import until
 

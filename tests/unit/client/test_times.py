@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from distjob import BadRequest
-from distjob.times import parse_time
+from distjob.history.times import parse_time
 
 
 def utc(text: str) -> float:

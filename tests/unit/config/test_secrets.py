@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from distjob._util.redact import redacted
 from distjob.backend.sections import Mistake
 from distjob.config import backends, load
-from distjob.redact import redacted
 from distjob.store import Backend
 from support.config import SECRET, Point, Section, Write, error_of, open_recording_source
 

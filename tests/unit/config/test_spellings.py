@@ -9,7 +9,7 @@ import yaml
 from distjob import BadRequest, ConfigError
 from distjob.config import json_schema, load
 from distjob.config.dump import as_yaml
-from distjob.times import parse_time
+from distjob.history.times import parse_time
 
 
 def nested(path, value):

@@ -16,10 +16,10 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from distjob import fencing
+from distjob._util.sqlitefile.filesystems import filesystems
 from distjob.errors import BackendUnavailable, BadRequest, RecordError, StaleToken
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
-from distjob.sqlitefile.filesystems import filesystems
 from support.guards import Guard, fence, marks_of, sync
 from support.mounts import LinkKind, alias_path
 

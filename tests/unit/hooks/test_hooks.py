@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from distjob import Client, JobTimeout
-from distjob.deadline import left
+from distjob._util.deadline import left
 from distjob.hooks import Begun, Ended, Event, Evicted, Lost, Renewed, TimedOut, Waiting
 from support.leases import keep
 from support.listeners import TIMEOUT, Clients

@@ -17,7 +17,8 @@ import yaml
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from distjob import Client, clock
+from distjob import Client
+from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.cli.libvirt import METRICS
 from distjob.config import load

@@ -10,7 +10,8 @@ import logging
 import threading
 from typing import TYPE_CHECKING, Any
 
-from distjob import BackendUnavailable, clock
+from distjob import BackendUnavailable
+from distjob._util import clock
 from distjob.hooks import Lost, RenewalFailed, Renewed, SessionLost, SessionOpened, StoreFailed
 from distjob.store import Reply
 from support.leases import keep

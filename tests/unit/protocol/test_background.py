@@ -20,7 +20,8 @@ from typing import Any
 
 import pytest
 
-from distjob import Client, Job, clock
+from distjob import Client, Job
+from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.config import load, open_backend, open_backend_async
 from distjob.protocol import status

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.protocol.admin import evict
 from distjob.protocol.begin import begin

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from distjob import Client, Job, clock
+from distjob import Client, Job
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, JobTimeout, RecordError
 from distjob.protocol.begin import begin
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce

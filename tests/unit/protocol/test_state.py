@@ -6,7 +6,7 @@ that events may have been lost. A probe asks the store whether a session is aliv
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import IDLE, HeldJob, Snapshot
 from distjob.protocol.state.cache import MAX_STALE_MARKS

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from distjob import BackendUnavailable, Client, deadline
+from distjob import BackendUnavailable, Client
+from distjob._util import deadline
 from distjob.protocol.effects import Clock, Scan
 from distjob.protocol.state import cache
 from distjob.protocol.sweep import PERIOD, next_sweep, periodic_sweep

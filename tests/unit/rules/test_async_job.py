@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from distjob import clock
+from distjob._util import clock
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import Read
 from distjob.protocol.housekeeping import housekeeping_loop

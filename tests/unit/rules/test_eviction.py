@@ -14,7 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from distjob import Client, JobEvicted, JobTimeout, clock
+from distjob import Client, JobEvicted, JobTimeout
+from distjob._util import clock
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import Commit
 from distjob.protocol.requests import JobRequest

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Committed, Event, Missed, Store, Woken
 from distjob.testing.contract.faults.harness import At, Harness

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Store, Versioned
 from distjob.testing.contract.appending import append, log_entries

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import Ended, Missed, Store, Woken
 from distjob.testing.contract.faults.base import (

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Stale, Store, Woken
 from distjob.testing.contract.faults.base import (

@@ -16,7 +16,7 @@ from math import inf
 
 import pytest
 
-from distjob import clock, deadline
+from distjob._util import clock, deadline
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
 from distjob.testing.contract.faults.base import (

@@ -8,10 +8,10 @@ import sys
 import msgspec
 import pytest
 
+from distjob._util.redact import redacted
 from distjob.backend.sections import Mistake
 from distjob.config import load
 from distjob.errors import ConfigError
-from distjob.redact import redacted
 from distjob_redis import backend
 from distjob_redis.settings import (
     ClusterSettings,

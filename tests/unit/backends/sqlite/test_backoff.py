@@ -12,9 +12,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from distjob._util.sqlitefile import backoff
+from distjob._util.sqlitefile.backoff import (
+    DELAY_PER_USER,
+    FAST_DELAY,
+    MIN_DELAY,
+    sleep_before_retry,
+)
 from distjob.config import load, open_backend
-from distjob.sqlitefile import backoff
-from distjob.sqlitefile.backoff import DELAY_PER_USER, FAST_DELAY, MIN_DELAY, sleep_before_retry
 from distjob_sqlite.database import Database
 
 

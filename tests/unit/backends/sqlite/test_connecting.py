@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from distjob import clock
+from distjob._util import clock
+from distjob._util.sqlitefile.filesystems import filesystems
 from distjob.config import backends, load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
-from distjob.sqlitefile.filesystems import filesystems
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings, backend, database
 from support.aio import run

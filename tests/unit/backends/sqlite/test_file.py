@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from distjob import clock
+from distjob._util import clock
 from distjob.errors import BackendUnavailable, DistjobError, RecordError
 from distjob.store import ABSENT, Committed, Store, Unreadable, Versioned
 

@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from distjob import clock
+from distjob._util import clock
 from distjob.store import ABSENT, Committed, Gone, Store
 
 if TYPE_CHECKING:

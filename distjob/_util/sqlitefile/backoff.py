@@ -23,7 +23,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from distjob import clock
+from distjob._util import clock
 
 MIN_DELAY = 0.0002
 """The first delay in seconds: about the duration of a commit."""

@@ -14,7 +14,7 @@ import threading
 import weakref
 from typing import Protocol, TypeAlias
 
-from distjob import clock
+from distjob._util import clock
 
 FileId: TypeAlias = tuple[int, int]
 """The device and inode number of a file."""

@@ -1,4 +1,4 @@
-"""Validation of VM names, labels, durations and file paths.
+"""Validation of VM names, labels, durations and job types.
 
 The client, the guards and the settings all use these checks, so each limit is defined once. distjob
 does not interpret VM names: NUL, '/', newlines and emoji are as valid as letters. All functions
@@ -7,15 +7,18 @@ are thread-safe.
 
 from __future__ import annotations
 
-import difflib
 import logging
 import re
 import unicodedata
 from collections.abc import Collection, Mapping
 from datetime import timedelta
-from typing import TypeAlias
+from enum import Enum, StrEnum
+from functools import cache
+from typing import TypeAlias, TypeVar
 
+from distjob._util.text import normalize_name, suggestion
 from distjob.errors import BadRequest
+from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
 
 Seconds: TypeAlias = float | timedelta
 """A duration, as a number of seconds or a timedelta."""
@@ -56,6 +59,18 @@ _NUMBER_WITH_UNIT = rf"(\d+(?:\.\d+)?|\.\d+)\s*({'|'.join(sorted(_UNITS, reverse
 DURATION_PATTERN = rf"^\s*({_NUMBER}\s*|({_NUMBER_WITH_UNIT}\s*)+)$"
 """Matches the text, in lower case, that `parse_duration` accepts."""
 _warned: dict[str, object] = {}
+
+E = TypeVar("E", bound=StrEnum)
+
+# For each enum: the noun for its members, and the calls that accept them. If several enums share a
+# value, an error message names the first one.
+_USAGE: dict[type[StrEnum], tuple[str, str]] = {
+    Job: ("a sync job", "begin(), try_begin() or allow()"),
+    AgentJob: ("a guest agent job", "begin_agent() or begin(..., agent=...)"),
+    AsyncJob: ("an async job", "begin_async() or adopt()"),
+    OnOwnerLoss: ("an on_owner_loss policy", "begin_async(..., on_owner_loss=...)"),
+    Slot: ("a slot", "distjob.fencing.Guard"),
+}
 
 
 def check_vm(vm: object, noun: str = "VM") -> str:
@@ -182,34 +197,6 @@ def check_ttl(seconds: object) -> float:
     return _check_duration("ttl", seconds, MIN_TTL, MAX_TTL)
 
 
-def check_path(path: str) -> str:
-    """Return ``path`` if it names an SQLite file that other processes can open too.
-
-    Raises:
-        BadRequest: ``path`` is a URL or names an in-memory database.
-    """
-    if path.rpartition("/")[2] == ":memory:":
-        raise BadRequest(
-            "':memory:' cannot be shared with other processes; use a file path, or"
-            " distjob.testing.memory for tests in one process"
-        )
-    if re.match(r"file:|[A-Za-z][A-Za-z0-9+.-]*://", path):
-        raise BadRequest("expected a file path such as /var/lib/distjob/jobs.db, not a URL")
-    return path
-
-
-def suggestion(name: str, known: Collection[str]) -> str:
-    """Return ``; did you mean 'x'?`` for the closest match in ``known``, or "" if none is close."""
-    by_normalized = {normalize_name(candidate): candidate for candidate in known}
-    matches = difflib.get_close_matches(normalize_name(name), by_normalized, 1)
-    return f"; did you mean {by_normalized[matches[0]]!r}?" if matches else ""
-
-
-def normalize_name(name: str) -> str:
-    """Convert ``name`` to lower case, with underscores in place of hyphens and spaces."""
-    return name.lower().replace("-", "_").replace(" ", "_")
-
-
 def _check_duration(name: str, seconds: object, minimum: float, maximum: float) -> float:
     """Convert a number or a timedelta to seconds. Raise BadRequest if it is out of range."""
     expected = f"{name} must be a number of seconds from {minimum:g} to {maximum:.0f}"
@@ -226,3 +213,71 @@ def _check_duration(name: str, seconds: object, minimum: float, maximum: float) 
 
 def _truncate(vm: str) -> str:
     return repr(vm) if len(vm) <= 40 else f"{vm[:40]!r}..."
+
+
+def parse_enum(enum: type[E], value: object, vm: str) -> E:
+    """Convert ``value``, a member of ``enum`` or its string value, to the member.
+
+    Several enums share values: `Job.MODIFY` and `AgentJob.MODIFY` compare equal. A member of one
+    enum is therefore never accepted for another.
+
+    Raises:
+        BadRequest: ``value`` is anything else. ``vm`` is only used in the message.
+    """
+    if isinstance(value, str) and (isinstance(value, enum) or not isinstance(value, Enum)):
+        member = _public_members(enum).get(value)
+        if isinstance(member, enum):
+            return member
+    raise BadRequest(f"VM {vm!r}: {_explain_invalid(enum, value)}")
+
+
+@cache
+def _public_members(enum: type[StrEnum]) -> dict[str, StrEnum]:
+    """Return the members that callers can request, by value."""
+    return {member.value: member for member in enum if not _is_internal(member)}
+
+
+def _is_internal(member: object) -> bool:
+    """Return whether ``member`` is a job type that callers cannot request directly."""
+    return isinstance(member, Job) and member not in PLAIN_JOBS
+
+
+def _explain_invalid(enum: type[StrEnum], value: object) -> str:
+    """Explain why ``value`` is not valid for ``enum``, and list the valid values."""
+    valid = list(_public_members(enum))
+    member = value if isinstance(value, Enum) else _find_in_other_enums(enum, value)
+    if member is None:
+        noun, _ = _USAGE[enum]
+        hint = suggestion(value, valid) if isinstance(value, str) else ""
+        return f"{_format_value(value)} is not {noun}{hint} (known: {', '.join(valid)})"
+    return (
+        f"{_format_value(value)} {_describe_usage(enum, member)} (known here: {', '.join(valid)})"
+    )
+
+
+def _find_in_other_enums(expected: type[StrEnum], value: object) -> StrEnum | None:
+    """Return the member that ``value`` names, unless it names none or a valid one."""
+    if not isinstance(value, str):
+        return None
+    name = normalize_name(value)
+    matches = [member for enum in _USAGE for member in enum if normalize_name(member.value) == name]
+    valid_here = any(isinstance(match, expected) and not _is_internal(match) for match in matches)
+    return None if valid_here or not matches else matches[0]
+
+
+def _describe_usage(expected: type[StrEnum], member: Enum) -> str:
+    """Describe where ``member`` can be used, as the rest of a sentence that starts with it."""
+    if _is_internal(member):
+        return "is an internal job type; use begin_async() or nested()"
+    for enum, (noun, calls) in _USAGE.items():
+        if isinstance(member, enum):
+            return f"is {noun}; pass it to {calls}"
+    return f"is not from a distjob enum; pass a member of {expected.__name__} or its string value"
+
+
+def _format_value(value: object) -> str:
+    """Format an argument for an error message, truncating long values."""
+    if isinstance(value, Enum):
+        return f"{type(value).__name__}.{value.name}"
+    text = repr(value)
+    return text if len(text) <= 60 else f"{text[:60]}..."

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
 
-from distjob import clock
+from distjob._util import clock
 
 _deadline: ContextVar[float] = ContextVar("distjob_deadline", default=inf)
 

@@ -18,12 +18,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
-from distjob.deadline import left, suspended
-from distjob.sqlitefile.backoff import MAX_USERS, retries
-from distjob.sqlitefile.faults import FileFault, classify_error
-from distjob.sqlitefile.forks import FORKS, FileId, file_id, leak
-from distjob.sqlitefile.reserve import reclaim_wal, reserve_space
-from distjob.validation import check_path
+from distjob._util.deadline import left, suspended
+from distjob._util.sqlitefile.backoff import MAX_USERS, retries
+from distjob._util.sqlitefile.faults import FileFault, classify_error
+from distjob._util.sqlitefile.forks import FORKS, FileId, file_id, leak
+from distjob._util.sqlitefile.reserve import reclaim_wal, reserve_space
+from distjob._util.text import check_path
 
 T = TypeVar("T")
 
@@ -316,7 +316,7 @@ class SqliteFile(ABC):
             with suppress(sqlite3.Error):  # The next connection recovers from an unclean close.
                 conn.close()
 
-    # The `distjob.sqlitefile.forks.Forkable` interface
+    # The `distjob._util.sqlitefile.forks.Forkable` interface
 
     def before_fork(self, seconds: float) -> bool:
         """Close the connection and keep the lock until `after_fork`; False if it is in use."""

@@ -17,7 +17,8 @@ _REINSTALL = "pip install --force-reinstall --no-deps distjob-vm"
 
 def warn_if_damaged() -> None:
     """Issue a RuntimeWarning if the other project has added or removed files of this package."""
-    folder = os.path.dirname(__file__)  # noqa: PTH120  importing pathlib costs more than the check
+    # Importing pathlib costs more than the check.
+    folder = os.path.dirname(os.path.dirname(__file__))  # noqa: PTH120
     if os.path.exists(os.path.join(folder, _OTHER_PROJECT_FILE)):  # noqa: PTH110, PTH118
         _warn(
             f"{folder} also holds the files of another project, named distjob on PyPI, and one"

@@ -11,9 +11,9 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, tzinfo
 from typing import NamedTuple, TypeAlias
 
-from distjob import clock
+from distjob._util import clock
+from distjob._validation import check_not_months, parse_duration
 from distjob.errors import BadRequest
-from distjob.validation import check_not_months, parse_duration
 
 TimeLike: TypeAlias = str | float | datetime | date | timedelta
 """A time as text, as seconds since the epoch, as a datetime or date, or as the time before now."""
