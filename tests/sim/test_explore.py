@@ -8,25 +8,27 @@ in ``Explorer(script, 1)`` is the maximum number of deviations per run.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 
 import pytest
 
-from distjob.protocol import begin, housekeeping, update, wait
+from distjob.protocol import housekeeping, wait
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.state.locks import LockToken, VMLocks
-from distjob.rules.record import JobRecord
+from distjob.rules.wakeups import woken
 from distjob.testing.engine.errors import Cancelled
-from distjob.testing.explore.deviations import format_plan, parse_plan
+from distjob.testing.explore.deviations import Deviation, Plan, format_plan, parse_plan
 from distjob.testing.explore.schedule import Schedule
 from distjob.testing.explore.scripts import BY_NAME, SCRIPTS
 from distjob.testing.explore.search import Explorer
 from support.mutants.jobs import (
+    cancelled_begins_not_withdrawn,
     deadline_too_late,
     mask_ignored,
+    queue_served_newest_first,
     stale_commits_applied,
     tokens_repeat,
 )
+from support.mutants.mutation import Mutant, Mutation
 
 Patch = pytest.MonkeyPatch
 # Lower bounds on the number of schedules per script, which guard against a search that stops early.
@@ -65,16 +67,30 @@ def test_same_plan_gives_the_same_trace() -> None:
 
 
 def test_error_after_timers_delay_a_renewal_past_the_deadline_is_no_violation() -> None:
+    """The deviation "early" fires the next timer although steps are still pending."""
+    early = Deviation("early")
+
+    def steps_with_timers(plan: Plan, lines: list[str]) -> list[int]:
+        steps = []
+
+        def on_state(schedule: Schedule) -> None:
+            if schedule.pending and schedule.timers:
+                steps.append(schedule.step_number)
+
+        Schedule(BY_NAME["discard"], plan, on_state=on_state, trace=lines.append).run()
+        return steps
+
     lines: list[str] = []
-    # "early" fires the next timer although steps are still pending.
-    Schedule(BY_NAME["discard"], parse_plan("15 early; 18 early"), trace=lines.append).run()
+    for first in steps_with_timers((), lines):
+        for second in [n for n in steps_with_timers(((first, early),), lines) if n > first][:6]:
+            steps_with_timers(((first, early), (second, early)), lines)
     # `Gone` is the store's reply to a commit that involves an ended session.
     assert any("Gone(" in line for line in lines)
 
 
 def test_pruning_known_states_misses_no_violation(monkeypatch: Patch) -> None:
     """A search without pruning finds violations of the same invariants."""
-    unknown_outcomes_not_settled(monkeypatch)
+    unknown_outcomes_not_settled(Mutation(monkeypatch))
     pruning = Explorer(BY_NAME["collision"], 1)
     pruning.explore()
     count = iter(range(10**9))
@@ -91,22 +107,11 @@ def test_pruning_known_states_misses_no_violation(monkeypatch: Patch) -> None:
 # Mutants: each function injects one bug.
 
 
-def queue_served_newest_first(patch: Patch) -> None:
-    original = JobRecord.promote
-
-    def promote(self: JobRecord, wall: float) -> JobRecord:
-        reversed_record = JobRecord(self.sync, self.agent, self.async_, self.queue[::-1])
-        promoted = original(reversed_record, wall)
-        return JobRecord(promoted.sync, promoted.agent, promoted.async_, promoted.queue[::-1])
-
-    patch.setattr(JobRecord, "promote", promote)
+def waiters_never_woken(patch: Mutation) -> None:
+    patch.replace(woken, lambda old, new, author: frozenset())
 
 
-def waiters_never_woken(patch: Patch) -> None:
-    patch.setattr(update, "woken", lambda old, new, author: frozenset())
-
-
-def expired_sessions_not_detected(patch: Patch) -> None:
+def expired_sessions_not_detected(patch: Mutation) -> None:
     """Make waiters neither watch their blockers' sessions nor probe them after a silence."""
 
     def find_none(state, record):
@@ -117,28 +122,25 @@ def expired_sessions_not_detected(patch: Patch) -> None:
     patch.setattr(wait, "find_expired", find_none)
 
 
-def unknown_outcomes_not_settled(patch: Patch) -> None:
+def unknown_outcomes_not_settled(patch: Mutation) -> None:
     """Make a client forget that a commit without a reply may still be applied."""
     patch.setattr(Session, "mark_in_doubt", lambda self, vm: None)
 
 
-def cancelled_begins_not_withdrawn(patch: Patch) -> None:
-    def abandon(self):
-        yield from ()
-
-    patch.setattr(begin._Attempt, "abandon", abandon)
+def cancelled_begins_never_removed(patch: Mutation) -> None:
+    cancelled_begins_not_withdrawn(patch)
     patch.setattr(ClientState, "reconcile", lambda self, vm, record: None)
 
 
-def pending_cleanup_dropped(patch: Patch) -> None:
-    def drop_pending(state: ClientState, session: Session):
+def pending_cleanup_dropped(patch: Mutation) -> None:
+    def drop_pending(state: ClientState, *args: object):
         state.cleanup.pending.clear()
         yield from ()
 
-    patch.setattr(housekeeping, "_remove_abandoned", drop_pending)
+    patch.setattr(housekeeping, "withdraw_tickets", drop_pending)
 
 
-def vm_lock_kept_on_cancel(patch: Patch) -> None:
+def vm_lock_kept_on_cancel(patch: Mutation) -> None:
     """Make a task keep the VM's local lock if it is cancelled during an update."""
     original, kept = VMLocks.release, []
 
@@ -151,12 +153,12 @@ def vm_lock_kept_on_cancel(patch: Patch) -> None:
     patch.setattr(VMLocks, "release", release)
 
 
-def lost_session_stays_valid(patch: Patch) -> None:
+def lost_session_stays_valid(patch: Mutation) -> None:
     patch.setattr(Session, "is_valid", lambda self, now: True)
 
 
 # The bug, the script that exposes it, and the invariant that must fail.
-MUTANTS: list[tuple[Callable[[Patch], None], str, str]] = [
+MUTANTS: list[tuple[Mutant, str, str]] = [
     (deadline_too_late, "handover", "mutual exclusion"),
     (stale_commits_applied, "collision", "session expiry"),
     (mask_ignored, "long", "masks"),
@@ -165,7 +167,7 @@ MUTANTS: list[tuple[Callable[[Patch], None], str, str]] = [
     (waiters_never_woken, "handover", "no lost wakeups"),
     (expired_sessions_not_detected, "told", "no lost wakeups"),
     (unknown_outcomes_not_settled, "handover", "no abandoned tickets"),
-    (cancelled_begins_not_withdrawn, "handover", "no abandoned tickets"),
+    (cancelled_begins_never_removed, "handover", "no abandoned tickets"),
     (pending_cleanup_dropped, "handover", "no abandoned tickets"),
     (vm_lock_kept_on_cancel, "threads", "no abandoned tickets"),
     (lost_session_stays_valid, "handover", "mutual exclusion"),
@@ -175,7 +177,8 @@ MUTANTS: list[tuple[Callable[[Patch], None], str, str]] = [
 @pytest.mark.parametrize(("mutant", "script", "invariant"), MUTANTS)
 @pytest.mark.second_tier
 def test_explorer_detects_the_mutant(mutant, script, invariant, monkeypatch: Patch) -> None:
-    mutant(monkeypatch)
+    mutant(mutation := Mutation(monkeypatch))
     explorer = Explorer(BY_NAME[script], 1)
     explorer.explore()
+    mutation.check_used()
     assert invariant in {violation.invariant for violation in explorer.violations}

@@ -10,24 +10,21 @@ from collections import Counter
 
 import pytest
 
-from distjob.protocol import keepalive, update, wait
-from distjob.testing import memory
-from distjob.testing.engine.errors import InvariantViolation
-from distjob.testing.sim.failover import FIRST_KEEPING_SEED, FailoverSimulation
+from distjob.protocol import wait
+from distjob.protocol.recovery import verify
+from distjob.rules.pause import needs_replicas
+from distjob.testing.sim.failover import FailoverSimulation
+from support.mutants.mutation import find_violation
 
 SEEDS_PER_PART = 25
-pytestmark = pytest.mark.long
+MAX_SEEDS = 2000
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-def violates(invariant, *, pauses=True):
-    """Return whether any of 300 seeded runs violates the named invariant."""
-    for seed in range(300):
-        try:
-            FailoverSimulation(seed, pauses=pauses).run()
-        except InvariantViolation as violation:
-            if violation.invariant == invariant:
-                return True
-    return False
+def assert_violates(invariant, mutant=lambda patch: None, *, pauses=True):
+    find_violation(
+        mutant, invariant, lambda seed: FailoverSimulation(seed, pauses=pauses).run(), MAX_SEEDS
+    )
 
 
 @pytest.mark.parametrize("part", range(4))
@@ -41,34 +38,18 @@ def test_no_two_leases_are_valid_together(part):
         assert event_counts[event] > 0, event
 
 
-def test_no_two_leases_are_valid_together_if_ends_keep_joins(monkeypatch):
-    kept, entries_kept = [], memory.entries_kept
-
-    def recorded(*args):
-        kept.append(entries_kept(*args))
-        return kept[-1]
-
-    monkeypatch.setattr(memory, "entries_kept", recorded)
-    for seed in range(FIRST_KEEPING_SEED, FIRST_KEEPING_SEED + 2 * SEEDS_PER_PART):
-        FailoverSimulation(seed).run()
-    assert any(kept)
-
-
 def test_leases_overlap_without_the_pause():
-    assert violates("mutual exclusion", pauses=False)
+    assert_violates("mutual exclusion", pauses=False)
 
 
-def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs(monkeypatch):
-    monkeypatch.setattr(keepalive, "verify", lambda *_: iter(()))
-    assert violates("mutual exclusion")
+def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs():
+    assert_violates("mutual exclusion", lambda patch: patch.replace(verify, lambda *_: iter(())))
 
 
-def test_an_orphaning_job_is_lost_if_no_replica_confirms_it(monkeypatch):
+def test_an_orphaning_job_is_lost_if_no_replica_confirms_it():
     """Such a job outlives its owner's session, so no pause can make up for its loss."""
-    monkeypatch.setattr(update, "needs_replicas", lambda *_: False)
-    assert violates("owner loss")
+    assert_violates("owner loss", lambda patch: patch.replace(needs_replicas, lambda *_: False))
 
 
-def test_a_waiter_is_late_if_it_does_not_claim_its_job_after_the_pause(monkeypatch):
-    monkeypatch.setattr(wait, "_claim_at", lambda *_: float("inf"))
-    assert violates("liveness")
+def test_a_waiter_is_late_if_it_does_not_claim_its_job_after_the_pause():
+    assert_violates("liveness", lambda patch: patch.setattr(wait, "due", lambda _: ()))

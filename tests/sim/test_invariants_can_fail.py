@@ -1,7 +1,7 @@
 """Mutation tests for the simulation's invariants.
 
-A checker that detected nothing would pass every run. Each case therefore injects one bug with
-monkeypatch, and the expected invariant must fail within a few hundred seeds.
+A checker that detected nothing would pass every run. Each case therefore injects one bug, and the
+expected invariant must fail under a profile that makes it fail in at least 1% of the runs.
 """
 
 from __future__ import annotations
@@ -10,16 +10,33 @@ from collections.abc import Callable
 
 import pytest
 
-from distjob.testing.engine.errors import InvariantViolation
+from distjob.protocol import admin
+from distjob.protocol.async_job import detach_job
+from distjob.protocol.begin import JobSpec
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.rules.jobs import AsyncJob, Job
+from distjob.testing.sim import workload
 from distjob.testing.sim.checkers import invariants
-from distjob.testing.sim.world import run
+from distjob.testing.sim.profiles import PROFILES, Profile
+from distjob.testing.sim.workers import Worker
+from distjob.testing.sim.world import RandomSimulation
 from support.mutants import async_jobs, jobs
+from support.mutants.mutation import Mutant, find_violation
 
-MAX_SEEDS = 300
-Patch = pytest.MonkeyPatch
+MAX_SEEDS = 2000
+
+# Profiles for bugs that the standard ones rarely expose.
+FOCUSED = (
+    Profile(name="aborting", aborts=0.4, max_vms=1),
+    Profile(name="evicting", evictions=0.4),
+    Profile(name="cancelling", cancels=0.5),
+    Profile(name="careless", suspensions=4, lease_checks=0.0, max_vms=1),
+    Profile(name="careful", suspensions=4, lease_checks=1.0, max_vms=1),
+)
+ALL_PROFILES = PROFILES | {profile.name: profile for profile in FOCUSED}
 
 # The bug, the invariant that must fail, and the profile (the mix of faults) of the runs.
-CASES: list[tuple[Callable[[Patch], None], str, str]] = [
+CASES: list[tuple[Mutant, str, str]] = [
     (jobs.deadline_too_late, "mutual exclusion", "cut"),
     (async_jobs.adopted_by_two, "mutual exclusion", "calm"),
     (jobs.stale_commits_applied, "session expiry", "calm"),
@@ -30,12 +47,11 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     (jobs.tokens_repeat, "token order", "calm"),
     (async_jobs.adopted_with_the_old_token, "token order", "calm"),
     (jobs.tokens_restart_after_data_loss, "token order", "wipe"),
-    (jobs.guard_accepts_everything, "fencing", "sleep"),
-    (jobs.deadline_too_late, "fencing", "sleep"),
+    (jobs.guard_accepts_everything, "fencing", "careless"),
+    (jobs.deadline_too_late, "fencing", "careful"),
     (jobs.guard_comparison_inverted, "fencing", "calm"),
-    (jobs.guard_updates_only_own_slots, "fencing", "sleep"),
+    (jobs.guard_updates_only_own_slots, "fencing", "careless"),
     (jobs.guard_merges_slots, "fencing", "calm"),
-    (jobs.fence_accepts_former_owner, "fencing", "sleep"),
     (jobs.slots_ignored, "grant order", "calm"),
     (jobs.mask_ignored, "grant order", "calm"),
     (jobs.queue_served_newest_first, "grant order", "calm"),
@@ -50,20 +66,19 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     (async_jobs.all_jobs_orphaned, "owner loss", "crash"),
     (async_jobs.grants_confirmed_without_owner, "async job state", "calm"),
     (async_jobs.cleanup_dropped_with_session, "owner loss", "cut"),
-    (async_jobs.cancelled_adoptions_end_the_job, "owner loss", "calm"),
+    (async_jobs.cancelled_adoptions_end_the_job, "owner loss", "cancelling"),
     (async_jobs.detach_not_written, "owner loss", "calm"),
     (async_jobs.adopted_without_its_phase, "async job state", "calm"),
     (async_jobs.adopter_misses_the_phase, "async job state", "calm"),
     (async_jobs.phases_not_written, "async job state", "calm"),
     (async_jobs.progress_not_written, "async job state", "calm"),
     (async_jobs.abort_changes_the_phase, "async job state", "calm"),
-    (async_jobs.aborts_not_notified, "abort delivery", "calm"),
     (async_jobs.aborts_not_written, "abort delivery", "calm"),
     (async_jobs.second_abort_replaces_first, "abort delivery", "calm"),
     (async_jobs.aborts_ignore_the_mask, "abort delivery", "calm"),
-    (async_jobs.ticket_argument_ignored, "abort delivery", "calm"),
-    (async_jobs.evicted_holders_not_woken, "eviction notice", "calm"),
-    (async_jobs.late_ends_succeed, "eviction notice", "calm"),
+    (async_jobs.ticket_argument_ignored, "abort delivery", "aborting"),
+    (async_jobs.evicted_holders_not_woken, "eviction notice", "evicting"),
+    (async_jobs.late_ends_succeed, "eviction notice", "evicting"),
     (async_jobs.eviction_notices_not_written, "grant order", "calm"),
     (async_jobs.eviction_notices_ignored, "eviction notice", "calm"),
     (async_jobs.eviction_notices_never_removed, "eviction notice", "calm"),
@@ -73,7 +88,7 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
     (jobs.waiters_never_woken, "liveness", "calm"),
     (jobs.expired_sessions_never_evicted, "liveness", "crash"),
     (jobs.live_sessions_swept, "session expiry", "swept"),
-    (jobs.cancelled_begins_not_withdrawn, "liveness", "calm"),
+    (jobs.cancelled_begins_not_withdrawn, "liveness", "cancelling"),
     (jobs.ends_not_written, "liveness", "calm"),
     (async_jobs.hold_limit_not_enforced, "liveness", "limits"),
     (jobs.sessions_left_open, "no leaks", "calm"),
@@ -87,26 +102,89 @@ CASES: list[tuple[Callable[[Patch], None], str, str]] = [
 ]
 
 
+def run(seed: int, profile: str) -> None:
+    RandomSimulation(seed, ALL_PROFILES[profile]).run()
+
+
+@pytest.mark.parametrize("profile", [profile.name for profile in FOCUSED])
+@pytest.mark.second_tier
+def test_invariants_hold_under_the_focused_profiles(profile: str) -> None:
+    """Otherwise a violation under such a profile would not show that a mutant was detected."""
+    for seed in range(60):
+        run(seed, profile)
+
+
 @pytest.mark.parametrize(
     ("mutant", "invariant", "profile"),
     CASES,
     ids=[f"{case[0].__name__}-{case[1].replace(' ', '_')}-{case[2]}" for case in CASES],
 )
 @pytest.mark.second_tier
+@pytest.mark.timeout(900)
 def test_mutant_violates_the_expected_invariant(
-    monkeypatch: Patch, mutant: Callable[[Patch], None], invariant: str, profile: str
+    mutant: Mutant, invariant: str, profile: str
 ) -> None:
-    mutant(monkeypatch)
-    others = set()
-    for seed in range(MAX_SEEDS):
-        try:
-            run(seed, profile)
-        except InvariantViolation as violation:
-            # The message must also say how to replay the run.
-            if violation.invariant == invariant and f"--seed {seed}" in str(violation):
-                return
-            others.add(violation.invariant)
-    pytest.fail(f"{invariant!r} was not violated in {MAX_SEEDS} runs; other violations: {others}")
+    seed, violation = find_violation(mutant, invariant, lambda seed: run(seed, profile), MAX_SEEDS)
+    assert f"--seed {seed}" in str(violation)  # the message says how to replay the run
+
+
+# Scripts for bugs that even a focused profile rarely exposes.
+
+Script = Callable[[Worker, Worker], Op[None]]
+BACKUP = JobSpec("", job=Job.ASYNC, kind=AsyncJob.BACKUP)
+
+
+class ScriptedSimulation(RandomSimulation):
+    """A run without faults in which a script acts for the workers of two controllers."""
+
+    def __init__(self, seed: int, script: Script) -> None:
+        super().__init__(seed, Profile(name="script", lease_checks=0.0))
+        self.script, self.ttl = script, 30.0
+
+    def run_scenario(self) -> None:
+        first, second = (Worker(self, workload.start_client(self)) for _ in range(2))
+        self.run_until(1.0)  # the clients open their sessions
+        first.task = second.task = first.machine.spawn("script", self.script(first, second))
+        self.checker.liveness.check_periodically()
+        self.run_until(60.0, lambda: first.task.done)
+        assert first.task.done
+
+
+def former_owner_writes(worker: Worker, _: Worker) -> Op[None]:
+    """Detach an async job, and write with its fence after a query has written."""
+    backup = yield from worker.begin("vm0", BACKUP, 5.0)
+    backup.call.detach_called = True
+    yield from worker.release(backup, detach_job)
+    query = yield from worker.begin("vm0", JobSpec("", job=Job.QUERY), 5.0)
+    worker.write(query)
+    worker.write(backup)
+
+
+def idle_owner_is_asked_to_abort(owner: Worker, other: Worker) -> Op[None]:
+    """Abort an async job whose owner sends no request that would show it the record."""
+
+    def abort() -> Op[None]:
+        call = other.checker.aborts.call_started(other.machine, "vm0", "")
+        job = yield from admin.abort(other.state, "vm0", call.name)
+        other.checker.aborts.call_returned(call, job)
+
+    yield from owner.begin("vm0", BACKUP, 5.0)
+    other.machine.spawn("abort", abort())
+    yield from perform(Wait(5.0))
+
+
+SCRIPTED_CASES: list[tuple[Mutant, str, Script]] = [
+    (jobs.fence_accepts_former_owner, "fencing", former_owner_writes),
+    (async_jobs.aborts_not_notified, "abort delivery", idle_owner_is_asked_to_abort),
+]
+
+
+@pytest.mark.parametrize(("mutant", "invariant", "script"), SCRIPTED_CASES)
+def test_script_violates_the_invariant_only_with_its_mutant(
+    mutant: Mutant, invariant: str, script: Script
+) -> None:
+    ScriptedSimulation(0, script).run()
+    find_violation(mutant, invariant, lambda seed: ScriptedSimulation(seed, script).run(), seeds=1)
 
 
 def test_every_invariant_has_a_case() -> None:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 
 import pytest
 
-from distjob.testing.engine.errors import InvariantViolation
 from distjob.testing.sim.limits import LimitsSimulation
 from distjob.testing.sim.profiles import PROFILES
 from support.mutants import resources
+from support.mutants.mutation import Mutant, find_violation
 
-MAX_SEEDS = 150
-Mutant = Callable[[pytest.MonkeyPatch], None]
+MAX_SEEDS = 500
 
 # The bug, the invariant that must fail, and the profile (the mix of faults) of the runs.
 CASES: list[tuple[Mutant, str, str]] = [
@@ -27,7 +25,6 @@ CASES: list[tuple[Mutant, str, str]] = [
     (resources.places_of_sync_jobs_kept, "no leaks", "calm"),
     (resources.places_of_discarded_jobs_kept, "no leaks", "crash"),
     (resources.places_kept_while_waiting, "liveness", "calm"),
-    (resources.requests_never_gain_priority, "served", "calm"),
     (resources.history_reports_ends_as_losses, "history", "calm"),
     (resources.history_not_merged, "history", "calm"),
 ]
@@ -81,15 +78,24 @@ def test_same_seed_gives_the_same_run() -> None:
     ("mutant", "invariant", "profile"), CASES, ids=[case[0].__name__ for case in CASES]
 )
 def test_mutant_violates_the_expected_invariant(
-    monkeypatch: pytest.MonkeyPatch, mutant: Mutant, invariant: str, profile: str
+    mutant: Mutant, invariant: str, profile: str
 ) -> None:
-    mutant(monkeypatch)
-    others = set()
-    for seed in range(MAX_SEEDS):
-        try:
-            run(seed, profile)
-        except InvariantViolation as violation:
-            if violation.invariant == invariant and f"--limits --seed {seed}" in str(violation):
-                return
-            others.add(violation.invariant)
-    pytest.fail(f"{invariant!r} was not violated in {MAX_SEEDS} runs; other violations: {others}")
+    seed, violation = find_violation(mutant, invariant, lambda seed: run(seed, profile), MAX_SEEDS)
+    assert f"--limits --seed {seed}" in str(violation)  # the message says how to replay the run
+
+
+class BusySimulation(LimitsSimulation):
+    """A run in which a request without priority is likely to starve."""
+
+    controllers = (5, 5)
+    patient_runs = 1.0
+
+
+@pytest.mark.second_tier
+@pytest.mark.timeout(900)
+def test_request_starves_only_if_it_never_gains_priority() -> None:
+    def run_busy(seed: int) -> None:
+        BusySimulation(seed, PROFILES["calm"]).run()
+
+    seed, _ = find_violation(resources.requests_never_gain_priority, "served", run_busy, seeds=60)
+    run_busy(seed)

@@ -31,12 +31,12 @@ class AsyncJobWorker(Worker):
 
     def run_round(self, vm: str) -> Op[None]:
         """Run one random job, or abort, take over or evict another worker's job."""
-        roll = self.rng.random()
-        if roll < 0.1:
+        roll, profile = self.rng.random(), self.sim.profile
+        if roll < profile.aborts:
             yield from self._abort(vm)
-        elif roll < 0.15:
+        elif roll < profile.aborts + 0.05:
             yield from self._adopt_or_discard(vm)
-        elif roll < 0.17:
+        elif roll < profile.aborts + 0.05 + profile.evictions:
             yield from self._evict(vm)
         else:
             lease = yield from self.begin(vm, self.random_spec(), self.random_wait())

@@ -23,9 +23,9 @@ class Cluster(Scheduler):
         """The session TTL in seconds."""
         self.max_queued = self.rng.choice((0, 0, 2, 3, 5))
         """The clients' limit on jobs per VM, or 0 for no limit."""
-        self.checks_leases = self.rng.random() < 0.6
+        self.checks_leases = self.rng.random() < profile.lease_checks
         """Whether holders check their lease before each write to the guarded resource."""
-        self.vms = [f"vm{number}" for number in range(self.rng.randint(1, 3))]
+        self.vms = [f"vm{number}" for number in range(self.rng.randint(1, profile.max_vms))]
         self.history: HistorySettings | None = None
         """The clients' ``history`` setting."""
         self.wiped_at: list[float] = []

@@ -58,8 +58,6 @@ from distjob.testing.sim.simulation import Simulation
 PROFILE = Profile(
     name="failover", refused_requests=0.01, lost_replies=0.02, late_writes=0.01, drift=0.03
 )
-FIRST_KEEPING_SEED = 1000
-"""From this seed on, the end of a job keeps the joins that it has not seen."""
 DURATION = 20.0
 """Virtual seconds during which the users begin jobs. Faults start in the first half."""
 MAX_GRANT_DELAY = 1.5
@@ -218,7 +216,6 @@ class FailoverSimulation(Simulation):
         for name in "abcde"[: rng.randint(2, 5)]:
             machine = self.add_machine(name)
             machine.state.pauses = True
-            machine.state.keeps_entries = self.seed >= FIRST_KEEPING_SEED
             machine.state.ttl = self.ttl * rng.choice((0.5, 1.0, 1.0))
             for loop in (keepalive_loop, housekeeping_loop, callback_loop):
                 machine.spawn(loop.__name__, loop(machine.state))

@@ -53,6 +53,10 @@ class LimitsSimulation(Simulation):
     """A run in which random users compete for resources."""
 
     max_steps = 600_000
+    controllers = (2, 4)
+    """The least and the most controllers at the start of a run."""
+    patient_runs = 0.3
+    """The share of runs in which a request for everything must get past all other users."""
 
     def __init__(self, seed: int, profile: Profile, *, full_trace: bool = False) -> None:
         super().__init__(seed, profile, full_trace=full_trace)
@@ -70,7 +74,7 @@ class LimitsSimulation(Simulation):
         return f"python -m distjob.testing.sim.world {options}"
 
     def run_scenario(self) -> None:
-        for _ in range(self.rng.randint(2, 4)):
+        for _ in range(self.rng.randint(*self.controllers)):
             self._start_controller(self.rng.randint(1, 3))
         schedule_faults(
             self, start_controller=self._start_controller, close_client=workload.close_client
@@ -83,7 +87,7 @@ class LimitsSimulation(Simulation):
         # A new controller discards ownerless jobs. In some runs it must first get past all users.
         helper = workload.start_client(self)
         settled_at = max(self.now, self.disturbed_until) + 2.2 * self.ttl + 4.0
-        if self.rng.random() < 0.3:
+        if self.rng.random() < self.patient_runs:
             self._start_thread(helper, "janitor", self._discard_while_working)
             self._finish(
                 self._start_thread(helper, PATIENT, partial(User.patient_round, wait=PATIENCE))

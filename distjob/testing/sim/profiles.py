@@ -58,12 +58,17 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """A job is begun with a short limit on how long it may be held."""
     cancels: float = 0.0
     """A call is cancelled. The same probability applies to cancelling it again."""
+    aborts: float = 0.1
+    """A worker aborts an async job instead of beginning a job."""
+    evictions: float = 0.02
+    """A worker evicts the jobs of others instead of beginning a job."""
+    lease_checks: float = 0.6
+    """The holders of a run check their lease before each write to the guarded resource."""
+    max_vms: int = 3
+    """The most VMs that a run uses."""
 
     crowded: bool = False
-    """Whether many short jobs use one VM, on a store that keeps unseen log entries.
-
-    Every fourth controller ignores that ability, as older releases do.
-    """
+    """Whether many short jobs use one VM."""
 
     @property
     def lossy(self) -> bool:

@@ -84,7 +84,6 @@ class Simulation(Cluster, ABC):
             reports_expiry=self.network.reports_expiry,
             history=self.history,
         )
-        machine.state.keeps_entries = self.profile.crowded and len(self.machines) % 4 != 3
         self.machines.append(machine)
         return machine
 

@@ -5,29 +5,31 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from distjob.protocol import admin, begin, housekeeping, shutdown, update, withdraw
-from distjob.protocol import async_job as async_job_ops
+from distjob.errors import LeaseLost
+from distjob.protocol import admin, housekeeping, update
 from distjob.protocol import lease as lease_ops
+from distjob.protocol.async_job import detach_job
 from distjob.protocol.state import ClientState
-from distjob.rules import async_job, wakeups
-from distjob.rules.async_job import adopt, amend
+from distjob.protocol.state.holdings import Holdings
+from distjob.rules.async_job import adopt, amend, confirm, find_async_job, request_abort
+from distjob.rules.eviction import acknowledge_eviction, evict_tickets, eviction_of
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AsyncHolder, Ticket, Verdict
-
-Patch = pytest.MonkeyPatch
+from distjob.rules.ticket import AsyncHolder, Verdict
+from distjob.rules.wakeups import displaced_sessions, woken
+from support.mutants.mutation import Mutation
 
 
 def with_async_job(record: JobRecord, **changes: object) -> JobRecord:
     return msgspec.structs.replace(record, async_=msgspec.structs.replace(record.async_, **changes))
 
 
-def async_jobs_ignore_older_waiters(patch: Patch) -> None:
+def async_jobs_ignore_older_waiters(patch: Mutation) -> None:
     """Ignore masks in the queue whenever that lets an async job start."""
     original = JobRecord.promote
 
     def promote(self: JobRecord, wall: float) -> JobRecord:
-        with patch.context() as context:
+        with pytest.MonkeyPatch.context() as context:
             context.setattr(JobRecord, "masked", lambda self, ticket: False)
             unmasked = original(self, wall)
         return unmasked if unmasked.async_ and not self.async_ else original(self, wall)
@@ -35,26 +37,26 @@ def async_jobs_ignore_older_waiters(patch: Patch) -> None:
     patch.setattr(JobRecord, "promote", promote)
 
 
-def orphans_released(patch: Patch) -> None:
+def orphans_released(patch: Mutation) -> None:
     patch.setattr(AsyncHolder, "outlives", property(lambda self: False))
 
 
-def all_jobs_orphaned(patch: Patch) -> None:
+def all_jobs_orphaned(patch: Mutation) -> None:
     patch.setattr(AsyncHolder, "outlives", property(lambda self: True))
 
 
-def grants_confirmed_without_owner(patch: Patch) -> None:
-    """Mark a job as outliving its owner at the grant, without the owner's confirmation."""
-    original = JobRecord._grant
+def grants_confirmed_without_owner(patch: Mutation) -> None:
+    """Mark a waiter's job as outliving its owner at the grant, without the owner's confirmation."""
+    original = JobRecord.promote
 
-    def grant(self: JobRecord, ticket: Ticket, wall: float) -> JobRecord:
-        granted = original(self, ticket, wall)
-        return async_job.confirm(granted, ticket.id)
+    def promote(self: JobRecord, wall: float) -> JobRecord:
+        new = original(self, wall)
+        return confirm(new, new.async_.ticket.id) if new.async_ and not self.async_ else new
 
-    patch.setattr(JobRecord, "_grant", grant)
+    patch.setattr(JobRecord, "promote", promote)
 
 
-def cleanup_dropped_with_session(patch: Patch) -> None:
+def cleanup_dropped_with_session(patch: Mutation) -> None:
     """Drop all pending cleanup with the session, even for jobs that outlive it."""
     original = ClientState.lose_session
 
@@ -65,113 +67,125 @@ def cleanup_dropped_with_session(patch: Patch) -> None:
     patch.setattr(ClientState, "lose_session", lose)
 
 
-def adopted_from_live_owner(patch: Patch) -> None:
+def adopted_from_live_owner(patch: Mutation) -> None:
     def faulty_adopt(record, ticket, last):
         running = record.async_
         return adopt(
             with_async_job(record, owner_gone="detached") if running else record, ticket, last
         )
 
-    patch.setattr(async_job, "adopt", faulty_adopt)
+    patch.replace(adopt, faulty_adopt)
 
 
-def adopted_by_two(patch: Patch) -> None:
+def adopted_by_two(patch: Mutation) -> None:
     """Give the job to the loser of an adoption race as well."""
-    original = begin._Attempt.accept_grant
+    original, losers = JobRecord.holder_of, {}
 
-    def accept_grant(self, snapshot):
-        running = snapshot.record.async_
-        if self.spec.adopts and self.verdict is Verdict.NOT_OWNER and running and running.token:
-            return begin.HeldJob(self.vm, running, snapshot.record, self.session, self.started_at)
-        return original(self, snapshot)
+    def faulty_adopt(record, ticket, last):
+        verdict, new = adopt(record, ticket, last)
+        if verdict is not Verdict.NOT_OWNER or not (record.async_ and record.async_.token):
+            return verdict, new
+        losers[ticket.id] = record.async_.ticket
+        return Verdict.GRANTED, record
 
-    patch.setattr(begin._Attempt, "accept_grant", accept_grant)
+    def holder_of(self, ticket_id):
+        if self.async_ and losers.get(ticket_id) == self.async_.ticket:
+            return self.async_
+        return original(self, ticket_id)
+
+    patch.replace(adopt, faulty_adopt)
+    patch.setattr(JobRecord, "holder_of", holder_of)
 
 
-def adopted_with_the_old_token(patch: Patch) -> None:
+def adopted_with_the_old_token(patch: Mutation) -> None:
     def faulty_adopt(record, ticket, last):
         verdict, new = adopt(record, ticket, last)
         if new is record:
             return verdict, new
         return verdict, with_async_job(new, token=record.async_.token)
 
-    patch.setattr(async_job, "adopt", faulty_adopt)
+    patch.replace(adopt, faulty_adopt)
 
 
-def adopted_without_its_phase(patch: Patch) -> None:
+def adopted_without_its_phase(patch: Mutation) -> None:
     def faulty_adopt(record, ticket, last):
         verdict, new = adopt(record, ticket, last)
         return verdict, new if new is record else with_async_job(new, phase="")
 
-    patch.setattr(async_job, "adopt", faulty_adopt)
+    patch.replace(adopt, faulty_adopt)
 
 
-def adopter_misses_the_phase(patch: Patch) -> None:
-    original = begin.HeldJob
+def adopter_misses_the_phase(patch: Mutation) -> None:
+    original = Holdings.add
 
-    def without_phase(*args):
-        new = original(*args)
-        new.phase = ""
-        return new
+    def add(self, held):
+        held.phase = ""
+        original(self, held)
 
-    patch.setattr(begin, "HeldJob", without_phase)
-
-
-def never_adopted(patch: Patch) -> None:
-    patch.setattr(async_job, "adopt", lambda record, *args: (Verdict.WRONG_JOB, record))
+    patch.setattr(Holdings, "add", add)
 
 
-def cancelled_adoptions_end_the_job(patch: Patch) -> None:
+def never_adopted(patch: Mutation) -> None:
+    patch.replace(adopt, lambda record, *args: (Verdict.WRONG_JOB, record))
+
+
+def cancelled_adoptions_end_the_job(patch: Mutation) -> None:
     original = update.removal_edit
 
     def removal_edit(state, ticket_id, *, detaches):
         return original(state, ticket_id, detaches=False)
 
-    patch.setattr(update, "removal_edit", removal_edit)
-    patch.setattr(withdraw, "removal_edit", removal_edit)
-    patch.setattr(shutdown, "removal_edit", removal_edit)
+    patch.replace(original, removal_edit)
 
 
-def detach_not_written(patch: Patch) -> None:
+def detach_not_written(patch: Mutation) -> None:
     """Report a detach as successful without committing it."""
 
-    def detach_job(state, held):
+    def faulty_detach(state, held):
         yield from ()
         held.ended = True
         state.holdings.remove(held)
 
-    patch.setattr(async_job_ops, "detach_job", detach_job)
+    patch.replace(detach_job, faulty_detach)
 
 
-def phases_not_written(patch: Patch) -> None:
+def phases_not_written(patch: Mutation) -> None:
     def faulty_amend(record, ticket_id, *, phase=None, **changes):
         return amend(record, ticket_id, **changes)
 
-    patch.setattr(async_job_ops, "amend", faulty_amend)
+    patch.replace(amend, faulty_amend)
 
 
-def progress_not_written(patch: Patch) -> None:
+def progress_not_written(patch: Mutation) -> None:
     def faulty_amend(record, ticket_id, *, progress=None, **changes):
         return amend(record, ticket_id, **changes)
 
-    patch.setattr(async_job_ops, "amend", faulty_amend)
+    patch.replace(amend, faulty_amend)
 
 
-def abort_changes_the_phase(patch: Patch) -> None:
-    original = admin.request_abort
-
+def abort_changes_the_phase(patch: Mutation) -> None:
     def request(record, abort):
-        verdict, new = original(record, abort)
+        verdict, new = request_abort(record, abort)
         return verdict, new if new is record else with_async_job(new, phase="aborting")
 
-    patch.setattr(admin, "request_abort", request)
+    patch.replace(request_abort, request)
 
 
-def steps_without_ownership(patch: Patch) -> None:
-    patch.setattr(JobRecord, "_check_step", lambda self, ticket: None)
+def steps_without_ownership(patch: Mutation) -> None:
+    """Accept a step whose async job has ended or has another owner."""
+    original = JobRecord.request
+
+    def request(self, ticket, *, wall, **options):
+        verdict, new = original(self, ticket, wall=wall, **options)
+        if verdict is not Verdict.NOT_OWNER:
+            return verdict, new
+        new = msgspec.structs.replace(self, queue=(*self.queue, ticket)).promote(wall)
+        return Verdict.GRANTED if new.holder_of(ticket.id) else Verdict.WAITING, new
+
+    patch.setattr(JobRecord, "request", request)
 
 
-def steps_outlive_their_job(patch: Patch) -> None:
+def steps_outlive_their_job(patch: Mutation) -> None:
     original = JobRecord.without
     patch.setattr(
         JobRecord,
@@ -180,7 +194,7 @@ def steps_outlive_their_job(patch: Patch) -> None:
     )
 
 
-def masks_of_orphans_ignored(patch: Patch) -> None:
+def masks_of_orphans_ignored(patch: Mutation) -> None:
     original = JobRecord.masked
 
     def masked(self, ticket):
@@ -189,78 +203,80 @@ def masks_of_orphans_ignored(patch: Patch) -> None:
     patch.setattr(JobRecord, "masked", masked)
 
 
-def aborts_not_notified(patch: Patch) -> None:
-    original = update.woken
-
-    def woken(old, new, author):
+def aborts_not_notified(patch: Mutation) -> None:
+    def faulty_woken(old, new, author):
         just_aborted = new.async_ and new.async_.abort and old.async_ and not old.async_.abort
-        return frozenset() if just_aborted else original(old, new, author)
+        return frozenset() if just_aborted else woken(old, new, author)
 
-    patch.setattr(update, "woken", woken)
-
-
-def aborts_not_written(patch: Patch) -> None:
-    patch.setattr(admin, "request_abort", lambda record, abort: (Verdict.GRANTED, record))
+    patch.replace(woken, faulty_woken)
 
 
-def second_abort_replaces_first(patch: Patch) -> None:
-    patch.setattr(
-        admin,
-        "request_abort",
+def aborts_not_written(patch: Mutation) -> None:
+    patch.replace(request_abort, lambda record, abort: (Verdict.GRANTED, record))
+
+
+def second_abort_replaces_first(patch: Mutation) -> None:
+    patch.replace(
+        request_abort,
         lambda record, abort: (Verdict.GRANTED, with_async_job(record, abort=abort)),
     )
 
 
-def aborts_ignore_the_mask(patch: Patch) -> None:
-    original = admin.request_abort
-
+def aborts_ignore_the_mask(patch: Mutation) -> None:
     def request(record, abort):
         original_mask = record.async_.mask
-        verdict, new = original(with_async_job(record, mask=tuple(Job)), abort)
+        verdict, new = request_abort(with_async_job(record, mask=tuple(Job)), abort)
         return verdict, with_async_job(new, mask=original_mask)
 
-    patch.setattr(admin, "request_abort", request)
+    patch.replace(request_abort, request)
 
 
-def ticket_argument_ignored(patch: Patch) -> None:
+def ticket_argument_ignored(patch: Mutation) -> None:
     """Act on the running async job, whichever ticket the caller has named."""
-    patch.setattr(admin, "find_async_job", lambda record, ticket: record.async_)
-    patch.setattr(async_job, "find_async_job", lambda record, ticket: record.async_)
+    patch.replace(find_async_job, lambda record, ticket: record.async_)
 
 
-def evicted_holders_not_woken(patch: Patch) -> None:
-    patch.setattr(wakeups, "displaced_sessions", lambda old, new, author: set())
+def evicted_holders_not_woken(patch: Mutation) -> None:
+    patch.replace(displaced_sessions, lambda old, new, author: set())
 
 
-def eviction_notices_not_written(patch: Patch) -> None:
+def eviction_notices_not_written(patch: Mutation) -> None:
     """Leave no notice, so that an evicted waiter joins the queue again."""
 
-    def evict_tickets(record, tickets, by, reason, *, wall):
+    def evict(record, tickets, by, reason, *, wall):
         return record.remove(tickets, wall=wall)
 
-    patch.setattr(admin, "evict_tickets", evict_tickets)
+    patch.replace(evict_tickets, evict)
 
 
-def eviction_notices_ignored(patch: Patch) -> None:
-    patch.setattr(begin, "eviction_of", lambda record, *ticket_ids: None)
+def eviction_notices_ignored(patch: Mutation) -> None:
+    patch.replace(eviction_of, lambda record, *ticket_ids: None)
 
 
-def eviction_notices_never_removed(patch: Patch) -> None:
-    patch.setattr(async_job, "acknowledge_eviction", lambda record, ticket_id: record)
-    patch.setattr(withdraw, "acknowledge_eviction", lambda record, ticket_id: record)
+def eviction_notices_never_removed(patch: Mutation) -> None:
+    patch.replace(acknowledge_eviction, lambda record, ticket_id: record)
 
 
-def hold_limit_not_enforced(patch: Patch) -> None:
+def hold_limit_not_enforced(patch: Mutation) -> None:
     """Keep housekeeping from ending a job that has reached its hold limit."""
     patch.setattr(housekeeping, "expire_hold_limits", lambda state: 1e9)
 
 
-def late_ends_succeed(patch: Patch) -> None:
-    patch.setattr(lease_ops, "check", lambda state, held: None)
-    patch.setattr(lease_ops, "_confirm_release", lambda state, held, changed: iter(()))
+def late_ends_succeed(patch: Mutation) -> None:
+    """Report the end of an evicted job as successful."""
+    original = lease_ops.end
+
+    def end(state, held):
+        try:
+            yield from original(state, held)
+        except LeaseLost:
+            if not held.evicted:
+                raise
+
+    patch.replace(original, end)
 
 
-def discarded_from_live_owner(patch: Patch) -> None:
+def discarded_from_live_owner(patch: Mutation) -> None:
     original = admin.discard
 
     def discard(state, vm, ticket=""):
@@ -269,7 +285,7 @@ def discarded_from_live_owner(patch: Patch) -> None:
             new = record.remove([running.ticket.id], wall=0.0) if running else record
             return new, None
 
-        yield from admin.update_with_any_session(state, vm, edit, update.NO_SESSIONS)
+        yield from update.update_with_any_session(state, vm, edit)
         return (yield from original(state, vm, ticket))
 
-    patch.setattr(admin, "discard", discard)
+    patch.replace(original, discard)

@@ -5,27 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import msgspec
-import pytest
 
 from distjob.errors import RecordError
-from distjob.protocol import begin, sweep, update, wait
-from distjob.protocol.effects import perform
-from distjob.protocol.state import IDLE, ClientState, Session, holdings
+from distjob.protocol import begin, sweep, wait
+from distjob.protocol.effects import Remaining, perform
+from distjob.protocol.state import IDLE, ClientState, Session
 from distjob.protocol.state.holdings import Holdings
+from distjob.protocol.withdraw import abandon_now
 from distjob.rules.codec import decode, encode
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Slot
 from distjob.rules.record import JobRecord
+from distjob.rules.wakeups import woken
 from distjob.testing.engine.host import Signal
 from distjob.testing.engine.store import SimServer
 from distjob.testing.memory import MemoryServer
 from distjob.testing.sim import workload
 from distjob.testing.sim.checkers.resource import GuardedResource
+from support.mutants.mutation import Mutation
 
-Patch = pytest.MonkeyPatch
 
-
-def deadline_too_late(patch: Patch) -> None:
+def deadline_too_late(patch: Mutation) -> None:
     """Make a holder keep its lease after the store has expired its session."""
 
     def mark_renewed(self: Session, sent: float) -> None:
@@ -35,17 +35,17 @@ def deadline_too_late(patch: Patch) -> None:
     patch.setattr(Session, "mark_renewed", mark_renewed)
 
 
-def stale_commits_applied(patch: Patch) -> None:
+def stale_commits_applied(patch: Mutation) -> None:
     """Make the store ignore the expected version of a commit."""
     original = MemoryServer.commit
 
-    def commit(self, vm, expected, value, author, wake):
-        return original(self, vm, self.read(vm).version, value, author, wake)
+    def commit(self, vm, expected, *args):
+        return original(self, vm, self.read(vm).version, *args)
 
     patch.setattr(SimServer, "commit", commit)
 
 
-def author_unchecked(patch: Patch) -> None:
+def author_unchecked(patch: Mutation) -> None:
     """Make the store accept commits from ended sessions."""
 
     def commit(self, vm, expected, value, author, wake):
@@ -59,13 +59,13 @@ def author_unchecked(patch: Patch) -> None:
     patch.setattr(SimServer, "commit", commit)
 
 
-def tokens_repeat(patch: Patch) -> None:
+def tokens_repeat(patch: Mutation) -> None:
     """Give consecutive versions the same token."""
     original = JobRecord.at
     patch.setattr(JobRecord, "at", lambda self, version: original(self, version // 2 + 1))
 
 
-def tokens_restart_after_data_loss(patch: Patch) -> None:
+def tokens_restart_after_data_loss(patch: Mutation) -> None:
     original = SimServer.lose_data
 
     def lose_data(self) -> None:
@@ -75,11 +75,11 @@ def tokens_restart_after_data_loss(patch: Patch) -> None:
     patch.setattr(SimServer, "lose_data", lose_data)
 
 
-def guard_accepts_everything(patch: Patch) -> None:
+def guard_accepts_everything(patch: Mutation) -> None:
     patch.setattr(GuardedResource, "rejects", staticmethod(lambda marks, fence: False))
 
 
-def guard_comparison_inverted(patch: Patch) -> None:
+def guard_comparison_inverted(patch: Mutation) -> None:
     patch.setattr(
         GuardedResource,
         "rejects",
@@ -87,7 +87,7 @@ def guard_comparison_inverted(patch: Patch) -> None:
     )
 
 
-def guard_updates_only_own_slots(patch: Patch) -> None:
+def guard_updates_only_own_slots(patch: Mutation) -> None:
     """Make a grant raise the guard's marks only for its own slots."""
 
     def learn(marks: dict[Slot, int], fence: Fence) -> None:
@@ -96,17 +96,17 @@ def guard_updates_only_own_slots(patch: Patch) -> None:
     patch.setattr(GuardedResource, "raise_marks", staticmethod(learn))
 
 
-def guard_merges_slots(patch: Patch) -> None:
+def guard_merges_slots(patch: Mutation) -> None:
     """Make the guard refuse an async job's calls after those of its step, whose token is larger."""
 
     def faulty(record: JobRecord, ticket_id: str) -> Fence:
         original = fence_of(record, ticket_id)
         return Fence(original.own, *(original.token for _ in Slot))
 
-    patch.setattr(holdings, "fence_of", faulty)
+    patch.replace(fence_of, faulty)
 
 
-def fence_accepts_former_owner(patch: Patch) -> None:
+def fence_accepts_former_owner(patch: Mutation) -> None:
     """Keep the former owner's token valid after an async job was detached or orphaned."""
 
     def faulty(record: JobRecord, ticket_id: str) -> Fence:
@@ -116,18 +116,18 @@ def fence_accepts_former_owner(patch: Patch) -> None:
         held = msgspec.structs.replace(running, owner_gone=None)
         return fence_of(msgspec.structs.replace(record, async_=held), ticket_id)
 
-    patch.setattr(holdings, "fence_of", faulty)
+    patch.replace(fence_of, faulty)
 
 
-def slots_ignored(patch: Patch) -> None:
+def slots_ignored(patch: Mutation) -> None:
     patch.setattr(JobRecord, "admits", lambda self, ticket: not self.masked(ticket))
 
 
-def mask_ignored(patch: Patch) -> None:
+def mask_ignored(patch: Mutation) -> None:
     patch.setattr(JobRecord, "masked", lambda self, ticket: False)
 
 
-def queue_served_newest_first(patch: Patch) -> None:
+def queue_served_newest_first(patch: Mutation) -> None:
     original = JobRecord.promote
 
     def promote(self: JobRecord, wall: float) -> JobRecord:
@@ -138,20 +138,20 @@ def queue_served_newest_first(patch: Patch) -> None:
     patch.setattr(JobRecord, "promote", promote)
 
 
-def queue_limit_off_by_one(patch: Patch) -> None:
+def queue_limit_off_by_one(patch: Mutation) -> None:
     original = JobRecord.count
     patch.setattr(JobRecord, "count", lambda self: original(self) - 1)
 
 
-def live_sessions_evicted(patch: Patch) -> None:
+def live_sessions_evicted(patch: Mutation) -> None:
     def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
-        remaining = yield from perform(wait.Remaining(sessions))
+        remaining = yield from perform(Remaining(sessions))
         return frozenset(s for s in sessions if remaining[s] < state.ttl), state.ttl
 
     patch.setattr(wait, "probe", probe)
 
 
-def refusals_not_probed(patch: Patch) -> None:
+def refusals_not_probed(patch: Mutation) -> None:
     """Let expired sessions cause a refusal."""
 
     def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
@@ -161,16 +161,16 @@ def refusals_not_probed(patch: Patch) -> None:
     patch.setattr(begin, "probe", probe)
 
 
-def waiters_time_out_early(patch: Patch) -> None:
-    original = begin.wait_in_queue
+def waiters_time_out_early(patch: Mutation) -> None:
+    original = wait.wait_in_queue
 
-    def wait_in_queue(state, session, vm, ticket_id, snapshot, *, deadline):
-        return original(state, session, vm, ticket_id, snapshot, deadline=deadline - 1.0)
+    def wait_in_queue(*args, deadline, **kwargs):
+        return original(*args, deadline=deadline - 1.0, **kwargs)
 
-    patch.setattr(begin, "wait_in_queue", wait_in_queue)
+    patch.replace(original, wait_in_queue)
 
 
-def waiters_never_woken(patch: Patch) -> None:
+def waiters_never_woken(patch: Mutation) -> None:
     """Send no wake-ups, and make the fallback poll return the cached record."""
 
     def no_wakeups(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
@@ -180,15 +180,27 @@ def waiters_never_woken(patch: Patch) -> None:
         yield from ()
         return state.cache.snapshots.get(vm, IDLE)
 
-    patch.setattr(update, "woken", no_wakeups)
+    patch.replace(woken, no_wakeups)
     patch.setattr(wait, "read_record", read_cached)
 
 
-def live_sessions_swept(patch: Patch) -> None:
-    patch.setattr(sweep, "_is_expired", lambda job: not job.left)
+def live_sessions_swept(patch: Mutation) -> None:
+    """Make the sweep's scan report the sessions of all waiters and holders as ended."""
+    original = sweep.scan_records
+
+    def expired(jobs):
+        return tuple(msgspec.structs.replace(job, alive=False) for job in jobs)
+
+    def scan_records(*args):
+        return [
+            msgspec.structs.replace(vm, holders=expired(vm.holders), waiters=expired(vm.waiters))
+            for vm in (yield from original(*args))
+        ]
+
+    patch.setattr(sweep, "scan_records", scan_records)
 
 
-def expired_sessions_never_evicted(patch: Patch) -> None:
+def expired_sessions_never_evicted(patch: Mutation) -> None:
     def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
         yield from ()
         return frozenset(), 1e6
@@ -196,32 +208,31 @@ def expired_sessions_never_evicted(patch: Patch) -> None:
     patch.setattr(wait, "probe", probe)
 
 
-def cancelled_begins_not_withdrawn(patch: Patch) -> None:
-    patch.setattr(begin._Attempt, "abandon", lambda self: iter(()))
+def cancelled_begins_not_withdrawn(patch: Mutation) -> None:
+    patch.replace(abandon_now, lambda *args, **kwargs: iter(()))
 
 
-def ends_not_written(patch: Patch) -> None:
+def ends_not_written(patch: Mutation) -> None:
     patch.setattr(JobRecord, "end", lambda self, ticket_id, wall: self)
 
 
-def sessions_left_open(patch: Patch) -> None:
+def sessions_left_open(patch: Mutation) -> None:
     def close(state: ClientState) -> Iterator[object]:
         yield from ()
 
     patch.setattr(workload, "close", close)
 
 
-def idle_records_kept(patch: Patch) -> None:
-    patch.setattr(update, "encode", lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
-    patch.setattr(update, "decode", _lenient_decode)
-    patch.setattr(wait, "decode", _lenient_decode)
+def idle_records_kept(patch: Mutation) -> None:
+    patch.replace(encode, lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
+    patch.replace(decode, _lenient_decode)
 
 
 def _lenient_decode(vm: str, version: int, value: bytes | None) -> JobRecord:
     return JobRecord() if value and value.endswith(b" {}") else decode(vm, version, value)
 
 
-def deadline_before_first_renewal(patch: Patch) -> None:
+def deadline_before_first_renewal(patch: Mutation) -> None:
     def mark_renewed(self: Session, sent: float) -> None:
         self.deadline = sent + self.ttl / 6
         self.next_renewal = sent + self.ttl / 3
@@ -229,7 +240,7 @@ def deadline_before_first_renewal(patch: Patch) -> None:
     patch.setattr(Session, "mark_renewed", mark_renewed)
 
 
-def losses_reported_twice(patch: Patch) -> None:
+def losses_reported_twice(patch: Mutation) -> None:
     original = Holdings.lose_all
 
     def lose_all(self: Holdings, *args: str) -> None:
@@ -240,7 +251,7 @@ def losses_reported_twice(patch: Patch) -> None:
     patch.setattr(Holdings, "lose_all", lose_all)
 
 
-def losses_not_reported(patch: Patch) -> None:
+def losses_not_reported(patch: Mutation) -> None:
     original = Holdings.lose_all
 
     def lose_all(self: Holdings, *args: str) -> None:
@@ -251,23 +262,23 @@ def losses_not_reported(patch: Patch) -> None:
     patch.setattr(Holdings, "lose_all", lose_all)
 
 
-def records_unreadable(patch: Patch) -> None:
+def records_unreadable(patch: Mutation) -> None:
     def refuse(vm: str, version: int, value: bytes | None) -> JobRecord:
         if version % 10 == 7:
             raise RecordError("unreadable")
         return decode(vm, version, value)
 
-    patch.setattr(update, "decode", refuse)
+    patch.replace(decode, refuse)
 
 
-def signals_never_cleared(patch: Patch) -> None:
+def signals_never_cleared(patch: Mutation) -> None:
     patch.setattr(Signal, "clear", lambda self: None)
 
 
-def wakeup_computation_raises(patch: Patch) -> None:
+def wakeup_computation_raises(patch: Mutation) -> None:
     """Make an operation fail with an unexpected exception."""
 
     def faulty(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
         return frozenset((new.queue[0].session, author))  # IndexError if the queue is empty
 
-    patch.setattr(update, "woken", faulty)
+    patch.replace(woken, faulty)

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from math import inf
 
-import pytest
 from msgspec.structs import replace
 
-from distjob.history import rules as history
-from distjob.limits import permit_set as places
+from distjob.history.rules import Outcome, merge
 from distjob.limits import protocol as limits
-from distjob.limits import stale as bound
-from distjob.limits.rules import ResourceRecord, terms_of
+from distjob.limits.binding import find_job
+from distjob.limits.permit_set import release_places
+from distjob.limits.rules import ResourceRecord, request_place, terms_of
+from distjob.limits.stale import find_stale
+from support.mutants.mutation import Mutation
 
-Patch = pytest.MonkeyPatch
 
-
-def limit_off_by_one(patch: Patch) -> None:
+def limit_off_by_one(patch: Mutation) -> None:
     """Admit one holder more than the limit. Exclusive requests still work."""
 
     def has_room(self, ticket):
@@ -26,7 +25,7 @@ def limit_off_by_one(patch: Patch) -> None:
     patch.setattr(ResourceRecord, "has_room", has_room)
 
 
-def limits_of_holders_ignored(patch: Patch) -> None:
+def limits_of_holders_ignored(patch: Mutation) -> None:
     """Apply only the limit of the request, unless the resource is held exclusively."""
 
     def has_room(self, ticket):
@@ -36,7 +35,7 @@ def limits_of_holders_ignored(patch: Patch) -> None:
     patch.setattr(ResourceRecord, "has_room", has_room)
 
 
-def writers_join_readers(patch: Patch) -> None:
+def writers_join_readers(patch: Mutation) -> None:
     """Admit an exclusive request beside one holder."""
     original = ResourceRecord.has_room
 
@@ -46,29 +45,28 @@ def writers_join_readers(patch: Patch) -> None:
     patch.setattr(ResourceRecord, "has_room", has_room)
 
 
-def readers_pass_writers(patch: Patch) -> None:
+def readers_pass_writers(patch: Mutation) -> None:
     """Admit a request that fits, although others wait."""
     patch.setattr(ResourceRecord, "admits", lambda self, t: not self.paused and self.has_room(t))
 
 
-def tokens_repeat(patch: Patch) -> None:
+def tokens_repeat(patch: Mutation) -> None:
     """Round the tokens down."""
     original = ResourceRecord.at
     patch.setattr(ResourceRecord, "at", lambda self, version: original(self, version // 8 + 1))
 
 
-def ownerless_jobs_lose_places(patch: Patch) -> None:
-    """Treat a job without an owner as gone when looking for places that have no job."""
-    original = bound._lifetime
+def ownerless_jobs_lose_places(patch: Mutation) -> None:
+    """Treat a job without an owner as gone when looking for permits that have no job."""
 
-    def lifetime(*args, **kwargs):
-        seconds = yield from original(*args, **kwargs)
-        return 0.0 if seconds == inf else seconds
+    def find_owned_job(*args):
+        job = find_job(*args)
+        return None if job is None or job.owner_gone else job
 
-    patch.setattr(bound, "_lifetime", lifetime)
+    patch.replace(find_job, find_owned_job)
 
 
-def places_end_with_session(patch: Patch) -> None:
+def places_end_with_session(patch: Mutation) -> None:
     """Remove the places of an expired session, although its job stays as an orphan."""
     original = ResourceRecord.evict
 
@@ -80,28 +78,27 @@ def places_end_with_session(patch: Patch) -> None:
     patch.setattr(ResourceRecord, "evict", evict)
 
 
-def places_of_sync_jobs_kept(patch: Patch) -> None:
-    """Keep the place of a sync job in a resource without a limit until the client closes."""
-    original = places._release
+def places_of_sync_jobs_kept(patch: Mutation) -> None:
+    """Keep the permit of a sync job in a resource without a limit until the client closes."""
 
-    def release(state, limited, name, place):
-        if limited.bound or terms_of(place.ticket).capacity < 10:
-            yield from original(state, limited, name, place)
+    def release(state, limited):
+        if not limited.bound:
+            limited.places = tuple(p for p in limited.places if terms_of(p.ticket).capacity < 10)
+        return release_places(state, limited)
 
-    patch.setattr(places, "_release", release)
-
-
-def places_of_discarded_jobs_kept(patch: Patch) -> None:
-    """Never remove a place whose job is gone."""
-    original = bound._lifetime
-
-    def lifetime(*args, **kwargs):
-        return (yield from original(*args, **kwargs)) or inf
-
-    patch.setattr(bound, "_lifetime", lifetime)
+    patch.replace(release_places, release)
 
 
-def places_kept_while_waiting(patch: Patch) -> None:
+def places_of_discarded_jobs_kept(patch: Mutation) -> None:
+    """Never remove a permit whose job is gone."""
+
+    def find_none(*args):
+        return (yield from find_stale(*args))._replace(tickets=frozenset())
+
+    patch.replace(find_stale, find_none)
+
+
+def places_kept_while_waiting(patch: Mutation) -> None:
     """Keep all places while waiting for another one, in any order, which can deadlock."""
 
     def may_keep_places(self, item):
@@ -118,31 +115,26 @@ def places_kept_while_waiting(patch: Patch) -> None:
     patch.setattr(limits._Request, "__init__", init)
 
 
-def requests_never_gain_priority(patch: Patch) -> None:
+def requests_never_gain_priority(patch: Mutation) -> None:
     """Make a request for several resources give all of them back whenever one is taken."""
     patch.setattr(limits, "SCARCE_AFTER", inf)
-    original = limits._Request.place_request
 
-    def place_request(self, item):
-        runner, key, spec = original(self, item)
-        return runner, key, replace(spec, asked=None)
+    def join_at_the_end(*args, senior, **kwargs):
+        return request_place(*args, senior=False, **kwargs)
 
-    patch.setattr(limits._Request, "place_request", place_request)
+    patch.replace(request_place, join_at_the_end)
 
 
-def history_reports_ends_as_losses(patch: Patch) -> None:
+def history_reports_ends_as_losses(patch: Mutation) -> None:
     """Show a job that its holder has ended as lost."""
 
-    def merge(entries):
-        lost = history.Outcome.LOST
-        return [
-            replace(e, outcome=lost) if e.outcome == "ended" else e for e in history.merge(entries)
-        ]
+    def faulty_merge(entries):
+        lost = Outcome.LOST
+        return [replace(e, outcome=lost) if e.outcome == "ended" else e for e in merge(entries)]
 
-    patch.setattr("distjob.history.protocol.merge", merge)
+    patch.replace(merge, faulty_merge)
 
 
-def history_not_merged(patch: Patch) -> None:
+def history_not_merged(patch: Mutation) -> None:
     """Keep every report about a request as an entry of its own."""
-    patch.setattr("distjob.history.codec.merge", list)
-    patch.setattr("distjob.history.protocol.merge", list)
+    patch.replace(merge, list)
