@@ -25,9 +25,9 @@ from compat.releases import RELEASES
 from distjob.testing.campaign.ground import Blow, Ground
 from distjob.testing.campaign.limits import HISTORY, LimitsCampaign, judged_limits
 from distjob.testing.campaign.outcome import judged
-from distjob.testing.campaign.report import render_report, write_report
 from distjob.testing.campaign.run import Campaign
 from support.backends.campaigns import open_ground
+from support.campaign_report import render_report, write_report
 from support.fixtures.stores import REAL
 
 OPTIONS = dict(option.split("=", 1) for option in os.environ.get("DISTJOB_CAMPAIGN", "").split())

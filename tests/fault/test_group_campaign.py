@@ -20,9 +20,9 @@ import pytest
 
 from distjob.testing.campaign.ground import Blow, Ground
 from distjob.testing.campaign.outcome import judged
-from distjob.testing.campaign.report import render_report
 from distjob.testing.campaign.run import Campaign
 from distjob.testing.contract.faults.proxy import Proxy
+from support.campaign_report import render_report
 
 OPTIONS = dict(option.split("=", 1) for option in os.environ.get("DISTJOB_CAMPAIGN", "").split())
 SECONDS = float(OPTIONS.get("SECONDS", "6"))
