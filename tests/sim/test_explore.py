@@ -13,7 +13,7 @@ import pytest
 
 from distjob.protocol import housekeeping, wait
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.state.locks import LockToken, VMLocks
+from distjob.protocol.state.locks import LockToken, RecordLocks
 from distjob.rules.wakeups import woken
 from distjob.testing.engine.errors import Cancelled
 from distjob.testing.explore.deviations import Deviation, Plan, format_plan, parse_plan
@@ -142,15 +142,15 @@ def pending_cleanup_dropped(patch: Mutation) -> None:
 
 def vm_lock_kept_on_cancel(patch: Mutation) -> None:
     """Make a task keep the VM's local lock if it is cancelled during an update."""
-    original, kept = VMLocks.release, []
+    original, kept = RecordLocks.release, []
 
-    def release(self: VMLocks, vm: str, token: LockToken) -> None:
+    def release(self: RecordLocks, key: object, token: LockToken) -> None:
         if isinstance(sys.exc_info()[1], Cancelled):
             kept.append(token)
         else:
-            original(self, vm, token)
+            original(self, key, token)
 
-    patch.setattr(VMLocks, "release", release)
+    patch.setattr(RecordLocks, "release", release)
 
 
 def lost_session_stays_valid(patch: Mutation) -> None:

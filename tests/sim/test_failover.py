@@ -10,9 +10,8 @@ from collections import Counter
 
 import pytest
 
-from distjob.protocol import wait
 from distjob.protocol.recovery import verify
-from distjob.rules.pause import needs_replicas
+from distjob.rules.record import JobRecord
 from distjob.testing.sim.failover import FailoverSimulation
 from support.mutants.mutation import find_violation
 
@@ -48,8 +47,10 @@ def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs():
 
 def test_an_orphaning_job_is_lost_if_no_replica_confirms_it():
     """Such a job outlives its owner's session, so no pause can make up for its loss."""
-    assert_violates("owner loss", lambda patch: patch.replace(needs_replicas, lambda *_: False))
+    assert_violates(
+        "owner loss", lambda patch: patch.setattr(JobRecord, "to_replicate", lambda *_: None)
+    )
 
 
 def test_a_waiter_is_late_if_it_does_not_claim_its_job_after_the_pause():
-    assert_violates("liveness", lambda patch: patch.setattr(wait, "due", lambda _: ()))
+    assert_violates("liveness", lambda patch: patch.setattr(JobRecord, "due", lambda _: ()))

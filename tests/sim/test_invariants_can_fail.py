@@ -12,8 +12,8 @@ import pytest
 
 from distjob.protocol import admin
 from distjob.protocol.async_job import detach_job
-from distjob.protocol.begin import JobSpec
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.requests import JobRequest
 from distjob.rules.jobs import AsyncJob, Job
 from distjob.testing.sim import workload
 from distjob.testing.sim.checkers import invariants
@@ -131,7 +131,7 @@ def test_mutant_violates_the_expected_invariant(
 # Scripts for bugs that even a focused profile rarely exposes.
 
 Script = Callable[[Worker, Worker], Op[None]]
-BACKUP = JobSpec("", job=Job.ASYNC, kind=AsyncJob.BACKUP)
+BACKUP = JobRequest("", job=Job.ASYNC, kind=AsyncJob.BACKUP)
 
 
 class ScriptedSimulation(RandomSimulation):
@@ -155,7 +155,7 @@ def former_owner_writes(worker: Worker, _: Worker) -> Op[None]:
     backup = yield from worker.begin("vm0", BACKUP, 5.0)
     backup.call.detach_called = True
     yield from worker.release(backup, detach_job)
-    query = yield from worker.begin("vm0", JobSpec("", job=Job.QUERY), 5.0)
+    query = yield from worker.begin("vm0", JobRequest("", job=Job.QUERY), 5.0)
     worker.write(query)
     worker.write(backup)
 

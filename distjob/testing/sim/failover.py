@@ -45,6 +45,8 @@ from distjob.protocol.state import HeldJob
 from distjob.rules.codec import decode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.keys import Key
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import Ticket
 from distjob.rules.vm import VM
 from distjob.store import Committed, Marked, Paused, Recovered, Settled
 from distjob.testing.engine.host import acquire
@@ -73,6 +75,12 @@ _SPECS = (
     AdoptRequest("adopt", kind=AsyncJob.BACKUP),
 )
 """The jobs from which users choose."""
+
+
+def _can_start(record: JobRecord) -> list[Ticket]:
+    """Return the waiters whose slots are free."""
+    promoted = record.promote(0.0)
+    return [ticket for ticket in record.queue if promoted.holder_of(ticket.id)]
 
 
 class ReplicatedServer(SimServer):
@@ -305,7 +313,7 @@ class FailoverSimulation(Simulation):
         grantable = [
             ticket
             for vm, stored in primary.scan()
-            for ticket in decode(vm, stored.version, stored.value).due()  # waiters that may start
+            for ticket in _can_start(decode(vm, stored.version, stored.value))
             if primary.alive(ticket.session)
             # Only begin calls in progress count: a failover can bring back a withdrawn request.
             and (Key(VM, vm), ticket.id)

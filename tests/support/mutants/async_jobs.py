@@ -14,8 +14,10 @@ from distjob.protocol.state.holdings import Holdings
 from distjob.rules.async_job import adopt, amend, confirm, find_async_job, request_abort
 from distjob.rules.eviction import acknowledge_eviction, evict_tickets, eviction_of
 from distjob.rules.jobs import Job
+from distjob.rules.keys import Key
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AsyncHolder, Verdict
+from distjob.rules.vm import VM
 from distjob.rules.wakeups import displaced_sessions, woken
 from support.mutants.mutation import Mutation
 
@@ -285,7 +287,7 @@ def discarded_from_live_owner(patch: Mutation) -> None:
             new = record.remove([running.ticket.id], wall=0.0) if running else record
             return new, None
 
-        yield from update.update_with_any_session(state, vm, edit)
+        yield from update.update_with_any_session(state, Key(VM, vm), edit)
         return (yield from original(state, vm, ticket))
 
     patch.replace(original, discard)

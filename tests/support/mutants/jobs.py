@@ -9,13 +9,14 @@ import msgspec
 from distjob.errors import RecordError
 from distjob.protocol import begin, sweep, wait
 from distjob.protocol.effects import Remaining, perform
-from distjob.protocol.state import IDLE, ClientState, Session
+from distjob.protocol.state import ClientState, Session
 from distjob.protocol.state.holdings import Holdings
 from distjob.protocol.withdraw import abandon_now
 from distjob.rules.codec import decode, encode
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Slot
 from distjob.rules.record import JobRecord
+from distjob.rules.vm import VM
 from distjob.rules.wakeups import woken
 from distjob.testing.engine.host import Signal
 from distjob.testing.engine.store import SimServer
@@ -99,8 +100,8 @@ def guard_updates_only_own_slots(patch: Mutation) -> None:
 def guard_merges_slots(patch: Mutation) -> None:
     """Make the guard refuse an async job's calls after those of its step, whose token is larger."""
 
-    def faulty(record: JobRecord, ticket_id: str) -> Fence:
-        original = fence_of(record, ticket_id)
+    def faulty(record: JobRecord, *args: object, **kwargs: object) -> Fence:
+        original = fence_of(record, *args, **kwargs)
         return Fence(original.own, *(original.token for _ in Slot))
 
     patch.replace(fence_of, faulty)
@@ -109,12 +110,12 @@ def guard_merges_slots(patch: Mutation) -> None:
 def fence_accepts_former_owner(patch: Mutation) -> None:
     """Keep the former owner's token valid after an async job was detached or orphaned."""
 
-    def faulty(record: JobRecord, ticket_id: str) -> Fence:
+    def faulty(record: JobRecord, *args: object, **kwargs: object) -> Fence:
         running = record.async_
         if running is None or not running.owner_gone:
-            return fence_of(record, ticket_id)
+            return fence_of(record, *args, **kwargs)
         held = msgspec.structs.replace(running, owner_gone=None)
-        return fence_of(msgspec.structs.replace(record, async_=held), ticket_id)
+        return fence_of(msgspec.structs.replace(record, async_=held), *args, **kwargs)
 
     patch.replace(fence_of, faulty)
 
@@ -176,9 +177,9 @@ def waiters_never_woken(patch: Mutation) -> None:
     def no_wakeups(old: JobRecord, new: JobRecord, author: str) -> frozenset[str]:
         return frozenset()
 
-    def read_cached(state: ClientState, vm: str) -> Iterator[object]:
+    def read_cached(state: ClientState, key: object) -> Iterator[object]:
         yield from ()
-        return state.cache.snapshots.get(vm, IDLE)
+        return state.cache.last(key)
 
     patch.replace(woken, no_wakeups)
     patch.setattr(wait, "read_record", read_cached)
@@ -186,18 +187,21 @@ def waiters_never_woken(patch: Mutation) -> None:
 
 def live_sessions_swept(patch: Mutation) -> None:
     """Make the sweep's scan report the sessions of all waiters and holders as ended."""
-    original = sweep.scan_records
+    original = sweep.scan
 
     def expired(jobs):
         return tuple(msgspec.structs.replace(job, alive=False) for job in jobs)
 
-    def scan_records(*args):
-        return [
-            msgspec.structs.replace(vm, holders=expired(vm.holders), waiters=expired(vm.waiters))
-            for vm in (yield from original(*args))
-        ]
+    def scan(*args):
+        scanned, found = yield from original(*args)
+        return scanned, {
+            key: msgspec.structs.replace(
+                vm, holders=expired(vm.holders), waiters=expired(vm.waiters)
+            )
+            for key, vm in found.items()
+        }
 
-    patch.setattr(sweep, "scan_records", scan_records)
+    patch.setattr(sweep, "scan", scan)
 
 
 def expired_sessions_never_evicted(patch: Mutation) -> None:
@@ -224,8 +228,10 @@ def sessions_left_open(patch: Mutation) -> None:
 
 
 def idle_records_kept(patch: Mutation) -> None:
-    patch.replace(encode, lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
-    patch.replace(decode, _lenient_decode)
+    patch.setattr(
+        type(VM), "encode", staticmethod(lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
+    )
+    patch.setattr(type(VM), "decode", staticmethod(_lenient_decode))
 
 
 def _lenient_decode(vm: str, version: int, value: bytes | None) -> JobRecord:
@@ -268,7 +274,7 @@ def records_unreadable(patch: Mutation) -> None:
             raise RecordError("unreadable")
         return decode(vm, version, value)
 
-    patch.replace(decode, refuse)
+    patch.setattr(type(VM), "decode", staticmethod(refuse))
 
 
 def signals_never_cleared(patch: Mutation) -> None:

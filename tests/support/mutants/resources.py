@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from distjob.history.rules import Outcome, merge
 from distjob.limits import protocol as limits
 from distjob.limits.binding import find_job
-from distjob.limits.permit_set import release_places
-from distjob.limits.rules import ResourceRecord, request_place, terms_of
+from distjob.limits.permit_set import PermitSet
+from distjob.limits.rules import ResourceRecord, request_permit, terms_of
 from distjob.limits.stale import find_stale
 from support.mutants.mutation import Mutation
 
@@ -19,8 +19,8 @@ def limit_off_by_one(patch: Mutation) -> None:
     """Admit one holder more than the limit. Exclusive requests still work."""
 
     def has_room(self, ticket):
-        terms = map(terms_of, (ticket, *(place.ticket for place in self.places)))
-        return all(len(self.places) < each.capacity + each.shared for each in terms)
+        terms = map(terms_of, (ticket, *(place.ticket for place in self.permits)))
+        return all(len(self.permits) < each.capacity + each.shared for each in terms)
 
     patch.setattr(ResourceRecord, "has_room", has_room)
 
@@ -29,8 +29,8 @@ def limits_of_holders_ignored(patch: Mutation) -> None:
     """Apply only the limit of the request, unless the resource is held exclusively."""
 
     def has_room(self, ticket):
-        shared = all(terms_of(place.ticket).shared for place in self.places)
-        return shared and len(self.places) < terms_of(ticket).capacity
+        shared = all(terms_of(place.ticket).shared for place in self.permits)
+        return shared and len(self.permits) < terms_of(ticket).capacity
 
     patch.setattr(ResourceRecord, "has_room", has_room)
 
@@ -40,7 +40,7 @@ def writers_join_readers(patch: Mutation) -> None:
     original = ResourceRecord.has_room
 
     def has_room(self, ticket):
-        return original(self, ticket) or (len(self.places) == 1 and not terms_of(ticket).shared)
+        return original(self, ticket) or (len(self.permits) == 1 and not terms_of(ticket).shared)
 
     patch.setattr(ResourceRecord, "has_room", has_room)
 
@@ -71,8 +71,8 @@ def places_end_with_session(patch: Mutation) -> None:
     original = ResourceRecord.evict
 
     def evict(self, ended, *, wall):
-        kept = [p for p in self.places if p.owner_gone or p.ticket.session not in ended]
-        record = self if len(kept) == len(self.places) else replace(self, places=tuple(kept))
+        kept = [p for p in self.permits if p.owner_gone or p.ticket.session not in ended]
+        record = self if len(kept) == len(self.permits) else replace(self, permits=tuple(kept))
         return original(record, ended, wall=wall).promote(wall)
 
     patch.setattr(ResourceRecord, "evict", evict)
@@ -80,13 +80,14 @@ def places_end_with_session(patch: Mutation) -> None:
 
 def places_of_sync_jobs_kept(patch: Mutation) -> None:
     """Keep the permit of a sync job in a resource without a limit until the client closes."""
+    original = PermitSet.release_all
 
-    def release(state, limited):
-        if not limited.bound:
-            limited.places = tuple(p for p in limited.places if terms_of(p.ticket).capacity < 10)
-        return release_places(state, limited)
+    def release_all(self):
+        if not self.bound:
+            self.permits = tuple(p for p in self.permits if terms_of(p.ticket).capacity < 10)
+        return original(self)
 
-    patch.replace(release_places, release)
+    patch.setattr(PermitSet, "release_all", release_all)
 
 
 def places_of_discarded_jobs_kept(patch: Mutation) -> None:
@@ -101,18 +102,18 @@ def places_of_discarded_jobs_kept(patch: Mutation) -> None:
 def places_kept_while_waiting(patch: Mutation) -> None:
     """Keep all places while waiting for another one, in any order, which can deadlock."""
 
-    def may_keep_places(self, item):
+    def may_keep_permits(self, item):
         yield from ()
         return True
 
-    original = limits._Request.__init__
+    original = limits._LimitedCall.__init__
 
     def init(self, *args):
         original(self, *args)
         self.first = round(self.asked * 1000) % self.jobs_item
 
-    patch.setattr(limits._Request, "may_keep_places", may_keep_places)
-    patch.setattr(limits._Request, "__init__", init)
+    patch.setattr(limits._LimitedCall, "may_keep_permits", may_keep_permits)
+    patch.setattr(limits._LimitedCall, "__init__", init)
 
 
 def requests_never_gain_priority(patch: Mutation) -> None:
@@ -120,9 +121,9 @@ def requests_never_gain_priority(patch: Mutation) -> None:
     patch.setattr(limits, "SCARCE_AFTER", inf)
 
     def join_at_the_end(*args, senior, **kwargs):
-        return request_place(*args, senior=False, **kwargs)
+        return request_permit(*args, senior=False, **kwargs)
 
-    patch.replace(request_place, join_at_the_end)
+    patch.replace(request_permit, join_at_the_end)
 
 
 def history_reports_ends_as_losses(patch: Mutation) -> None:
