@@ -56,7 +56,7 @@ def test_places_are_held_with_the_job_and_freed_by_its_end(a, b, begin):
         error = raised.value
         assert (error.vm, error.resource) == ("a/out", True)
         assert [holder.ticket.owner.controller for holder in error.blockers] == ["a"]
-        assert "VM 'other' with places in 'a/out', 'cluster'" in error.__notes__[-1]
+        assert "VM 'other' with permits in 'a/out', 'cluster'" in error.__notes__[-1]
     assert (b.resources(), b.list()) == ([], [])
 
 
@@ -137,7 +137,7 @@ def test_lease_and_its_step_are_lost_with_a_place(clients, b):
     step, lost = job.nested(), threading.Event()
     job.on_lost(lost.set)
     b.evict_resource("cluster", [b.resource("cluster").holders[0].ticket])
-    with pytest.raises(LeaseLost, match=r"VM 'vm'.* its place in resource 'cluster'"):
+    with pytest.raises(LeaseLost, match=r"VM 'vm'.* its permit in resource 'cluster'"):
         job.check(ask=True)
     assert (job.lost, job.remaining, step.lost) == (True, 0.0, True)
     assert lost.wait(EVENT_TIMEOUT)

@@ -19,6 +19,7 @@ from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import ABSENT
+from support.state import KEY
 from support.wait import until
 
 # Seconds: a TTL or timeout that no test reaches.
@@ -72,7 +73,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     # Wait until the second waiter is in the queue and is receiving its client's events.
     until(
         lambda: (
-            "vm" in waiter._state.cache.snapshots
+            KEY in waiter._state.cache.snapshots
             and waiter._state.waiting.receiver in waiters_of(waiter)
         )
     )
@@ -96,7 +97,7 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
 
 
 def waiters_of(client):
-    return list(client._state.waiting.by_key.get("vm", {}).values())
+    return list(client._state.waiting.by_key.get(KEY, {}).values())
 
 
 def stored(store):

@@ -22,6 +22,7 @@ from distjob import Client, Job
 from distjob.config import load, open_backend
 from distjob.store import ABSENT
 from distjob_sqlite import feed, notify
+from support.state import KEY
 from support.wait import until
 
 WAITER_SCRIPT = """
@@ -171,7 +172,7 @@ def test_holder_that_had_to_wait_is_notified_of_the_next_waiter(settings, pool):
             until(lambda: client.status("vm").waiters)
         with second.result(30):
             third = pool.submit(client.begin, "vm", Job.MODIFY)
-            until(lambda: other._state.cache.snapshots["vm"].record.queue)
+            until(lambda: other._state.cache.snapshots[KEY].record.queue)
         third.result(30).end()
 
 

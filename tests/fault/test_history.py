@@ -158,7 +158,7 @@ def test_a_lost_reply_repeats_no_entry_and_disturbs_no_job(
         if proxy is not None:
             proxy.drop_next_reply(HISTORY_VALUE)
         may_write.set()
-        until(lambda: not jobs._state.outbox.history.size)
+        until(lambda: not history_ops.buffer_of(jobs._state).size)
         assert any(event.unanswered for event in listener.of_type(StoreFailed))
         assert (len(replies) > 1, apis(reader), settled) == (True, ["once"], [])
         lease.check(ask=True)

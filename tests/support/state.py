@@ -7,10 +7,11 @@ from typing import Any
 
 from distjob._base import extensions
 from distjob._util import clock
-from distjob.protocol.state import ClientState
+from distjob.protocol.state import ClientState, Snapshot
 from distjob.rules.keys import Key
 from distjob.rules.ticket import Owner
 from distjob.rules.vm import VM
+from distjob.store import ABSENT
 
 
 def vm_key(name):
@@ -19,6 +20,8 @@ def vm_key(name):
 
 
 KEY = vm_key("vm")
+IDLE = Snapshot(ABSENT, VM.empty)
+"""The snapshot of a VM that has no record."""
 
 
 def new_ticket(state, session, request):

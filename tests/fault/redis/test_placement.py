@@ -27,7 +27,7 @@ CLAIM = b'"claims"'
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry for long enough on a busy machine."""
-    monkeypatch.setattr("distjob.protocol.update.RETRY_PERIOD", 60.0)
+    monkeypatch.setattr("distjob.protocol.retry.RETRY_PERIOD", 60.0)
     monkeypatch.setattr(placement, "GRACE", 60.0)
 
 

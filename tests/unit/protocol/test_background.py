@@ -29,7 +29,7 @@ from distjob.protocol.state.holdings import Holdings
 from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
-from support.state import KEY
+from support.state import KEY, vm_key
 
 TIMEOUT = 20.0
 TTL = 0.5
@@ -116,7 +116,7 @@ def test_blocked_housekeeping_does_not_stop_renewal(connect: Connect) -> None:
         lease, abandoned = jobs.begin("vm", Job.MODIFY), jobs.begin("left", Job.MODIFY)
         store.commit = commit
         # Make housekeeping send a commit.
-        jobs._state.schedule_cleanup("left", abandoned._held.ticket.id)
+        jobs._state.schedule_cleanup(vm_key("left"), abandoned._held.ticket.id)
         assert hangs.wait(TIMEOUT)
         # Seven renewals take at least two TTLs.
         renewals.wait(7)
@@ -215,7 +215,7 @@ def test_blocked_housekeeping_does_not_stop_renewal_on_asyncio(connect_async: Co
                 await jobs.begin("left", Job.MODIFY),
             )
             store.hangs, target = True, store.renewals + 7
-            jobs._state.schedule_cleanup("left", abandoned._held.ticket.id)
+            jobs._state.schedule_cleanup(vm_key("left"), abandoned._held.ticket.id)
             async with asyncio.timeout(TIMEOUT):
                 while store.renewals < target:
                     await asyncio.sleep(0.01)

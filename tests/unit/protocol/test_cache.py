@@ -13,14 +13,14 @@ import pytest
 from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Commit, Receive, Remaining
 from distjob.protocol.requests import JobRequest
-from distjob.protocol.state import IDLE, ClientState, Session, Snapshot
+from distjob.protocol.state import ClientState, Session, Snapshot
 from distjob.protocol.state.cache import MAX_ENTRIES, MAX_RECORD_AGE, LivenessCache, RecordCache
 from distjob.protocol.update import update_record
-from distjob.protocol.wait import FIRST_PROBE_DELAY, dispatch, wait_in_queue
+from distjob.protocol.wait import FIRST_PROBE_DELAY, BlockerCheck, dispatch, wait_in_queue
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.store import ABSENT, Ended, Event, Missed
-from support.state import KEY, client_state, new_ticket
+from support.state import IDLE, KEY, client_state, new_ticket, vm_key
 
 MODIFY = JobRequest("x", job=Job.MODIFY)
 
@@ -65,7 +65,7 @@ def test_update_starts_from_the_cached_record_only_while_it_is_recent(
         update_record(
             state,
             session,
-            "vm",
+            KEY,
             lambda r: r.request(ticket, wall=0.0)[::-1],
             deadline=clock.now + 30,
         )
@@ -79,7 +79,7 @@ def test_vm_that_became_idle_is_cached_as_idle(clock: Clock) -> None:
     state.observe(KEY, busy)
     # The commit with version 8 has deleted the record.
     state.observe(KEY, IDLE, 8)
-    assert state.cache.pop_recent("vm") is IDLE
+    assert state.cache.best_guess(KEY) == IDLE
 
 
 def probes_holder(state: ClientState, session: Session, busy: Snapshot) -> bool:
@@ -95,7 +95,13 @@ def probes_holder(state: ClientState, session: Session, busy: Snapshot) -> bool:
     snapshot = Snapshot(version, record.at(version))
     state.observe(KEY, snapshot)
     waiting = wait_in_queue(
-        state, session, KEY, ticket.id, snapshot, deadline=state.clock.monotonic() + 30
+        state,
+        session,
+        KEY,
+        ticket.id,
+        snapshot,
+        deadline=state.clock.monotonic() + 30,
+        check=BlockerCheck(),
     )
     effect: Any = next(waiting)
     probed = isinstance(effect, Remaining)
@@ -146,7 +152,9 @@ def test_waiter_in_a_long_queue_delays_its_first_probe(
     ):
         record = record.request(ticket, wall=0.0)[1]
     state.observe(KEY, snapshot := Snapshot(8, record))
-    waiting = wait_in_queue(state, session, KEY, own_ticket.id, snapshot, deadline=clock.now + 30)
+    waiting = wait_in_queue(
+        state, session, KEY, own_ticket.id, snapshot, deadline=clock.now + 30, check=BlockerCheck()
+    )
     effect = next(waiting)
     if not probes_at_once:
         assert effect == Receive("mine", FIRST_PROBE_DELAY)
@@ -168,7 +176,7 @@ def test_cache_sizes_are_bounded(clock: Clock) -> None:
     records = RecordCache(clock)
     _, _, busy = client_with_busy_vm(clock)
     for number in range(2 * MAX_ENTRIES + 1):
-        records.put_recent(f"vm{number}", busy, ABSENT)
+        records.put_recent(vm_key(f"vm{number}"), busy, ABSENT)
         liveness.start_probe({f"session{number}"})
     assert len(records._recent) <= MAX_ENTRIES
     assert len(liveness._alive_until) <= MAX_ENTRIES

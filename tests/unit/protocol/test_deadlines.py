@@ -25,7 +25,7 @@ from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.store import Committed, Stale, Void
-from support.state import client_state, new_ticket
+from support.state import KEY, client_state, new_ticket
 
 TTL = 10.0
 ALIVE = True
@@ -168,9 +168,9 @@ def test_a_session_with_any_time_left_is_not_evicted(state):
 
 def test_a_record_older_than_the_grant_does_not_evict_the_holder(state, held):
     # The last argument is the version of the record, in which the job is missing.
-    state.holdings.apply_record("vm", JobRecord(), held.token - 1)
+    state.holdings.apply_record(KEY, JobRecord(), held.token - 1)
     holding.check(state, held)
-    state.holdings.apply_record("vm", JobRecord(), held.token + 1)
+    state.holdings.apply_record(KEY, JobRecord(), held.token + 1)
     with pytest.raises(LeaseLost):
         holding.check(state, held)
 

@@ -49,7 +49,7 @@ from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Verdict
 from distjob.store import Committed, Gone, Settled, Stale, Versioned
-from support.state import KEY, client_state, new_ticket
+from support.state import KEY, client_state, new_ticket, vm_key
 
 UNANSWERED = BackendUnavailable("no answer", unanswered=True)
 REFUSED = BackendUnavailable("connection refused")
@@ -200,7 +200,7 @@ def test_update_after_an_interrupted_commit_settles_first(
         update_record(
             state,
             session,
-            "vm",
+            KEY,
             lambda r: (r.drop(ticket, wall=0.0), None),
             deadline=clock.monotonic() + 5,
         )
@@ -275,7 +275,7 @@ def test_close_with_many_records_closes_the_session_first(
     """This frees all jobs at once, before the tickets are removed record by record."""
     for number in range(MAX_SERIAL_RECORDS + 1):
         record = JobRecord().request(new_ticket(state, session, MODIFY), wall=0.0)[1]
-        state.cache.snapshots[f"vm-{number}"] = Snapshot(1, record.at(1))
+        state.cache.snapshots[vm_key(f"vm-{number}")] = Snapshot(1, record.at(1))
     assert Stepper(close(state)).effect == CloseSession("mine")
 
 

@@ -23,13 +23,13 @@ from distjob.protocol.effects import Commit, Op, Read, Receive, Remaining, Wait,
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import GRACE
 from distjob.protocol.state import ClientState, Snapshot
-from distjob.protocol.wait import wait_in_queue
+from distjob.protocol.wait import BlockerCheck, wait_in_queue
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed, Ended, Stale, Versioned
 from distjob.testing.memory import MemoryServer, MemoryStore
-from support.state import KEY, client_state, new_ticket
+from support.state import KEY, client_state, new_ticket, vm_key
 from support.wait import until
 
 TIMEOUT = 20.0
@@ -59,7 +59,7 @@ def test_abort_request_arrives_while_a_waiter_cannot_read_another_vm() -> None:
         until(lambda: other.status("far").waiters)
         store.read = read
         with jobs._router.first.runner.lock:
-            jobs._state.waiting.request_read("far")
+            jobs._state.waiting.request_read(vm_key("far"))
         assert read_attempted.wait(TIMEOUT)
         other.abort("vm")
         assert abort_received.wait(TIMEOUT)
@@ -93,7 +93,13 @@ def test_failed_probe_after_an_ended_event_is_retried(state: ClientState) -> Non
     state.observe(KEY, snapshot)
     state.waiting.register(KEY, own_ticket.id)
     waiting = wait_in_queue(
-        state, session, KEY, own_ticket.id, snapshot, deadline=clock.monotonic() + 60.0
+        state,
+        session,
+        KEY,
+        own_ticket.id,
+        snapshot,
+        deadline=clock.monotonic() + 60.0,
+        check=BlockerCheck(),
     )
     assert next(waiting) == Remaining(frozenset({"theirs"}))
     assert isinstance(waiting.send({"theirs": 9.0}), Receive)
@@ -128,7 +134,13 @@ def test_waiter_probes_the_holder_after_half_a_ttl_without_a_wakeup() -> None:
     snapshot = Snapshot(1, record.at(1))
     state.observe(KEY, snapshot)
     waiting = wait_in_queue(
-        state, session, KEY, own_ticket.id, snapshot, deadline=manual_clock.now + 60.0
+        state,
+        session,
+        KEY,
+        own_ticket.id,
+        snapshot,
+        deadline=manual_clock.now + 60.0,
+        check=BlockerCheck(),
     )
     assert next(waiting) == Remaining(frozenset({"stuck"}))
     # The waiter sleeps for 5 seconds, half of the TTL.
@@ -203,7 +215,7 @@ def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None
     state = client_state(clock=manual_clock)
     state.start_session("mine", manual_clock.now)
     held = encode(JobRecord().request(ticket_of("theirs"), wall=0.0)[1])
-    other = coalesce(state, ("withdraw", "vm", "mine"), lambda: read_version([]), manual_clock.now)
+    other = coalesce(state, ("withdraw", KEY, "mine"), lambda: read_version([]), manual_clock.now)
     assert next(other) == Read(KEY)
     op = begin(state, "vm", JobRequest("x", job=Job.MODIFY), 5.0)
     assert isinstance(next(op), Commit)
@@ -217,7 +229,7 @@ def test_begin_raises_job_timeout_even_if_its_withdrawal_gets_no_reply() -> None
     with pytest.raises(JobTimeout) as caught:
         op.send(None)
     assert [holder.ticket.session for holder in caught.value.blockers] == ["theirs"]
-    assert [vm for vm, _ in state.cleanup.pending] == ["vm"]
+    assert [key for key, _ in state.cleanup.pending] == [KEY]
 
 
 def test_coalesced_caller_times_out_at_its_own_deadline_unless_the_leader_is_gone(

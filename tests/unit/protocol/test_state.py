@@ -1,6 +1,6 @@
 """How a client's state handles events and replies that are missed, late or out of order.
 
-``observe(vm, IDLE, n)`` reports that the commit with version n deleted the record. `Missed` means
+``observe(key, IDLE, n)`` reports that the commit with version n deleted the record. `Missed` means
 that events may have been lost. A probe asks the store whether a session is alive.
 """
 
@@ -8,14 +8,14 @@ import pytest
 
 from distjob._util import clock
 from distjob.protocol.requests import JobRequest
-from distjob.protocol.state import IDLE, HeldJob, Snapshot
+from distjob.protocol.state import HeldJob, Snapshot
 from distjob.protocol.state.cache import MAX_STALE_MARKS
 from distjob.protocol.wait import dispatch
 from distjob.rules.jobs import Job
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Holder
 from distjob.store import Ended, Missed
-from support.state import client_state, new_ticket
+from support.state import IDLE, KEY, client_state, new_ticket, vm_key
 
 
 def test_missed_event_makes_waiters_probe_and_read():
@@ -42,10 +42,10 @@ def test_late_reply_does_not_restore_an_old_snapshot():
     state.observe(KEY, Snapshot(8, record.at(8)))
     assert state.cache.snapshots[KEY].version == 8
     state.observe(KEY, IDLE, 9)
-    state.finish_begin("vm", "another of this client")
+    state.finish_begin(KEY, "another of this client")
     # The cache remembers the version of each deletion, but only for a bounded number of VMs.
     for number in range(2 * MAX_STALE_MARKS):
-        state.observe(f"vm{number}", IDLE, 9)
+        state.observe(vm_key(f"vm{number}"), IDLE, 9)
     assert len(state.cache.stale_up_to) == MAX_STALE_MARKS
 
 

@@ -288,7 +288,7 @@ def test_step_is_not_granted_by_the_commit_that_ends_its_async_job(
     op = update_record(
         state,
         own_session,
-        "vm",
+        KEY,
         lambda r: (r.end(async_ticket.id, wall=0.0), None),
         deadline=deadline,
     )

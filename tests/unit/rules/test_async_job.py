@@ -23,7 +23,6 @@ from distjob.rules.async_job import (
     adopt,
     amend,
     confirm,
-    detach,
     find_async_job,
     progress_time,
     request_abort,
@@ -36,7 +35,7 @@ from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, Left, Owner, Progress, Ticket, Verdict
 from distjob.rules.wakeups import displaced_sessions, woken
 from distjob.store import Committed, Versioned, Woken
-from support.state import client_state
+from support.state import KEY, client_state
 
 OWNER = Owner("ctl", "host", 7)
 ABORT = AbortRequest(OWNER, 5.0, "maintenance")
@@ -77,7 +76,7 @@ def ownerless_job(owner_gone=Left.DETACHED):
         record, async_job.id, wall=1.0, phase="copy", mask=mask_of([Job.MODIFY, Job.ABORT])
     )
     if owner_gone is Left.DETACHED:
-        return async_job, detach(record, async_job.id, wall=1.0)
+        return async_job, record.detach(async_job.id, wall=1.0)
     return async_job, record.evict({"s1"}, wall=1.0)
 
 
@@ -166,19 +165,17 @@ def test_ownerless_job_keeps_its_slot_and_mask_but_has_no_session(owner_gone):
 
 def test_detach_is_idempotent_and_fails_for_an_unknown_or_orphaned_job():
     async_job, record = ownerless_job()
-    assert detach(record, async_job.id, wall=2.0) is record
-    assert detach(record, "t0", wall=2.0) is None
-    assert detach(JobRecord(), async_job.id, wall=2.0) is None
+    assert record.detach(async_job.id, wall=2.0) is record
+    assert record.detach("t0", wall=2.0) is None
+    assert JobRecord().detach(async_job.id, wall=2.0) is None
     orphaned, record = ownerless_job(Left.ORPHANED)
-    assert detach(record, orphaned.id, wall=2.0) is None
+    assert record.detach(orphaned.id, wall=2.0) is None
 
 
 def test_detach_removes_waiting_steps_and_keeps_the_running_step():
     async_job, record = running_job(ORPHAN)
     running_step, waiter, other = step_of(async_job), step_of(async_job), ticket(Job.DESTROY, "s2")
-    record = detach(
-        with_requests(record, running_step, waiter, other).at(4), async_job.id, wall=2.0
-    )
+    record = with_requests(record, running_step, waiter, other).at(4).detach(async_job.id, wall=2.0)
     assert record.sync.ticket == running_step
     assert record.queue == (other,)
     assert record.end(running_step.id, wall=3.0).sync.ticket == other
@@ -378,7 +375,7 @@ def test_wakeup_that_arrives_before_the_reply_to_begin_triggers_a_read(taken):
     assert held.abort is None
     # Housekeeping is the client's background task.
     housekeeping = housekeeping_loop(state)
-    assert next(housekeeping) == Read("vm")
+    assert next(housekeeping) == Read(KEY)
     reply = Versioned(0, None) if taken else Versioned(6, encode(aborting))
     housekeeping.send(reply)
     assert (held.evicted, held.abort) == (taken, None if taken else ABORT)
@@ -432,7 +429,7 @@ def apply(record, kind, session, policy, index):
         case "evict":
             return record.evict({session}, wall=1.0)
         case "detach":
-            return detach(record, ticket_id, wall=1.0) or record
+            return record.detach(ticket_id, wall=1.0) or record
         case "adopt":
             return adopt(record, ticket(session=session))[1]
         case "abort":
@@ -500,6 +497,6 @@ def test_adopter_keeps_its_own_extension_data_and_gets_only_the_labels(old, own,
     """A newer release may store data for each ticket, such as a trace id."""
     owner = ticket(more=msgspec.Raw(old))
     record = JobRecord().request(owner, wall=0.0)[1].at(1)
-    _, new = adopt(detach(record, owner.id, wall=1.0), ticket(session="s2", more=msgspec.Raw(own)))
+    _, new = adopt(record.detach(owner.id, wall=1.0), ticket(session="s2", more=msgspec.Raw(own)))
     assert new.async_.ticket.session == "s2"
     assert bytes(new.async_.ticket.more) == expected

@@ -29,7 +29,7 @@ from distjob.rules.ticket import Eviction, Owner, Ticket
 from distjob.rules.wakeups import woken
 from distjob.store import Committed, Gone, Stale
 from distjob.testing.memory import MemoryServer, MemoryStore
-from support.state import client_state
+from support.state import KEY, client_state
 from support.wait import until
 
 OPERATOR = Owner("eve", "desk", 1)
@@ -171,7 +171,7 @@ def test_evicted_waiter_does_not_requeue_after_losing_its_session() -> None:
     evicted = evict_tickets(queued, [waiter.id], OPERATOR, "enough", wall=2.0)
     with pytest.raises(JobEvicted, match=r"evicted by eve \(desk, pid 1\): enough"):
         op.send(Stale(7, encode(evicted)))
-    assert (("vm", waiter.id)) in state.cleanup.pending
+    assert (KEY, waiter.id) in state.cleanup.pending
 
 
 def test_job_evicted_error_names_the_operator_and_survives_pickling() -> None:

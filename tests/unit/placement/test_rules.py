@@ -60,7 +60,7 @@ def test_a_stored_placement_is_an_idle_job_record() -> None:
 
 @given(st.text(st.sampled_from("é:.a\0"), min_size=1, max_size=122))
 def test_each_vm_has_its_own_reserved_name(vm: str) -> None:
-    key = rules.key_of(vm)
+    key = rules.key_of(vm).stored
     assert (len(key.encode()), rules.vm_of(key)) == (256, vm)
     assert rules.vm_of(key[:-1]) is None
 

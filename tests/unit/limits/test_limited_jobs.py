@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from distjob.rules.reserved import public_name
 
 from distjob import BackendUnavailable, BadRequest, Client, JobCancelled, JobTimeout, LeaseLost
+from distjob._util.keys import RESOURCES
 from distjob.hooks import Event, TimedOut
 from distjob.limits import protocol as limit_ops
 from distjob.protocol.state import HOUSEKEEPING
@@ -246,7 +246,7 @@ def test_loss_of_either_session_loses_the_lease(shards: Shards, policy: str, fai
         job.on_lost(lost.set)
         expire(jobs, names[failing], shards, failing)
         assert lost.wait(EVENT_TIMEOUT)
-        with pytest.raises(LeaseLost, match="with its place in" if failing else "its session"):
+        with pytest.raises(LeaseLost, match="with its permit in" if failing else "its session"):
             job.check()
         if policy == "orphan":
             until(jobs.orphans)
@@ -345,7 +345,7 @@ def test_places_are_replicated_before_the_job_can_outlive_its_owner() -> None:
     class Store(MemoryStore):
         def commit(self, vm: str, expected: int, value: Any, *args: Any) -> Any:
             if getattr(value, "replicated", False):
-                replicated.append(public_name(vm))
+                replicated.append(RESOURCES.name_of(vm) or vm)
             return super().commit(vm, expected, value, *args)
 
     store = Store(MemoryServer())

@@ -1,6 +1,6 @@
 """The rules for a resource, and its stored form.
 
-Each holder of a resource has a place. A commit grants at most one place; a waiter that the next
+Each holder of a resource has a permit. A commit grants at most one permit; a waiter that the next
 commit would grant is due.
 """
 
@@ -12,13 +12,12 @@ import zlib
 
 import msgspec
 import pytest
-from distjob.rules.pause import due, pause, resume
 
 from distjob import RecordError
-from distjob._util.keys import RESOURCES
+from distjob.limits.kind import RESOURCE
 from distjob.limits.rules import (
     MAX_PERMITS,
-    Place,
+    Permit,
     ResourceRecord,
     Terms,
     bind,
@@ -27,14 +26,10 @@ from distjob.limits.rules import (
     request_permit,
 )
 from distjob.rules import codec
-from distjob.rules.async_job import detach
 from distjob.rules.eviction import clear
-from distjob.rules.messages import timeout_text
-from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Left, Owner, Ticket, Verdict
 from distjob.rules.wakeups import watched, woken
 
-KEY = RESOURCES.key_of("pool")
 EXCLUSIVE, SHARED = Terms(), Terms(shared=True)
 _versions = itertools.count(1)
 
@@ -49,22 +44,22 @@ def ticket(name: str, terms: Terms) -> Ticket:
     return Ticket(id=name, session=name, owner=owner, api="x", asked=0.0, more=more)
 
 
-def committed(record: JobRecord) -> JobRecord:
+def committed(record: ResourceRecord) -> ResourceRecord:
     """Store the record and read it again."""
     version = next(_versions)
-    stored = codec.decode(KEY, version, codec.encode(record))
+    stored = RESOURCE.decode("pool", version, RESOURCE.encode(record))
     assert record.idle or stored == record.at(version)
     return stored
 
 
-def with_requests(record: JobRecord | None = None, **requests: Terms) -> JobRecord:
-    record = record or JobRecord()
+def with_requests(record: ResourceRecord | None = None, **requests: Terms) -> ResourceRecord:
+    record = record or ResourceRecord()
     for name, terms in requests.items():
         record = committed(request_permit(record, ticket(name, terms), wall=0.0, wait=True)[1])
     return record
 
 
-def names(record: JobRecord) -> tuple[str, str]:
+def names(record: ResourceRecord) -> tuple[str, str]:
     """Return the ids of the holders and of the waiters."""
     holders = "".join(holder.ticket.id for _, holder in record.holders())
     return holders, "".join(waiter.id for waiter in record.queue)
@@ -85,18 +80,18 @@ def test_requests_are_admitted_in_order_up_to_the_smallest_limit(requests, expec
     assert names(with_requests(**dict(zip("abcd", requests, strict=False)))) == expected
 
 
-def test_a_resource_without_a_limit_has_the_maximum_number_of_places() -> None:
-    places = tuple(Place(ticket(str(n), SHARED), 0.0, token=1) for n in range(MAX_PERMITS))
-    assert ResourceRecord(places=places[1:]).admits(ticket("a", SHARED))
-    assert not ResourceRecord(places=places).admits(ticket("a", SHARED))
+def test_a_resource_without_a_limit_has_the_maximum_number_of_permits() -> None:
+    permits = tuple(Permit(ticket(str(n), SHARED), 0.0, token=1) for n in range(MAX_PERMITS))
+    assert ResourceRecord(permits=permits[1:]).admits(ticket("a", SHARED))
+    assert not ResourceRecord(permits=permits).admits(ticket("a", SHARED))
 
 
-def test_each_commit_grants_one_place_and_leaves_the_next_waiter_due() -> None:
+def test_each_commit_grants_one_permit_and_leaves_the_next_waiter_due() -> None:
     record = with_requests(a=EXCLUSIVE, b=SHARED, c=SHARED, d=EXCLUSIVE).end("a", wall=0.0)
     assert names(record) == names(record.promote(0.0)) == ("b", "cd")
-    assert [waiter.id for waiter in due(record)] == ["c"]
+    assert [waiter.id for waiter in record.due()] == ["c"]
     record = committed(record).promote(0.0)
-    assert (names(record), due(record)) == (("bc", "d"), [])
+    assert (names(record), record.due()) == (("bc", "d"), [])
 
 
 def test_readers_start_when_the_writer_before_them_withdraws() -> None:
@@ -111,33 +106,35 @@ def test_the_first_waiter_watches_all_holders_and_is_woken_when_they_change() ->
 
 
 def test_a_pause_grants_nothing_but_lets_holders_and_waiters_come_and_go() -> None:
-    paused = pause(JobRecord())
+    paused = ResourceRecord().with_pause(paused=True)
     assert request_permit(paused, ticket("a", SHARED), wall=0.0, wait=False) == (
         Verdict.BUSY,
         paused,
     )
     assert names(request_permit(paused, ticket("a", SHARED), wall=0.0, wait=True)[1]) == ("", "a")
-    record = pause(with_requests(a=EXCLUSIVE, b=SHARED)).end("a", wall=0.0)
+    record = with_requests(a=EXCLUSIVE, b=SHARED).with_pause(paused=True).end("a", wall=0.0)
     assert names(record) == ("", "b")
-    assert names(resume(record).promote(0.0)) == ("b", "")
+    assert names(record.with_pause(paused=False).promote(0.0)) == ("b", "")
 
 
 @pytest.mark.parametrize("left", list(Left))
-def test_a_bound_place_stays_taken_without_its_owner(left: Left) -> None:
+def test_a_bound_permit_stays_taken_without_its_owner(left: Left) -> None:
     record = with_requests(a=one_of(2), b=one_of(2), c=one_of(9), d=one_of(9))
     record = bind(record, "a", (("vm-1", "job"),))
     if left is Left.DETACHED:
-        record = detach(record, "a", wall=0.0)
+        record = record.detach("a", wall=0.0)
     record = committed(committed(record.evict({"a", "b"}, wall=0.0)).promote(0.0))
     assert names(record) == ("ac", "d")
     assert (record.holder_of("a"), record.sessions()) == (None, {"c", "d"})
-    assert f"for VM 'vm-1', {left}" in timeout_text(KEY, record, record.queue[0], 1.0, 0.0)
+    assert f"for VM 'vm-1', {left}" in RESOURCE.timeout_text(
+        "pool", record, record.queue[0], 1.0, 0.0, pause=""
+    )
     assert names(clear(record, "a", wall=0.0)) == ("cd", "")
 
 
 def test_a_timeout_names_five_holders_and_the_waiter_at_the_head_of_the_queue() -> None:
     record = with_requests(**dict.fromkeys("abcdefg", SHARED), w=EXCLUSIVE, r=SHARED)
-    text = timeout_text(KEY, record, record.queue[1], 3.0, 2.0)
+    text = RESOURCE.timeout_text("pool", record, record.queue[1], 3.0, 2.0, pause="")
     assert text.startswith(
         "resource 'pool': the shared request timed out after 3.0 s;"
         " held by a (host, pid 1), shared for 2.0 s, api x, token "
@@ -150,7 +147,7 @@ def test_a_timeout_names_five_holders_and_the_waiter_at_the_head_of_the_queue() 
 def test_random_changes_keep_the_limits_the_order_and_distinct_tokens(seed: int) -> None:
     choose = random.Random(seed).choice
     capacities = {EXCLUSIVE: 1, one_of(2): 2, one_of(3): 3, SHARED: MAX_PERMITS}
-    record, capacity_of, tokens, most = JobRecord(), {}, {}, 0
+    record, capacity_of, tokens, most = ResourceRecord(), {}, {}, 0
     for number in range(400):
         record = record.promote(0.0)
         if choose([True, False]) or not record.count():
@@ -177,7 +174,7 @@ def test_the_smallest_matching_pattern_gives_the_limit() -> None:
 
 
 def test_the_stored_form_is_an_idle_vm_for_any_other_key() -> None:
-    value = codec.encode(with_requests(a=EXCLUSIVE, b=SHARED))
+    value = RESOURCE.encode(with_requests(a=EXCLUSIVE, b=SHARED))
     assert codec.decode("vm", next(_versions), value).idle
 
 
@@ -197,7 +194,7 @@ def test_extension_data_of_a_newer_release_is_preserved() -> None:
     ],
 )
 def test_a_record_that_the_rules_cannot_produce_is_refused(old, new, message) -> None:
-    body = codec.encode(with_requests(a=one_of(2), b=one_of(2))).split(b" ", 2)[2]
+    body = RESOURCE.encode(with_requests(a=one_of(2), b=one_of(2))).split(b" ", 2)[2]
     body = body.replace(old, new)
     with pytest.raises(RecordError, match=f"^resource 'pool': .*{message}"):
-        codec.decode(KEY, next(_versions), b"distjob/2 %08x %b" % (zlib.crc32(body), body))
+        RESOURCE.decode("pool", next(_versions), b"distjob/2 %08x %b" % (zlib.crc32(body), body))

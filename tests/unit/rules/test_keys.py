@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from distjob.rules.reserved import public_name, subject
 
-from distjob._util.keys import HISTORIES, PLACEMENTS, RESOURCES, KeySpace
-from distjob.rules.vm import SWEEPER
+from distjob._util.keys import HISTORIES, PLACEMENTS, RESOURCES, KeySpace, describe_key
+from distjob.limits.kind import RESOURCE
+from distjob.rules.keys import Key
+from distjob.rules.vm import SWEEPER, VM
 
 NAMES = [
     name
@@ -25,7 +26,7 @@ def test_every_name_has_its_own_key_of_256_bytes(space: KeySpace) -> None:
 @pytest.mark.parametrize("space", [RESOURCES, HISTORIES, PLACEMENTS])
 def test_keys_of_other_kinds_and_vm_names_are_not_recognized(space: KeySpace) -> None:
     others = [kind.key_of(name) for kind in {RESOURCES, HISTORIES} - {space} for name in NAMES]
-    for key in (*others, SWEEPER, f"{space.prefix}a:...", "0" * 255):
+    for key in (*others, SWEEPER.stored, f"{space.prefix}a:...", "0" * 255):
         assert space.name_of(key) is None
 
 
@@ -36,6 +37,6 @@ def test_keys_keep_their_stored_form() -> None:
 
 
 def test_messages_use_the_name_instead_of_the_key() -> None:
-    key = RESOURCES.key_of("pool")
-    assert (subject(key), public_name(key)) == ("resource 'pool'", "pool")
-    assert (subject("pool"), public_name("pool")) == ("VM 'pool'", "pool")
+    for kind, text in ((RESOURCE, "resource 'pool'"), (VM, "VM 'pool'")):
+        key = Key(kind, "pool")
+        assert (str(key), describe_key(key.stored), key.fields["vm"]) == (text, text, "pool")

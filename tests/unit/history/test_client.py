@@ -46,6 +46,7 @@ from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.listeners import Listener
 from support.shards import VMS, Shards, async_sharded_client, sharded_client
+from support.state import KEY
 from support.wait import until
 
 NOON = 1_798_200_000.0
@@ -123,7 +124,7 @@ def test_pairs_only_fill_a_bounded_buffer_that_close_writes(server) -> None:
     with Client(MemoryStore(server), history=HistorySettings(keep=5)) as jobs:
         for number in range(50):
             jobs.begin("vm", "modify", api=str(number)).end()
-        assert (server.scan(), jobs._state.outbox.history.size) == ([], 6)
+        assert (server.scan(), history_ops.buffer_of(jobs._state).size) == ([], 6)
         own = jobs.history("vm")
         assert [entry.api for entry in own.entries] == ["45", "46", "47", "48", "49"]
         assert own.removed_until is not None
@@ -152,7 +153,7 @@ def test_a_write_that_hangs_delays_no_job(server) -> None:
 
 def test_the_loop_sleeps_while_there_is_nothing_to_write(server) -> None:
     with Client(MemoryStore(server), history=True) as jobs:
-        effect = next(history_ops.history_loop(jobs._state))
+        effect = next(history_ops._history_loop(jobs._state, history_ops.buffer_of(jobs._state)))
         assert isinstance(effect, Wait)
         assert effect.seconds > 3600
 
@@ -206,8 +207,8 @@ def test_a_job_whose_place_is_evicted_is_not_itself_evicted(server, policy, outc
     with Client(MemoryStore(server), history=True) as jobs:
         job = jobs.begin_async("vm", "backup", on_owner_loss=policy, limits={"out": 1})
         jobs.evict_resource("out", [jobs.resource("out").holders[0].ticket])
-        until(lambda: job.lost and "vm" not in jobs._state.holdings.by_key)
-        assert summaries(jobs) == [f"{outcome}: its place in resource 'out' was lost"]
+        until(lambda: job.lost and KEY not in jobs._state.holdings.by_key)
+        assert summaries(jobs) == [f"{outcome}: its permit in resource 'out' was lost"]
 
 
 def test_a_job_that_a_failed_begin_many_gave_back_says_so(server) -> None:
@@ -279,7 +280,7 @@ def test_entries_of_many_vms_are_collected_for_longer(server, monkeypatch, vms, 
         for number in range(vms):
             jobs.begin(f"vm-{number}", "modify").end()
         monkeypatch.setattr(history_ops, "WRITE_DELAY", 1.0)
-        loop = history_ops.history_loop(jobs._state)
+        loop = history_ops._history_loop(jobs._state, history_ops.buffer_of(jobs._state))
         assert next(loop).seconds + next(loop).seconds == seconds
 
 

@@ -28,12 +28,12 @@ from distjob import (
     QueueFull,
     RecordError,
 )
-from distjob._util.keys import RESOURCES
+from distjob._util.keys import RESOURCES, describe_key
 from distjob.aio import AsyncClient
 from distjob.config import load
 from distjob.config.dump import as_yaml
+from distjob.limits.kind import RESOURCE
 from distjob.limits.rules import Terms, encode_terms
-from distjob.rules.codec import decode, encode
 from distjob.rules.ticket import Owner, Ticket
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
@@ -70,7 +70,7 @@ def jobs(server: MemoryServer) -> Iterator[Client]:
         ("pool", {"limit": 10**5000}, "got a number far out of range"),
         ("pool", {"limit": True}, "got True"),
         ("pool", {"limit": "2"}, "got '2'"),
-        ("pool", {"shared": 3}, "pass a number of places as limit="),
+        ("pool", {"shared": 3}, "pass a number of permits as limit="),
         ("pool", {"labels": ["a"]}, "resource 'pool': labels must be a dict"),
         ("pool", {"wait": -1}, "wait must be"),
         ("pool", {"hold": 0}, "hold must be"),
@@ -199,13 +199,13 @@ def queue_frozen_readers(server: MemoryServer, count: int) -> None:
     """Add waiters whose client never sends the commits that would grant their places."""
     store = MemoryStore(server)
     frozen, stored = store.open_session(LONG, "frozen"), store.read(KEY)
-    record = decode(KEY, stored.version, stored.value)
+    record = RESOURCE.decode("pool", stored.version, stored.value)
     more, owner = encode_terms(Terms(shared=True), {}), Owner("frozen", "host", 1)
     queue = tuple(
         Ticket(id=f"t{number}", session=frozen, owner=owner, api="x", asked=0.0, more=more)
         for number in range(count)
     )
-    value = encode(msgspec.structs.replace(record, queue=queue))
+    value = RESOURCE.encode(msgspec.structs.replace(record, queue=queue))
     store.commit(KEY, stored.version, value, frozen, ())
     store.close()
 
@@ -248,7 +248,7 @@ def test_resources_are_spread_over_the_shards_by_name() -> None:
 
     async def read() -> list[tuple[str, int | None]]:
         async with async_sharded_client(shards.opens_async, limits={"*": 1}) as jobs:
-            with pytest.raises(JobTimeout, match="1 of 1 places are taken"):
+            with pytest.raises(JobTimeout, match="1 of 1 permits are taken"):
                 await jobs.acquire(names[2], shared=True, wait=0)
             return [(one.name, one.limit) for one in await jobs.resources()]
 
@@ -294,7 +294,7 @@ def test_the_message_of_a_backend_names_the_resource_instead_of_its_key(
 ) -> None:
     class FailingStore(MemoryStore):
         def commit(self, vm, *_):
-            raise fault(f"VM {vm!r}: it failed")
+            raise fault(f"{describe_key(vm)}: it failed")
 
     with Client(FailingStore(server)) as jobs, pytest.raises(error) as caught:
         jobs.acquire("pool", wait=0)

@@ -15,6 +15,7 @@ from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.shards import Shards, sharded_client
+from support.state import vm_key
 from support.wait import until
 
 
@@ -99,9 +100,9 @@ def test_job_that_is_lost_during_its_adoption_leaves_its_place_without_owner(
 
         def lose_job_and_read(key: str) -> Any:
             monkeypatch.undo()
-            [job] = connection.state.holdings.by_key[vm]
+            [job] = connection.state.holdings.by_key[vm_key(vm)]
             shards.servers[0].close_session(job.session.id)
-            until(lambda: not job.limited.running and not connection.runner._io.spawned)
+            until(lambda: not job.dependency.running and not connection.runner._io.spawned)
             return before
 
         before = read(RESOURCES.key_of(name))
@@ -121,7 +122,7 @@ def test_place_that_reappears_stays_taken_while_its_job_exists() -> None:
         job = jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits={"a": 1})
         before = store.read(key)
         other.evict_resource("a", [other.resource("a").holders[0].ticket])
-        until(lambda: other.orphans() and not job._held.limited.running)
+        until(lambda: other.orphans() and not job._held.dependency.running)
         store.commit(key, ABSENT, before.value, other._state.session.id, [job._held.session.id])
         until(lambda: all(place.left for place in other.resource("a").holders))
         assert other.resource("a").holders
