@@ -12,7 +12,7 @@ import pytest
 
 from distjob.protocol.recovery import verify
 from distjob.rules.record import JobRecord
-from distjob.testing.sim.failover import FailoverSimulation
+from support.failover_simulation import FailoverSimulation
 from support.mutants.mutation import find_violation
 
 SEEDS_PER_PART = 25

@@ -1,12 +1,11 @@
 """A randomized simulator: the real protocol in virtual time, with faults drawn from a seed.
 
 `world` is the entry point. It starts a random workload, injects faults, and checks the invariants
-listed in `checkers.invariants`. `failover` is a second scenario, in which the store loses writes.
-`limits` is a third, with concurrency limits and shared locks.
+listed in `checkers.invariants`. `limits` is a second scenario, with limits and shared locks.
 
 Each module imports only modules in its own row or below:
 
-    world, failover, limits scenarios
+    world, limits           scenarios
     limits_users            simulated user threads of the scenario `limits`
     workload                starts and closes controllers
     workers, async_jobs     simulated user threads

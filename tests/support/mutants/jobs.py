@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 
 import msgspec
@@ -228,14 +229,8 @@ def sessions_left_open(patch: Mutation) -> None:
 
 
 def idle_records_kept(patch: Mutation) -> None:
-    patch.setattr(
-        type(VM), "encode", staticmethod(lambda record: encode(record) or b"distjob/2 a3e3e2f1 {}")
-    )
-    patch.setattr(type(VM), "decode", staticmethod(_lenient_decode))
-
-
-def _lenient_decode(vm: str, version: int, value: bytes | None) -> JobRecord:
-    return JobRecord() if value and value.endswith(b" {}") else decode(vm, version, value)
+    idle = b"distjob/2 %08x {}" % zlib.crc32(b"{}")
+    patch.setattr(type(VM), "encode", staticmethod(lambda record: encode(record) or idle))
 
 
 def deadline_before_first_renewal(patch: Mutation) -> None:

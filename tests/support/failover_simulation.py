@@ -13,7 +13,7 @@ lost. These runs therefore look only for problems that users can observe:
     liveness             a waiter is not granted a free slot, although no fault or pause prevents it
     no unexpected error  an operation raises an error that is not a `DistjobError`
 
-To replay a run: ``python -m distjob.testing.sim.failover SEED``
+To replay a run: ``PYTHONPATH=tests python -m support.failover_simulation SEED``
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ class FailoverSimulation(Simulation):
 
     @property
     def replay_command(self) -> str:
-        return f"python -m distjob.testing.sim.failover {self.seed}"
+        return f"PYTHONPATH=tests python -m support.failover_simulation {self.seed}"
 
     def run_scenario(self) -> None:
         rng, network = self.rng, self.network
