@@ -32,7 +32,7 @@ from distjob.hooks import Hook
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PlaceStatus
-from distjob.limits.status import ResourceStatus, overview, resource, resources
+from distjob.limits.status import ResourceStatus, resource, resources
 from distjob.placement import protocol as placement_ops
 from distjob.placement.rules import Placement, check_powered_off
 from distjob.protocol.begin_many import Item
@@ -389,15 +389,6 @@ class AsyncClient(BaseClient):
             for connection in await self._router.open_all()
         ]
         return resource_args.merge(results)
-
-    async def _overview(self) -> tuple[Sequence[VMStatus], Sequence[ResourceStatus]]:
-        """Return the results of `list` and `resources` from one scan of each shard."""
-        results = [
-            await connection.runner.run(overview(connection.state))
-            for connection in await self._router.open_all()
-        ]
-        vms = merge_statuses([vms for vms, _ in results])
-        return vms, resource_args.merge(found for _, found in results)
 
     @copy_doc(blocking.Client.evict_resource)
     async def evict_resource(

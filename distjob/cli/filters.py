@@ -13,15 +13,14 @@ from typing import Any, TypeVar
 
 import click
 
-from distjob._base import merge_statuses
+from distjob._internal import overview
 from distjob._util.text import suggestion
 from distjob.cli.names import resolve
 from distjob.cli.options import Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
 from distjob.errors import RecordError
-from distjob.limits.arguments import merge
-from distjob.limits.status import ResourceStatus, overview
+from distjob.limits.status import ResourceStatus
 from distjob.protocol.status import unreadable_status
 from distjob.rules.status import VMStatus
 from distjob.store import ABSENT
@@ -103,17 +102,11 @@ def read_statuses(
         return [_read_resource(client, name) for name in names] if names else client.resources()
     both = columns is COLUMNS or "resource" in columns
     if not names:
-        vms, resources = _read_all(client)
+        vms, resources = overview(client)
     else:
         vms = [_read_status(client, resolve(client, name)) for name in names]
         resources = [_read_resource(client, name) for name in names if both]
     return [*vms, *(status for status in resources if both and not status.idle)]
-
-
-def _read_all(client: Client) -> tuple[Sequence[VMStatus], Sequence[ResourceStatus]]:
-    """Return the results of `Client.list` and `Client.resources`, with one scan of each shard."""
-    shards = [each.runner.run(overview(each.state)) for each in client._router.open_all()]  # noqa: SLF001
-    return merge_statuses([vms for vms, _ in shards]), merge(found for _, found in shards)
 
 
 def _read_resource(client: Client, name: str) -> ResourceStatus:

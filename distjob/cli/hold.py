@@ -19,13 +19,14 @@ import click
 
 from distjob._util import clock
 from distjob._validation import check_label
-from distjob.cli.names import begin_async_jobs, resolve_for_begin
+from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_argument
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
+from distjob.placement.twins import begin_async_jobs
 from distjob.rules.jobs import AsyncJob, Job
 from distjob.rules.messages import HOLD_API_PREFIX
 

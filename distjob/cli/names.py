@@ -1,202 +1,30 @@
-"""Resolve the libvirt name of a guest to its UUID, under which distjob keeps the guest's jobs.
-
-The sources are the placements, the ``name`` labels of jobs, and the libvirt daemon that
-``LIBVIRT_DEFAULT_URI`` names. Their answers change with time, and the Python API uses any name as
-it is. So a command always begins its job on the name as given, and begins a second job on the UUID
-if it finds one. These two jobs are *twins*: each has the other's VM in a label.
-"""
+"""Resolve guest names with `distjob.placement.twins`, unless ``--literal`` is given."""
 
 from __future__ import annotations
 
-import logging
-import os
-import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field
-from typing import cast
+from collections.abc import Sequence
 
 import click
 
-from distjob._validation import check_vm
 from distjob.cli.options import LITERAL
 from distjob.cli.output import print_message
-from distjob.cli.run.places import Places
 from distjob.client import Client
-from distjob.drivers import arguments
-from distjob.errors import BackendUnavailable, BadRequest, RecordError
-from distjob.lease import AsyncJobLease
-from distjob.placement.names import find_named
-from distjob.protocol.begin_many import Item
-from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
-from distjob.rules.labels import TWIN, as_label
-from distjob.sharded import ShardRouter
-
-log = logging.getLogger("distjob")
-
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
+from distjob.placement import twins
 
 
 def resolve(client: Client, name: str) -> str:
-    """Return the VM whose existing jobs a command shows or changes.
-
-    A busy VM of exactly this name takes precedence over a guest, unless it has only twins of the
-    guest's jobs.
-
-    Raises:
-        BadRequest: The name is invalid, or several guests have it.
-    """
-    if _is_literal(name):
-        return name
-    try:
-        status = client.status(name)
-        if not status.idle:
-            twin, *others = {job.labels.get(TWIN) for job in status.holders} or {None}
-            return twin if twin and not others and _has_twin(client, twin, name) else name
-    except RecordError:  # the command reports the unreadable record
-        return name
-    search = _Search.run(client, name)
-    for failure in search.failures:
-        print_message(failure)
-    return search.guest() or name
+    """Return the VM whose existing jobs a command shows or changes."""
+    return name if _is_literal() else twins.resolve(client, name, print_message)
 
 
 def resolve_for_begin(
     client: Client, names: Sequence[str], *, report_unknown: bool = False
 ) -> dict[str, dict[str, str]]:
-    """Return the VMs on which a command begins jobs, each with the labels for its job.
-
-    These are ``names``, followed by the UUIDs of the guests that have these names. The job of a
-    guest is labelled with the guest's name, which then resolves even if the guest stops.
-
-    Args:
-        client: The client of the namespace.
-        names: The VMs as the user gave them.
-        report_unknown: Print a message if no guest has a name, in a namespace with placements.
-
-    Raises:
-        BadRequest: A name is invalid, or several guests have it.
-        BackendUnavailable: A source that may know a name has failed, and no other source knows it.
-    """
-    vms: dict[str, dict[str, str]] = {name: {} for name in names}
-    for name in names:
-        if _is_literal(name):
-            continue
-        search = _Search.run(client, name)
-        if guest := search.guest():
-            vms[name] = {TWIN: guest}
-            vms[guest] = {"name": as_label(name), TWIN: as_label(name)}
-        elif search.failures and (search.has_placements or search.libvirt_failed):
-            raise BackendUnavailable(
-                f"{'; '.join(search.failures)}. Give the guest's UUID, or --literal if {name!r}"
-                " is no libvirt guest"
-            )
-        elif search.has_placements and report_unknown:
-            print_message(
-                f"no running guest is named {name!r}, so no libvirt guest is protected. For a"
-                " stopped guest, give its UUID or set LIBVIRT_DEFAULT_URI"
-            )
-        for failure in search.failures:
-            log.warning("%s", failure)
-    return vms
+    """Return the VMs on which a command begins jobs, each with the labels for its job."""
+    if _is_literal():
+        return {name: {} for name in names}
+    return twins.resolve_for_begin(client, names, print_message if report_unknown else None)
 
 
-def begin_async_jobs(
-    client: Client,
-    labels: Mapping[str, Mapping[str, str]],
-    kind: AsyncJob,
-    *,
-    mask: Iterable[Job] | None = None,
-    orphaning: Collection[str],
-    api: str,
-    wait: float | None,
-    limits: Places | None = None,
-) -> dict[str, AsyncJobLease]:
-    """Begin an async job on each VM in ``labels``, in the order and time of `Client.begin_many`.
-
-    The jobs of the VMs in ``orphaning`` stay if their owner is lost, and so do the places.
-    """
-    parts = []
-    for vm in sorted(map(check_vm, labels)):
-        policy = OnOwnerLoss.ORPHAN if vm in orphaning else OnOwnerLoss.RELEASE
-        parts.append(
-            Item(vm, arguments.async_request(vm, kind, mask, policy, api, labels=labels[vm]))
-        )
-    leases = client._begin_items(parts, wait, limits=limits)  # noqa: SLF001
-    return {vm: cast("AsyncJobLease", leases[vm]) for vm in labels}
-
-
-def _has_twin(client: Client, guest: str, name: str) -> bool:
-    """Return whether ``guest`` has a job or a request whose twin is on ``name``."""
-    status = client.status(guest)
-    return any(job.labels.get(TWIN) == name for job in (*status.holders, *status.waiters))
-
-
-def _is_literal(name: str) -> bool:
-    """Return whether to skip the search. libvirt's hook relies on this for a UUID."""
-    return bool(_UUID.fullmatch(name) or click.get_current_context().meta.get(LITERAL))
-
-
-@dataclass
-class _Search:
-    """The results of looking up one guest name."""
-
-    name: str
-    found: set[str] = field(default_factory=set)
-    failures: list[str] = field(default_factory=list)
-    """A message for each source that could not be asked."""
-    has_placements: bool = False
-    """Whether a reachable shard has placements, so that a failed one may have some, too."""
-    libvirt_failed: bool = False
-
-    @classmethod
-    def run(cls, client: Client, name: str) -> _Search:
-        search = cls(check_vm(name))
-        search._ask_store(client)
-        search._ask_libvirt()
-        return search
-
-    def guest(self) -> str | None:
-        """Return the UUID of the only guest that has the name, or None if there is none."""
-        guests = sorted(filter(_UUID.fullmatch, self.found))
-        if len(guests) > 1:
-            raise BadRequest(
-                f"{self.name!r} is ambiguous: it is the name of the guests {', '.join(guests)}."
-                " Give a UUID"
-            )
-        return guests[0] if guests else None
-
-    def _ask_store(self, client: Client) -> None:
-        router = client._router  # noqa: SLF001
-        for connect in router.connectors():
-            try:
-                connection = connect()
-                named = connection.runner.run(find_named(connection.state, self.name))
-            except BackendUnavailable as error:
-                if not isinstance(router, ShardRouter):
-                    raise
-                self._fail("search all shards", error)
-            else:
-                self.found |= named.vms
-                self.has_placements |= named.has_placements
-
-    def _ask_libvirt(self) -> None:
-        """Ask libvirt only if the user has chosen a daemon; a default connection may start one."""
-        if not (uri := os.environ.get("LIBVIRT_DEFAULT_URI")):
-            return
-        try:
-            import libvirt
-        except ImportError:
-            self._fail("ask libvirt", "libvirt-python is missing")
-            return
-        libvirt.registerErrorHandler(lambda *_: None, None)  # by default, each error is printed too
-        try:
-            with closing(libvirt.openReadOnly(uri)) as conn:
-                self.found.add(conn.lookupByName(self.name).UUIDString())
-        except libvirt.libvirtError as error:
-            if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
-                self.libvirt_failed = True
-                self._fail("ask libvirt", error)
-
-    def _fail(self, action: str, cause: object) -> None:
-        self.failures.append(f"cannot {action} for a guest named {self.name!r}: {cause}")
+def _is_literal() -> bool:
+    return bool(click.get_current_context().meta.get(LITERAL))

@@ -4,4 +4,5 @@ rules.py        claims and their stored format, as pure functions
 protocol.py     read and change placements
 host.py         a host's changes to its own claims, for the libvirt hook and ``sync``
 names.py        find a VM by its name in libvirt
+twins.py        which VMs a command uses when it is given such a name
 """

@@ -9,8 +9,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from shlex import quote
 
+from distjob._internal import run_on_shard_of
 from distjob._util import clock
-from distjob._validation import check_vm
 from distjob.client import Client
 from distjob.errors import WrongHost
 from distjob.placement import protocol as ops
@@ -65,8 +65,7 @@ class Host:
         return self._update(seen.vm, lambda old: new if old == seen else None).written
 
     def _update(self, vm: str, edit: ops.Edit) -> ops.Change:
-        connection = self.client._router.route(check_vm(vm))  # noqa: SLF001
-        return connection.runner.run(ops.update(connection.state, vm, edit))
+        return run_on_shard_of(self.client, vm, lambda state: ops.update(state, vm, edit))
 
 
 def format_time(seconds: float) -> str:

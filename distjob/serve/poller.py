@@ -12,6 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 
+from distjob._internal import overview_async
 from distjob._util import clock
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
@@ -125,7 +126,7 @@ class Poller:
     async def _poll(self, client: AsyncClient) -> None:
         started = clock.monotonic()
         try:
-            statuses, resources = await client._overview()  # noqa: SLF001
+            statuses, resources = await overview_async(client)
         except (BackendUnavailable, RecordError) as error:
             self._record_failure(str(error))
         else:

@@ -17,7 +17,7 @@ import click
 
 from distjob._validation import check_vm
 from distjob.cli.libvirt import idle_host_of
-from distjob.cli.names import begin_async_jobs, resolve_for_begin
+from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import (
     EnumChoice,
     Seconds,
@@ -40,6 +40,7 @@ from distjob.client import Client
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease, Leases
+from distjob.placement.twins import begin_async_jobs
 from distjob.rules.jobs import (
     MIGRATION_OUT_MASK,
     PLAIN_JOBS,

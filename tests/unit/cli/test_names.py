@@ -10,8 +10,9 @@ import click
 import pytest
 
 from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout
-from distjob.cli.names import begin_async_jobs, resolve, resolve_for_begin
+from distjob.cli.names import resolve, resolve_for_begin
 from distjob.placement.host import Host
+from distjob.placement.twins import begin_async_jobs
 from distjob.rules.shards import shard_of
 from support.cli import invoke, process
 from support.servers import require_libvirt

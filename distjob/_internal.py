@@ -1,0 +1,74 @@
+"""Client operations that the command, the dashboard and placements need, but that are not public.
+
+They go through this module, so that they do not depend on a client's private attributes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
+
+from distjob._base import merge_statuses
+from distjob._validation import Limits, check_vm
+from distjob.client import Client
+from distjob.errors import BackendUnavailable
+from distjob.lease import Lease
+from distjob.limits import arguments, status
+from distjob.protocol.begin_many import Item
+from distjob.protocol.effects import Op
+from distjob.protocol.state import ClientState
+from distjob.rules.status import VMStatus
+from distjob.sharded import ShardRouter
+
+if TYPE_CHECKING:
+    from distjob.aio import AsyncClient
+
+T = TypeVar("T")
+Overview: TypeAlias = tuple[Sequence[VMStatus], Sequence[status.ResourceStatus]]
+
+
+def run_on_shard_of(client: Client, vm: str, operation: Callable[[ClientState], Op[T]]) -> T:
+    """Run ``operation`` on the shard that stores ``vm``."""
+    connection = client._router.route(check_vm(vm))
+    return connection.runner.run(operation(connection.state))
+
+
+def run_on_each_shard(
+    client: Client, operation: Callable[[ClientState], Op[T]]
+) -> Iterator[T | BackendUnavailable]:
+    """Yield the result of ``operation`` for each shard, or the error of an unreachable one.
+
+    Raises:
+        BackendUnavailable: The store has no shards and is unreachable.
+    """
+    for connect in client._router.connectors():
+        try:
+            connection = connect()
+            yield connection.runner.run(operation(connection.state))
+        except BackendUnavailable as error:
+            if not isinstance(client._router, ShardRouter):
+                raise
+            yield error
+
+
+def begin_items(
+    client: Client, items: Sequence[Item], wait: float | None, limits: Limits | None
+) -> dict[str, Lease]:
+    """Begin all of ``items`` or none. Unlike in `Client.begin_many`, each has its own options."""
+    return client._begin_items(sorted(items, key=lambda item: item.name), wait, limits=limits)
+
+
+def overview(client: Client) -> Overview:
+    """Return the results of `Client.list` and `Client.resources` from one scan of each shard."""
+    shards = client._router.open_all()
+    return _merge([shard.runner.run(status.overview(shard.state)) for shard in shards])
+
+
+async def overview_async(client: AsyncClient) -> Overview:
+    """Return the same as `overview`, for an asyncio client."""
+    shards = await client._router.open_all()
+    return _merge([await shard.runner.run(status.overview(shard.state)) for shard in shards])
+
+
+def _merge(shards: Sequence[Overview]) -> Overview:
+    return merge_statuses([vms for vms, _ in shards]), arguments.merge(found for _, found in shards)
