@@ -2,8 +2,6 @@
 
 A namespace can be split into shards. Each shard is a separate store with its own session, so a
 failed shard affects only the jobs on it. `distjob.rules.shards` assigns VMs to shards.
-
-``connect`` is defined in `distjob.client` and can also be imported from here.
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from importlib import import_module
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -26,14 +23,14 @@ from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.store import Guarantees, Store
 
-if TYPE_CHECKING:
-    from distjob.client import connect as connect  # noqa: PLC0414
-else:
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """Import ``connect`` on first use, because `distjob.client` imports this module."""
+        """Forward the deprecated name ``connect``."""
         if name == "connect":
-            return import_module("distjob.client").connect
+            from distjob._compat.modules import moved_attribute
+
+            return moved_attribute(__name__, "distjob", name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -41,6 +41,7 @@ def python(*args: object) -> subprocess.CompletedProcess[str]:
         ("distjob.metrics", "distjob.hooks.metrics", "Metrics"),
         ("distjob.logs", "distjob.hooks.logs", "LogHook"),
         ("distjob.times", "distjob.history.times", "parse_time"),
+        ("distjob.sharded", "distjob", "connect"),
         ("distjob.store", "distjob.backend.findings", "Finding"),
         ("distjob.testing.onloop", "distjob.testing.sync_adapter", "OnLoop"),
         ("distjob.testing.world", "distjob.testing.sim.world", "main"),

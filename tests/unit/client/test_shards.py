@@ -119,12 +119,6 @@ def test_both_routers_have_the_same_methods(sharded: type, single: type) -> None
     assert methods(sharded) == methods(single)
 
 
-def test_connect_can_be_imported_from_the_sharded_module() -> None:
-    from distjob.sharded import connect
-
-    assert connect is connect_blocking
-
-
 # -- asyncio --------------------------------------------------------------------------------------
 
 

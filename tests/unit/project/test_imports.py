@@ -14,6 +14,10 @@ import distjob
 ROOT = Path(__file__).parents[3]
 
 
+def module_name(path: Path) -> str:
+    return ".".join(path.with_suffix("").parts).removesuffix(".__init__")
+
+
 def imported_names(node: ast.AST) -> Iterator[str]:
     """Yield the dotted names that ``node`` imports at run time, also inside functions."""
     if isinstance(node, ast.Import):
@@ -41,9 +45,7 @@ def check_acyclic(sources: dict[str, bytes]) -> None:
 @pytest.mark.long
 def test_no_import_cycle_outside_compat() -> None:
     sources = {
-        ".".join(path.relative_to(base).with_suffix("").parts).removesuffix(
-            ".__init__"
-        ): path.read_bytes()
+        module_name(path.relative_to(base)): path.read_bytes()
         for base in (ROOT, ROOT / "backends")
         for path in base.glob("distjob*/**/*.py")
         if "_compat" not in path.relative_to(base).parts
