@@ -77,6 +77,7 @@ class _StoredRecord(
 
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_StoredRecord)
+_decoder_1 = msgspec.json.Decoder(JobRecord)
 
 
 def encode(record: JobRecord) -> bytes | None:
@@ -156,7 +157,7 @@ def parse(
 
 
 def _decode_format_1(body: bytes, version: int) -> JobRecord:
-    record = msgspec.json.decode(body, type=JobRecord).at(version)
+    record = _decoder_1.decode(body).at(version)
     if (running := record.async_) and running.ticket.stays:
         return record.with_lasting(running, msgspec.structs.replace(running, outlives=True))
     return record

@@ -322,4 +322,4 @@ def test_moved_record_keeps_its_tokens_and_accepts_appended_lines():
     without_waiter = record.withdraw(waiter.id, wall=0.0)
     value = appended(moved, later_version, log_entry_for(record, without_waiter, waiter.session))
     assert decode("held", later_version, value) == without_waiter
-    assert sessions_to_notify("held", value) == frozenset()
+    assert sessions_to_notify(value) == frozenset()

@@ -6,21 +6,20 @@ version's tickets, whichever version wrote the record last.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from unittest import mock
 
 import msgspec
 
+from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.rules import codec
 from distjob.rules.record import JobRecord
-
-if TYPE_CHECKING:
-    from distjob.protocol.requests import JobRequest
-    from distjob.protocol.state import ClientState, Session
-    from distjob.rules.ticket import Ticket
+from distjob.rules.ticket import Ticket
+from distjob.rules.vm import VM
+from distjob.testing.campaign import worker
 
 NAME = "newer"
 """The prefix of the controller names of this simulated version."""
-_decode = codec.decode
 
 
 def extra_fields(ticket: Ticket) -> bytes:
@@ -31,25 +30,28 @@ def extra_fields(ticket: Ticket) -> bytes:
 
 def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
     """Decode a record, and assert that the extra fields of all its tickets are intact."""
-    record = _decode(vm, version, value)
+    record = codec.decode(vm, version, value)
     for ticket in (*(holder.ticket for _, holder in record.holders()), *record.queue):
         assert bytes(ticket.more) == extra_fields(ticket), (vm, ticket, value)
     return record
 
 
-def main() -> None:
-    """Patch distjob and run a worker. The only argument is a `WorkerConfig` as JSON."""
-    codec.decode = decode  # Patch it before the protocol modules import it.
-    from distjob.protocol import begin
-    from distjob.testing.campaign import worker
+def with_extra_fields(create: Callable[..., Ticket]) -> Callable[..., Ticket]:
+    """Wrap a request's ``ticket`` method so that its tickets have the extra fields."""
 
-    original_ticket = begin.new_ticket
-
-    def ticket(state: ClientState, session: Session, spec: JobRequest) -> Ticket:
-        created = original_ticket(state, session, spec)
+    def ticket(*args: object) -> Ticket:
+        created = create(*args)
         return msgspec.structs.replace(created, more=msgspec.Raw(extra_fields(created)))
 
-    begin.new_ticket = ticket
+    return ticket
+
+
+def main() -> None:
+    """Patch distjob and run a worker. The only argument is a `WorkerConfig` as JSON."""
+    # `patch.object` fails if an attribute no longer exists.
+    mock.patch.object(VM, "decode", decode).start()
+    for request in (JobRequest, AdoptRequest):
+        mock.patch.object(request, "ticket", with_extra_fields(request.ticket)).start()
     worker.main()
 
 

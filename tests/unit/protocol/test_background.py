@@ -26,6 +26,7 @@ from distjob.aio import AsyncClient
 from distjob.config import load, open_backend, open_backend_async
 from distjob.protocol import status
 from distjob.protocol.state.holdings import Holdings
+from distjob.rules.vm import VM
 from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
@@ -232,14 +233,14 @@ def test_list_yields_to_the_asyncio_loop_after_each_page(
 
     iteration, calls_per_iteration = 0, Counter[tuple[str, int]]()
 
-    def count_calls(name: str) -> None:
-        original = getattr(status, name)
+    def count_calls(owner: object, name: str) -> None:
+        original = getattr(owner, name)
 
         def call(*args: Any) -> Any:
             calls_per_iteration[name, iteration] += 1
             return original(*args)
 
-        monkeypatch.setattr(status, name, call)
+        monkeypatch.setattr(owner, name, call)
 
     async def count_iterations() -> None:
         nonlocal iteration
@@ -258,8 +259,8 @@ def test_list_yields_to_the_asyncio_loop_after_each_page(
                 await lease.end()
 
     monkeypatch.setattr(status, "PAGE", 10)
-    for name in ("decode", "_status"):  # decoding a record, and building its status
-        count_calls(name)
+    count_calls(VM, "decode")
+    count_calls(status, "_record_status")
     asyncio.run(list_vms())
     # Two calls for each of the 200 records, and at most one page of each per loop iteration.
     assert sum(calls_per_iteration.values()) == 400
