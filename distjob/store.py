@@ -3,9 +3,10 @@
 A store keeps one versioned value for each VM, keeps sessions alive, and delivers wake-ups. It knows
 nothing about jobs: values are opaque bytes.
 
-A backend does not implement `Store` directly. It implements `distjob.backend.source.Source`, from
-which distjob builds both `Store` and `AsyncStore`. Every backend must pass the test suite in
-`distjob.testing.contract`. `distjob.testing.memory` is the smallest backend that does.
+A backend does not implement `Store` directly. It implements
+`distjob.backend.connection.StoreConnection`, from which distjob builds both `Store` and
+`AsyncStore`. Every backend must pass the test suite in `distjob.testing.contract`.
+`distjob.testing.memory` is the smallest backend that does.
 
 These rules apply to every operation:
 
@@ -36,9 +37,9 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import msgspec
 
 if TYPE_CHECKING:
+    from distjob.backend.connection import StoreConnection
     from distjob.backend.findings import Finding
     from distjob.backend.migration import PendingMigration
-    from distjob.backend.source import Source
 
 ABSENT = 0
 """The version of a VM that has no value.
@@ -368,8 +369,8 @@ class Store(Protocol):
         """
 
 
-class Verbs(Protocol):
-    """The operations that `AsyncStore` and `Source` share. `Store` documents each of them."""
+class Operations(Protocol):
+    """The operations that `AsyncStore` and `StoreConnection` share. `Store` documents them."""
 
     guarantees: Guarantees
 
@@ -388,7 +389,7 @@ class Verbs(Protocol):
     def scan(self) -> AsyncIterator[Entry]: ...
 
 
-class AsyncStore(Verbs, Protocol):
+class AsyncStore(Operations, Protocol):
     """The asyncio form of `Store`, bound to one event loop. `Store` documents each operation.
 
     Tasks may call operations concurrently, and concurrent operations share round trips if the
@@ -411,7 +412,7 @@ class AsyncStore(Verbs, Protocol):
     async def close(self) -> None: ...
 
 
-async def _no_source(*_args: Any, **_kwargs: Any) -> Source:
+async def _no_source(*_args: Any, **_kwargs: Any) -> StoreConnection:
     raise TypeError("this Backend has no source")
 
 
@@ -429,17 +430,17 @@ class Backend(msgspec.Struct, frozen=True):
     """The keys, types and limits of the backend's section.
 
     All keys are optional, unless the Struct's docstring says otherwise. Its ``__post_init__``
-    raises `distjob.backend.sections.Mistake` for an invalid combination of values.
+    raises `distjob.backend.sections.InvalidSetting` for an invalid combination of values.
     """
-    source: Callable[..., Coroutine[Any, Any, Source]] = _no_source
-    """Connects to the store: ``(settings, namespace, ttl, world, shard) -> Source``.
+    source: Callable[..., Coroutine[Any, Any, StoreConnection]] = _no_source
+    """Connects to the store: ``(settings, namespace, ttl, runtime, shard) -> StoreConnection``.
 
-    ``ttl`` is the session TTL in seconds, and ``world`` is the I/O runtime. The function imports
+    ``ttl`` is the session TTL in seconds, and ``runtime`` is the I/O runtime. The function imports
     the client library, and checks the server's configuration and the settings that all controllers
-    in the namespace must agree on. It raises `Fault` or `ConfigError`.
+    in the namespace must agree on. It raises `StoreError` or `ConfigError`.
     """
     shards: Callable[[Any], int] = lambda _: 1
-    """Returns the number of shards: ``(settings) -> int``. Each shard has its own source."""
+    """Returns the number of shards: ``(settings) -> int``. Each shard has its own connection."""
     extra: str = ""
     """The extra with the client library, as in ``pip install distjob-vm[extra]``; empty if none."""
     promises: Mapping[str, Guarantees] = {}
@@ -449,15 +450,15 @@ class Backend(msgspec.Struct, frozen=True):
     check: Callable[[Any, float], None] | None = None
     """Validates the settings against the session TTL in seconds: ``(settings, ttl) -> None``.
 
-    It raises `distjob.backend.sections.Mistake`, and has no side effects. It is called when
+    It raises `distjob.backend.sections.InvalidSetting`, and has no side effects. It is called when
     settings are loaded and before connecting. distjob itself checks the minimum TTL in
     ``promises``.
     """
     urls: Mapping[str, Callable[[str], Mapping[str, Any]]] = {}
     """A parser for each URL scheme, which converts a store URL to the backend's section.
 
-    A parser raises `distjob.backend.sections.Mistake` for an invalid URL. One of the schemes should
-    be the backend's name.
+    A parser raises `distjob.backend.sections.InvalidSetting` for an invalid URL. One of the schemes
+    should be the backend's name.
     """
     examine: Callable[[Any], Iterable[Finding]] | None = None
     """Checks the server of an open store for ``distjob doctor``: ``(store) -> findings``.
@@ -472,7 +473,8 @@ class Backend(msgspec.Struct, frozen=True):
     pending_migration: Callable[..., Coroutine[Any, Any, PendingMigration | None]] | None = None
     """Reports what ``source`` would migrate, without changing anything.
 
-    It is called with ``(settings, namespace, world)``, and returns None if nothing needs migration.
+    It is called with ``(settings, namespace, runtime)``, and returns None if nothing needs
+    migration.
     """
     connect: Callable[[Any, str, float], Any] | None = None
     """Deprecated, use ``source``. (settings, namespace, TTL) -> a blocking store."""
@@ -491,8 +493,8 @@ class Backend(msgspec.Struct, frozen=True):
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        if name != "Finding":
+        if name.startswith("_"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from distjob._compat.modules import moved_attribute
+        from distjob._compat.toolkit import renamed
 
-        return moved_attribute(__name__, "distjob.backend.findings", name)
+        return renamed(__name__, name)

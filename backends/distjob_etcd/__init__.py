@@ -2,8 +2,8 @@
 
 A commit is one etcd transaction, and concurrent commits of different VMs can share a request. A
 session is an etcd lease with two keys attached to it. A record's version is derived from etcd's
-revision. `distjob_etcd.layout` describes the keys, and `distjob_etcd.source` implements the store
-operations.
+revision. `distjob_etcd.layout` describes the keys, and `distjob_etcd.store_connection` implements
+the store operations.
 
 The guarantees hold as long as a majority of the members keeps its disks. A cluster that is restored
 from a snapshot loses all later writes. Versions, and therefore fencing tokens, then go backwards
@@ -15,7 +15,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from distjob.backend.sections import Mistake, check_timeout, host_and_port, later, url_parts
+from distjob.backend.sections import (
+    InvalidSetting,
+    check_timeout,
+    host_and_port,
+    lazy_import,
+    url_parts,
+)
 from distjob.store import Backend
 from distjob_etcd.settings import CLUSTER, SINGLE, EtcdRecipe, EtcdSettings
 
@@ -27,7 +33,7 @@ def _parse_url(url: str) -> Mapping[str, Any]:
     expected = "etcd://host1,host2,host3, with :port where it is not 2379"
     parts = url_parts(url, expected)
     if not parts.hosts or parts.path not in ("", "/"):
-        raise Mistake("", f"must be {expected}")
+        raise InvalidSetting("", f"must be {expected}")
     members = [host_and_port(host, 2379, "") for host in parts.hosts]
     names = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in members]
     return {"endpoints": names, **parts.login}
@@ -36,11 +42,11 @@ def _parse_url(url: str) -> Mapping[str, Any]:
 backend = Backend(
     settings=EtcdSettings,
     check=check_timeout,
-    source=later("distjob_etcd.connecting:connected"),  # `later` imports on first use
+    source=lazy_import("distjob_etcd.connecting:connected"),
     extra="etcd",
     promises={"single": SINGLE, "cluster": CLUSTER},
-    examine=later("distjob_etcd.doctor:examine"),
+    examine=lazy_import("distjob_etcd.doctor:examine"),
     urls={"etcd": _parse_url},
     identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
-    pending_migration=later("distjob_etcd.migration:pending"),
+    pending_migration=lazy_import("distjob_etcd.migration:pending"),
 )

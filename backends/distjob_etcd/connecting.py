@@ -11,21 +11,21 @@ import msgspec
 
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
+from distjob.backend.runtime import Runtime
 from distjob.backend.settling import FIRST
 from distjob.backend.transport import READABLE
-from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob.store import ABSENT, Guarantees
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, MEMBERS, STATUS, TXN
 from distjob_etcd.commit import Append, Commit, settle_request
-from distjob_etcd.faults import EtcdFault
+from distjob_etcd.faults import EtcdError
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.migration import migrate
 from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings
-from distjob_etcd.source import (
-    EtcdSource,
+from distjob_etcd.store_connection import (
+    EtcdStoreConnection,
     check_same_cluster,
     ensure_identity,
     ensure_namespace,
@@ -41,12 +41,12 @@ async def connected(
     settings: EtcdSettings,
     namespace: str,
     ttl: float,
-    world: World,
+    runtime: Runtime,
     _shard: int,
     *,
     identity: Identity | None = None,
-) -> EtcdSource:
-    """Connect to the cluster, check it, and return its source, which has the store operations.
+) -> EtcdStoreConnection:
+    """Connect to the cluster, check it, and return its connection, which has the store operations.
 
     A namespace of distjob 0.1.0 is migrated first. After an error, all channels that distjob
     created are closed. Each step has its own timeout, so a slow link or login that is good enough
@@ -54,10 +54,10 @@ async def connected(
 
     Raises:
         ConfigError: The settings are unusable, or etcd is too old.
-        Fault: etcd is unreachable, rejects the user, or is not the expected store.
+        StoreError: etcd is unreachable, rejects the user, or is not the expected store.
     """
     identity = identity or Identity(namespace, ttl)
-    cluster, layout = Cluster.from_settings(settings, world), Layout(namespace)
+    cluster, layout = Cluster.from_settings(settings, runtime), Layout(namespace)
     cluster.prefix = layout.prefix.decode()
     try:
         try:
@@ -91,19 +91,19 @@ async def connected(
             guarantees.shortest_ttl,
             ttl,
         )
-    return EtcdSource(cluster, layout, guarantees, identity, proxied=voters == 0)
+    return EtcdStoreConnection(cluster, layout, guarantees, identity, proxied=voters == 0)
 
 
 async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> None:
     """Log in, then check etcd's version, the namespace and the user's permissions.
 
     Creates the namespace if it is missing. ``identity`` checks the namespace's UUID, to detect a
-    wrong store. Raises `ConfigError` or `Fault`.
+    wrong store. Raises `ConfigError` or `StoreError`.
     """
     await cluster.log_in(cluster.deadline())
     try:
         check_version(await cluster.request(STATUS, rpc.StatusRequest()), cluster.name)
-    except EtcdFault as fault:
+    except EtcdError as fault:
         if not fault.failure.forbidden:  # 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 require root
             raise
     await ensure_identity(cluster, layout, identity, cluster.deadline())
@@ -123,7 +123,7 @@ def _unless_full() -> Iterator[None]:
     """Skip a check that a full etcd rejects, so that an operator can still read the store."""
     try:
         yield
-    except EtcdFault as fault:
+    except EtcdError as fault:
         if not fault.full:
             raise
 
@@ -132,7 +132,7 @@ async def _count_voters(cluster: Cluster) -> int:
     """Return the number of voting members, or 1 if the user may not list them. See `voters_of`."""
     try:
         response = await cluster.request(MEMBERS, rpc.MemberListRequest())
-    except EtcdFault as fault:
+    except EtcdError as fault:
         if not fault.failure.forbidden:
             raise
         # Releases from 3.4.42, 3.5.28 and 3.6.9 can require root. Assume the weakest guarantees.

@@ -1,7 +1,7 @@
 """The checks of ``distjob doctor`` for etcd; see `distjob.store.Backend.examine`.
 
 They query every configured member and change nothing. They need a blocking store, whose coroutines
-`now` runs synchronously.
+`run_sync` runs synchronously.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
-from distjob.backend.source import Fault
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import ALARM, AUTHENTICATE, MEMBERS, Member
 from distjob_etcd.connecting import parse_version, voters_of
-from distjob_etcd.faults import EtcdFault, Failure
-from distjob_etcd.source import EtcdSource
+from distjob_etcd.faults import EtcdError, Failure
+from distjob_etcd.store_connection import EtcdStoreConnection
 
 _DEFAULT_QUOTA = 2 * 1024**3
 """etcd's default storage quota in bytes. Releases before 3.6 do not report their quota."""
@@ -28,13 +28,13 @@ _AS_ROOT = "run doctor once with an etcd.user that has the role root"
 
 def examine(store: Any) -> Iterator[Finding]:
     """Yield findings about the members, alarms, access control and shortest TTL of the cluster."""
-    source: EtcdSource = store.verbs.source
-    cluster = source.cluster
+    store_connection: EtcdStoreConnection = store.operations.connection
+    cluster = store_connection.cluster
     yield from _check_members(cluster)
     yield from _check_cluster_size(cluster)
     yield from _check_alarms(cluster)
     yield from _check_access(cluster)
-    shortest = source.guarantees.shortest_ttl
+    shortest = store_connection.guarantees.shortest_ttl
     if shortest > _DEFAULT_MIN_TTL:
         yield warning(
             f"no session is shorter than {shortest:.0f} s: etcd raises TTLs to 1.5 times its "
@@ -49,7 +49,7 @@ def examine(store: Any) -> Iterator[Finding]:
 def _check_members(cluster: Cluster) -> Iterator[Finding]:
     unreachable = 0
     for member in cluster.members:
-        status = now(cluster.status(member, cluster.timeout))
+        status = run_sync(cluster.status(member, cluster.timeout))
         where = f"etcd at {member.name}"
         if not isinstance(status, Failure):
             yield from _check_version(member, status)
@@ -186,9 +186,9 @@ def _check_alarms(cluster: Cluster) -> Iterator[Finding]:
 def _read(cluster: Cluster, method: str, request: Any, subject: str) -> Any:
     """Return the response, or a warning that ``subject`` cannot be read."""
     try:
-        return now(cluster.request(method, request))
-    except Fault as fault:
-        if isinstance(fault, EtcdFault) and fault.failure.forbidden:
+        return run_sync(cluster.request(method, request))
+    except StoreError as fault:
+        if isinstance(fault, EtcdError) and fault.failure.forbidden:
             return warning(f"only root may read {subject}", _AS_ROOT)
         return warning(f"cannot read {subject}: {fault}")
 
@@ -206,8 +206,8 @@ def _check_access(cluster: Cluster) -> Iterator[Finding]:
         )
     dummy_login = rpc.AuthenticateRequest(name="-", password="-")  # noqa: S106
     try:
-        now(cluster.request(AUTHENTICATE, dummy_login))
-    except EtcdFault as fault:
+        run_sync(cluster.request(AUTHENTICATE, dummy_login))
+    except EtcdError as fault:
         if fault.failure.auth_off:
             yield Finding(
                 "ok" if local else "warning",

@@ -10,7 +10,7 @@ import re
 from enum import IntEnum
 from typing import Literal, NamedTuple, TypeAlias
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 
 
 class Code(IntEnum):
@@ -146,7 +146,7 @@ class Failure(NamedTuple):
 
         A quota error does not count. The Put, Txn or LeaseGrant that exceeds the quota is applied
         and then rejected. Later ones are rejected without being applied, but with the same error
-        text (see `distjob_etcd.source`).
+        text (see `distjob_etcd.store_connection`).
         """
         return self.unsent or (self.rejected and not self.quota_exceeded)
 
@@ -206,8 +206,8 @@ class Failure(NamedTuple):
         """Whether grpcio has rejected the server's certificate."""
         return "CERTIFICATE_VERIFY_FAILED" in self.text or "Hostname Verification" in self.text
 
-    def fault(self, where: str, *, change: bool, prefix: str = PREFIX) -> EtcdFault:
-        """Convert this failure to an `EtcdFault` with advice for the user.
+    def fault(self, where: str, *, change: bool, prefix: str = PREFIX) -> EtcdError:
+        """Convert this failure to an `EtcdError` with advice for the user.
 
         Args:
             where: The member's address.
@@ -238,23 +238,21 @@ class Failure(NamedTuple):
             or self.untrusted
             or (self.rejected and _advice(self.text) in (_LOGIN_ADVICE, _PERMISSION_ADVICE))
         )
-        # `made` says whether the write was applied: "no", or "unknown" if it may have been.
-        made: Applied = "unknown" if change and not self.unchanged else "no"
-        return EtcdFault(self, text, advice, made=made, permanent=permanent)
+        applied: Applied = "unknown" if change and not self.unchanged else "no"
+        return EtcdError(self, text, advice, applied=applied, permanent=permanent)
 
 
-class EtcdFault(Fault):
-    """A `Fault` that keeps the `Failure` that caused it.
+class EtcdError(StoreError):
+    """A `StoreError` that keeps the `Failure` that caused it.
 
-    ``made`` says whether a write may have been applied. ``permanent`` marks a problem that a retry
-    cannot fix, such as a wrong password.
+    ``applied`` says whether a write may have been applied. ``permanent`` marks a problem that a
+    retry cannot fix, such as a wrong password.
     """
 
     def __init__(
-        self, failure: Failure, text: str, advice: str, *, made: Applied, permanent: bool
+        self, failure: Failure, text: str, advice: str, *, applied: Applied, permanent: bool
     ) -> None:
-        # `unfit` marks a permanent error, which a retry cannot fix.
-        super().__init__(text, advice, made=made, unfit=permanent)
+        super().__init__(text, advice, applied=applied, permanent=permanent)
         self.failure, self.full = failure, failure.quota_exceeded
 
 
@@ -263,17 +261,19 @@ ENDED = Failure(Code.UNAVAILABLE, "the watch stream ended")
 NO_LEADER = Failure(Code.UNAVAILABLE, _NO_LEADER)
 
 
-def channel_closed(where: str, error: Exception) -> Fault:
+def channel_closed(where: str, error: Exception) -> StoreError:
     """Return the fault for a call on a closed channel. Nothing was sent.
 
     grpcio reports this case with a ValueError or UsageError instead of an RpcError.
     """
-    return Fault(f"etcd at {where}: the channel was closed: {error}")
+    return StoreError(f"etcd at {where}: the channel was closed: {error}")
 
 
-def watch_refused(where: str, reason: str, prefix: str) -> Fault:
+def watch_refused(where: str, reason: str, prefix: str) -> StoreError:
     """Return the fault for a watch that etcd cancelled because the user may not read the keys."""
-    return Fault(f"etcd at {where}: {reason}", _PERMISSION_ADVICE.format(prefix=prefix), unfit=True)
+    return StoreError(
+        f"etcd at {where}: {reason}", _PERMISSION_ADVICE.format(prefix=prefix), permanent=True
+    )
 
 
 def _advice(text: str) -> str:

@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator
 from distjob._util.clock import wall
 from distjob.backend.appending import appended
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
-from distjob.backend.world import World
+from distjob.backend.runtime import Runtime
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import RANGE, TXN
@@ -51,7 +51,7 @@ async def migrate(cluster: Cluster, namespace: str) -> None:
     """Migrate the namespace, or finish a migration that another client began.
 
     Raises:
-        Fault: A controller of 0.1.0 has a session, or etcd cannot be reached.
+        StoreError: A controller of 0.1.0 has a session, or etcd cannot be reached.
     """
     layout = Layout(namespace, migrated=True)
     while (stored := await _read_format(cluster, layout)).value in (LAYOUT_1, MIGRATING):
@@ -70,7 +70,7 @@ async def migrate(cluster: Cluster, namespace: str) -> None:
 
 
 async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
-    """Move the record of ``vm`` from its key in layout 1, if there is one. Raises `Fault`."""
+    """Move the record of ``vm`` from its key in layout 1, if there is one. Raises `StoreError`."""
     old_key, new_key = layout.old_key(vm), layout.vm_key(vm)
     while True:
         read = rpc.TxnRequest(
@@ -95,7 +95,7 @@ async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
 
 
 async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
-    """Return the value for a missing key ``format``, based on the other keys. Raises `Fault`.
+    """Return the value for a missing key ``format``, based on the other keys. Raises `StoreError`.
 
     Records are told apart by their values. The key ``vm/a/value`` can belong to the VM "a/value"
     in layout 1, or to the VM "a" in the current layout.
@@ -114,9 +114,11 @@ async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
     return LAYOUT_1 if has_old_keys else format_value(base)
 
 
-async def pending(settings: EtcdSettings, namespace: str, world: World) -> PendingMigration | None:
-    """Describe the pending migration, or return None. Changes nothing. Raises `Fault`."""
-    cluster, layout = Cluster.from_settings(settings, world), Layout(namespace, migrated=True)
+async def pending(
+    settings: EtcdSettings, namespace: str, runtime: Runtime
+) -> PendingMigration | None:
+    """Describe the pending migration, or return None. Changes nothing. Raises `StoreError`."""
+    cluster, layout = Cluster.from_settings(settings, runtime), Layout(namespace, migrated=True)
     cluster.prefix = layout.prefix.decode()
     try:
         await cluster.log_in(cluster.deadline())

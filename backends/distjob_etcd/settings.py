@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob.backend.sections import Mistake, host_and_port
+from distjob.backend.sections import InvalidSetting, host_and_port
 from distjob.backend.transport import CaFile, CertFile, KeyFile, Private, Word, check_tls_keys
 from distjob.store import Guarantees
 
@@ -105,15 +105,15 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             host_and_port(name, None, "endpoints")
         if any(endpoint.startswith("https://") != self.secure for endpoint in self.endpoints):
             problem = "must all begin with https:// or none, or tokens would be sent unencrypted"
-            raise Mistake("endpoints", problem)
+            raise InvalidSetting("endpoints", problem)
         tls_hint = "all etcd.endpoints must begin with https://"
         check_tls_keys(self, "etcd", tls=self.secure, how=tls_hint)
         if self.server_name and not self.secure:
-            raise Mistake("server_name", f"requires TLS: {tls_hint}")
+            raise InvalidSetting("server_name", f"requires TLS: {tls_hint}")
         if self.cert_file and not self.key_file:
-            raise Mistake("cert_file", "requires etcd.key_file: set both or none")
+            raise InvalidSetting("cert_file", "requires etcd.key_file: set both or none")
         if self.password and not self.user:
-            raise Mistake("password", "requires etcd.user: set both or none")
+            raise InvalidSetting("password", "requires etcd.user: set both or none")
 
 
 class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -13,7 +13,8 @@ that history, as after a restore, `Watches.begin` tells its caller.
 client chooses, and none answers a progress request: those of 3.4 crash on it. So watches get the
 ids that the proxy would assign, and the ping is a request that the proxy and etcd both reject.
 
-This module does no I/O and is not thread-safe. `distjob_etcd.feed` locks it and sends its requests.
+This module does no I/O and is not thread-safe. `distjob_etcd.subscription` locks it and sends its
+requests.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from distjob.backend.source import EVERYBODY
+from distjob.backend.connection import EVERYBODY
 from distjob.store import Ended, Event, Missed
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.layout import Layout

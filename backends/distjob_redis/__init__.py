@@ -1,7 +1,7 @@
 """The distjob backend for Redis or Valkey 6.2 or later: ``pip install distjob-vm[redis]``.
 
 It supports a standalone server, a primary behind sentinels, and a cluster. Start reading at
-source.py, which implements the store operations; layout.py describes the keys.
+store_connection.py, which implements the store operations; layout.py describes the keys.
 
 Each shard (one server, or one hash slot of a cluster) has its own session, so shards fail
 independently.
@@ -15,7 +15,7 @@ primary's clock is not behind the old primary's by more than the duration of the
 
 from __future__ import annotations
 
-from distjob.backend.sections import check_timeout, later
+from distjob.backend.sections import check_timeout, lazy_import
 from distjob.store import Backend
 from distjob_redis.settings import (
     GUARANTEES,
@@ -31,12 +31,12 @@ __all__ = ["ClusterSettings", "RedisRecipe", "RedisSettings", "SentinelSettings"
 backend = Backend(
     settings=RedisSettings,
     check=check_timeout,
-    source=later("distjob_redis.connecting:open_source"),  # `later` imports on first use
+    source=lazy_import("distjob_redis.connecting:open_connection"),
     shards=lambda settings: settings.cluster.shards if settings.cluster else 1,
     extra="redis",
     promises=GUARANTEES,
-    examine=later("distjob_redis.doctor:examine"),
+    examine=lazy_import("distjob_redis.doctor:examine"),
     urls=dict.fromkeys(("redis", "rediss", "unix"), lambda url: {"url": url}),
     identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
-    pending_migration=later("distjob_redis.connecting:pending_migration"),
+    pending_migration=lazy_import("distjob_redis.connecting:pending_migration"),
 )

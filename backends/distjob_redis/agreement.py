@@ -17,9 +17,9 @@ from collections.abc import Mapping
 
 from redis.exceptions import ResponseError
 
+from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
-from distjob.backend.source import Fault
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Execute, Router, Server, raise_on_fault
 from distjob_redis.faults import Address, as_redirect
@@ -49,7 +49,7 @@ class Agreement:
         """Whether VMs are assigned to shards as in 0.1.0; None until a format is accepted."""
 
     async def check_connection(self, address: Address, execute: Execute) -> None:
-        """Check the identity on a new connection, before anything else uses it. Raises `Fault`."""
+        """Check the identity on a new connection, before its first use. Raises `StoreError`."""
         if not self._identity.value:
             return  # `establish` follows, after the server itself has been checked
         key, proposal = self.layout.identity, self._identity.proposal()
@@ -71,7 +71,7 @@ class Agreement:
     async def verify(self, router: Router) -> None:
         """Check that the shard still has both keys, and call `establish` if one is missing.
 
-        Data can be lost without a new connection, by FLUSHALL for example. Raises `Fault`.
+        Data can be lost without a new connection, by FLUSHALL for example. Raises `StoreError`.
         """
         reads = [("GET", self.layout.identity), ("GET", self.layout.format)]
         identity, stored_format = raise_on_fault(await router.exchange(reads))
@@ -82,8 +82,8 @@ class Agreement:
             await router.servers()  # slots may have moved since the client connected
             await self.establish(router, {})
 
-    async def establish(self, router: Router, down: dict[Server, Fault]) -> None:
-        """Check both keys, and write those that are missing. Raises `Fault`.
+    async def establish(self, router: Router, down: dict[Server, StoreError]) -> None:
+        """Check both keys, and write those that are missing. Raises `StoreError`.
 
         ``down`` holds the nodes that have just failed. They are not waited for again. The
         identity's *proposal* is the UUID to write; it is empty if this client may not write one.
@@ -128,7 +128,7 @@ class Agreement:
             identity.check(found, where)
 
     async def _sync_shards(
-        self, router: ClusterRouter, proposal: str, down: dict[Server, Fault]
+        self, router: ClusterRouter, proposal: str, down: dict[Server, StoreError]
     ) -> tuple[bytes, str]:
         """Compare with all shards that answer, and copy the keys to those that lack them.
 
@@ -170,8 +170,8 @@ class Agreement:
         await router.scatter(writes, down)
         return formats[0], proposal
 
-    async def _missing_format(self, router: Router, down: dict[Server, Fault]) -> bytes:
-        """Return the format to write into a namespace that has none. Raises `Fault`.
+    async def _missing_format(self, router: Router, down: dict[Server, StoreError]) -> bytes:
+        """Return the format to write into a namespace that has none. Raises `StoreError`.
 
         Data of 0.1.0 gets its old format back, so that it is migrated as usual. A client that has
         accepted a format before knows that no migration is due.
@@ -190,7 +190,7 @@ class Agreement:
         return b"%d shards=%d wake=%s%s" % (number, self._shards, wake, placement)
 
     def _check_format(self, found: bytes | None, router: Router) -> None:
-        """Raise `Fault` if this client cannot share a namespace of that format.
+        """Raise `StoreError` if this client cannot share a namespace of that format.
 
         The fault is `OldLayout` if the client can share the namespace after a migration.
         """
@@ -201,15 +201,15 @@ class Agreement:
         self._check_placement(found, router)
 
     def _check_placement(self, found: bytes, router: Router) -> None:
-        """Adopt the VM-to-shard hash of the first format seen; raise `Fault` if it changes."""
+        """Adopt the VM-to-shard hash of the first format seen; raise `StoreError` if it changes."""
         crc32 = found.endswith(CRC32_PLACEMENT)
         if self.crc32_placement not in (None, crc32):
             text = f"Redis at {router.name}: this namespace now assigns VMs to other shards"
-            raise Fault(text, "it was recreated; restart this controller", unfit=True)
+            raise StoreError(text, "it was recreated; restart this controller", permanent=True)
         self.crc32_placement = crc32
 
     def _check_settings(self, found: bytes, router: Router) -> None:
-        """Raise `Fault` if the format, once migrated, does not match this client's settings."""
+        """Raise `StoreError` if the format, once migrated, does not match the settings."""
         expected = self._format().removesuffix(CRC32_PLACEMENT)
         current = (migrated_format(found) or found).removesuffix(CRC32_PLACEMENT)
         if current == expected:
@@ -230,7 +230,7 @@ class Agreement:
             problem = f"needs version {SPUBLISH_VERSION[0]} on every node"
         else:
             return
-        raise Fault(f"Redis at {router.name}: this namespace {problem}", unfit=True)
+        raise StoreError(f"Redis at {router.name}: this namespace {problem}", permanent=True)
 
 
 def _set_and_get(key: bytes, value: bytes | str, *, overwrite: bool = False) -> list[Command]:

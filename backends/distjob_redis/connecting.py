@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
+from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout, PendingMigration
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
 from distjob.store import ABSENT
 from distjob_redis.agreement import SPUBLISH_VERSION, Agreement
@@ -36,15 +36,15 @@ from distjob_redis.safety import (
     exposure_problem,
 )
 from distjob_redis.settings import GUARANTEES, RedisSettings
-from distjob_redis.source import RedisSource
+from distjob_redis.store_connection import RedisStoreConnection
 
 log = logging.getLogger("distjob.redis")
 
 MIN_VERSION = (6, 2)
 
 
-class VerifiedSource(RedisSource):
-    """A source that checks the namespace's format and identity (its UUID) for every new session.
+class VerifiedStoreConnection(RedisStoreConnection):
+    """A connection that checks the namespace's format and identity for every new session.
 
     A store that loses its data loses all sessions, so every client notices the loss here.
     """
@@ -55,30 +55,30 @@ class VerifiedSource(RedisSource):
         session = await super().open(ttl, owner)
         try:
             await self.agreement.verify(self.router)  # after opening, so no data loss is missed
-        except Fault:
-            with contextlib.suppress(Fault):  # otherwise it expires
+        except StoreError:
+            with contextlib.suppress(StoreError):  # otherwise it expires
                 await self.end(session)
             raise
         return session
 
 
-async def open_source(
+async def open_connection(
     settings: RedisSettings,
     namespace: str,
     ttl: float,
-    world: World,
+    runtime: Runtime,
     shard: int,
     *,
     identity: Identity | None = None,
-) -> RedisSource:
-    """Connect to one shard and return its source.
+) -> RedisStoreConnection:
+    """Connect to one shard and return its store connection.
 
-    Raises `ConfigError` or `Fault`, after closing all connections.
+    Raises `ConfigError` or `StoreError`, after closing all connections.
     """
     identity = identity or Identity(namespace, ttl)
     agreement = Agreement(settings, namespace, shard, identity)
-    layout, factory = agreement.layout, ServerFactory(settings, world, agreement.check_connection)
-    down: dict[Server, Fault] = {}
+    layout, factory = agreement.layout, ServerFactory(settings, runtime, agreement.check_connection)
+    down: dict[Server, StoreError] = {}
     router = _create_router(settings, factory, layout)
     try:
         with factory.starting():
@@ -98,21 +98,21 @@ async def open_source(
                 pauses=settings.failover_pause,
                 placement="crc32" if agreement.crc32_placement else "rendezvous",
             )
-            source = VerifiedSource(router, layout, guarantees, world, ttl)
-            source.agreement = agreement
-            await _test_commands(router, layout, source.name)
-            await source.register()
+            store_connection = VerifiedStoreConnection(router, layout, guarantees, runtime, ttl)
+            store_connection.agreement = agreement
+            await _test_commands(router, layout, store_connection.name)
+            await store_connection.register()
     except BaseException:
         await router.close()
         raise
-    return source
+    return store_connection
 
 
 async def pending_migration(
-    settings: RedisSettings, namespace: str, world: World
+    settings: RedisSettings, namespace: str, runtime: Runtime
 ) -> PendingMigration | None:
-    """Return what has to be migrated, without changing anything. Raises `Fault`."""
-    factory = ServerFactory(settings, world)
+    """Return what has to be migrated, without changing anything. Raises `StoreError`."""
+    factory = ServerFactory(settings, runtime)
     router = _create_router(settings, factory, Layout(namespace))
     try:
         shards = settings.cluster.shards if settings.cluster else 1
@@ -136,10 +136,10 @@ def _create_router(settings: RedisSettings, factory: ServerFactory, layout: Layo
     return factory.single()
 
 
-async def _check_servers(router: Router, down: dict[Server, Fault]) -> list[Mapping[str, Any]]:
+async def _check_servers(router: Router, down: dict[Server, StoreError]) -> list[Mapping[str, Any]]:
     """Read and check each server's INFO. Cluster nodes that fail are added to ``down``."""
     infos: list[Mapping[str, Any]] = []
-    failure: Fault | None = None
+    failure: StoreError | None = None
     servers = await router.servers()
     for server in (*servers, *router.sentinels) if isinstance(router, SentinelRouter) else servers:
         if credentials_of(server.client) and (exposure := exposure_problem(server.client)):
@@ -148,10 +148,10 @@ async def _check_servers(router: Router, down: dict[Server, Fault]) -> list[Mapp
         try:
             info = await server.info("*append*")
             if router.kind != "single" and info.get("role") != "master":  # a fail-over has begun
-                raise Fault(f"Redis at {server.name} has just become a replica")
+                raise StoreError(f"Redis at {server.name} has just become a replica")
             check_server(info, server.name, cluster=router.kind == "cluster")
             infos.append(info)
-        except Fault as fault:
+        except StoreError as fault:
             failure = down[server] = fault
             if router.kind == "cluster":
                 log.warning("%s: any shards on this node are unavailable until it is back", fault)
@@ -197,9 +197,9 @@ async def _test_commands(router: Router, layout: Layout, name: str) -> None:
     replies = await router.exchange(commands, is_write=True)
     for command, reply in zip(commands, replies, strict=True):
         # A full server refuses the SET, but only after it has checked the permission.
-        if isinstance(reply, Fault) and reply.why is not FaultKind.FULL:
+        if isinstance(reply, StoreError) and reply.why is not FaultKind.FULL:
             text = f"{reply.text} (while testing {command[0]})"
-            raise Fault(text, reply.advice, why=reply.why, unfit=reply.unfit)
+            raise StoreError(text, reply.advice, why=reply.why, permanent=reply.permanent)
 
 
 def check_server(info: Mapping[str, Any], name: str, *, cluster: bool = False) -> None:

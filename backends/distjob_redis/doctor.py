@@ -1,8 +1,8 @@
 """The Redis checks of ``distjob doctor``; see `distjob.store.Backend.examine`.
 
 The checks query every server and sentinel as the store's own user, and change nothing. They need a
-blocking store, whose coroutines `now` runs synchronously. Problems that already prevent connecting
-are not checked again.
+blocking store, whose coroutines `run_sync` runs synchronously. Problems that already prevent
+connecting are not checked again.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from distjob._util.clock import wall
+from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
-from distjob.backend.source import Fault
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Router, Server
@@ -37,14 +37,14 @@ _CONFIG_PATTERNS = ("*append*", "cluster-require-full-coverage", "cluster-node-t
 
 def examine(store: Any) -> Iterator[Finding]:
     """Yield the findings for all servers and sentinels of ``store``."""
-    router: Router = store.verbs.source.router
-    ttl: float = store.verbs.source.ttl
-    for server in now(router.servers()):
+    router: Router = store.operations.connection.router
+    ttl: float = store.operations.connection.ttl
+    for server in run_sync(router.servers()):
         name = f"Redis at {server.name}"
         try:
-            info = now(server.info(*_CONFIG_PATTERNS))
+            info = run_sync(server.info(*_CONFIG_PATTERNS))
             offset = _clock_offset(server)
-        except Fault as error:
+        except StoreError as error:
             yield danger(str(error), "start the server, or remove it from the deployment")
             continue
         yield from _check_version(name, info)
@@ -156,8 +156,8 @@ def _check_load_balancer(name: str, server: Server) -> Iterator[Finding]:
     try:
         for _ in range(_PROBE_CONNECTIONS):
             server.drop_connections()
-            found.add(now(server.info()).get("run_id"))
-    except Fault as error:
+            found.add(run_sync(server.info()).get("run_id"))
+    except StoreError as error:
         yield danger(str(error), "check that every server behind this address is reachable")
     if len(found) > 1:
         yield danger(
@@ -202,8 +202,8 @@ def _check_sentinels(router: SentinelRouter, ttl: float) -> Iterator[Finding]:
     for server in router.sentinels:
         name = f"the sentinel at {server.name}"
         try:
-            state = now(router.state(server))
-        except Fault as error:
+            state = run_sync(router.state(server))
+        except StoreError as error:
             yield warning(f"{name} does not answer: {error}", "start it")
             continue
         known = int(state["num-other-sentinels"]) + 1
@@ -224,7 +224,7 @@ def _check_sentinels(router: SentinelRouter, ttl: float) -> Iterator[Finding]:
 
 
 def _check_cluster(router: ClusterRouter) -> Iterator[Finding]:
-    servers = now(router.servers())
+    servers = run_sync(router.servers())
     if len(servers) < 3:
         yield warning(
             f"the cluster has {len(servers)} primaries: a fail-over needs at least three",
@@ -232,8 +232,8 @@ def _check_cluster(router: ClusterRouter) -> Iterator[Finding]:
         )
     for server in servers:
         try:
-            cluster_info = now(server.execute("CLUSTER", "INFO"))
-        except Fault:
+            cluster_info = run_sync(server.execute("CLUSTER", "INFO"))
+        except StoreError:
             continue  # reported already, or the ACL user lacks the permission
         if b"cluster_state:ok" not in cluster_info:
             problem = f"Redis at {server.name} reports that the cluster is down"
@@ -243,5 +243,5 @@ def _check_cluster(router: ClusterRouter) -> Iterator[Finding]:
 def _clock_offset(server: Server) -> float:
     """Return the seconds by which the server's clock is ahead of this host's."""
     before = wall()
-    seconds, micros = now(server.execute("TIME"))
+    seconds, micros = run_sync(server.execute("TIME"))
     return int(seconds) + int(micros) / 1e6 - (before + wall()) / 2

@@ -15,8 +15,8 @@ import re
 from typing import Any
 
 from distjob._util.deadline import left
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import Runtime
 from distjob_redis.client.server import Command, Router, parse_info
 from distjob_redis.faults import FaultKind
 from distjob_redis.layout import PAUSE_REASON, REGISTER
@@ -36,10 +36,10 @@ class Epoch:
     With ``enforced`` false the client still registers its TTL for the others, but never waits.
     """
 
-    def __init__(self, router: Router, key: bytes, world: World, *, enforced: bool) -> None:
+    def __init__(self, router: Router, key: bytes, runtime: Runtime, *, enforced: bool) -> None:
         self._router = router
         self._key = key
-        self._world = world
+        self._runtime = runtime
         self._enforced = enforced
         self._seen = 0, 0
         """The start of the epoch and the longest TTL in use, in microseconds, as last seen."""
@@ -56,13 +56,13 @@ class Epoch:
         Otherwise the pause of grants after a fail-over could be shorter than its leases.
 
         Raises:
-            Fault: The server refused the script, or the replicas did not confirm the TTL.
+            StoreError: The server refused the script, or the replicas did not confirm the TTL.
         """
         try:
             reply = await self._router.finish_script(
                 REGISTER, self.register_command(ttl)[2:], reply
             )
-        except Fault as fault:
+        except StoreError as fault:
             if self._enforced or fault.why is not FaultKind.NO_EPOCH:
                 raise
             return 0  # no client of this server can use the pause, so none needs the TTL
@@ -86,49 +86,54 @@ class Epoch:
             replicas: How many must confirm it; see epoch.lua. All connected ones must as well.
 
         Raises:
-            Fault: The write was made, but a fail-over may lose it.
+            StoreError: The write was made, but a fail-over may lose it.
         """
         if not replicas:
             return
         try:
             await self._wait_for_replicas(replication_id, replicas)
-        except Fault as fault:
+        except StoreError as fault:
             text = f"a write that must survive a fail-over was not confirmed: {fault.text}"
-            # made="unknown": the write may have been applied.
-            raise Fault(text, "check INFO replication", made="unknown") from fault.__cause__
+            raise StoreError(text, "check INFO replication", applied="unknown") from fault.__cause__
 
     async def _wait_for_replicas(self, replication_id: bytes, replicas: int) -> None:
-        """Return once the replicas have caught up. Raises `Fault` if one is missing or too slow.
+        """Wait for the replicas to catch up. Raises `StoreError` if one is missing or too slow.
 
         The offsets in INFO decide. WAIT only makes the replicas report at once instead of once per
         second, so an ACL user without WAIT is slower but just as safe.
         """
         server = await self._router.server()
-        deadline = self._world.monotonic() + left(server.timeout) - 2 * POLL_INTERVAL
+        deadline = self._runtime.monotonic() + left(server.timeout) - 2 * POLL_INTERVAL
         target, offsets = self._offsets(
             await self._router.execute("INFO", "replication"), replication_id
         )
         required = list(offsets)
         if len(required) < replicas:
             missing = f"{replicas - len(required)} of {replicas} replicas"
-            raise Fault(f"{server.name} has recently lost {missing}; one may have been promoted")
+            raise StoreError(
+                f"{server.name} has recently lost {missing}; one may have been promoted"
+            )
         first = True
         while behind := sum(offsets.get(replica, -1) < target for replica in required):
             if not first:
-                if self._world.monotonic() >= deadline:
-                    raise Fault(f"{behind} of {len(required)} replicas of {server.name} lag behind")
-                await self._world.answered(lambda _: None, POLL_INTERVAL)  # a plain sleep
+                if self._runtime.monotonic() >= deadline:
+                    raise StoreError(
+                        f"{behind} of {len(required)} replicas of {server.name} lag behind"
+                    )
+                await self._runtime.answered(lambda _: None, POLL_INTERVAL)  # a plain sleep
             first = False
             # WAIT covers only the writes of its own connection, hence the empty APPEND.
             wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)
             *_, info = await self._router.exchange([*wait, ("INFO", "replication")])
             _, offsets = self._offsets(info, replication_id)
 
-    def _offsets(self, info: bytes | Fault, replication_id: bytes) -> tuple[int, dict[bytes, int]]:
-        """Return the primary's offset and those of its replicas from INFO. Raises `Fault`."""
-        if isinstance(info, Fault):
+    def _offsets(
+        self, info: bytes | StoreError, replication_id: bytes
+    ) -> tuple[int, dict[bytes, int]]:
+        """Return the primary's offset and those of its replicas from INFO. Raises `StoreError`."""
+        if isinstance(info, StoreError):
             raise info
         if b"master_replid:" + replication_id not in info or b"role:master" not in info:
-            raise Fault(f"Redis at {self._router.name} has restarted or failed over")
+            raise StoreError(f"Redis at {self._router.name} has restarted or failed over")
         replicas = {replica: int(offset) for replica, offset in _REPLICA.findall(info)}
         return parse_info(info)["master_repl_offset"], replicas

@@ -1,8 +1,8 @@
-"""Conversion of redis-py's errors to `Fault`.
+"""Conversion of redis-py's errors to `StoreError`.
 
-A fault says whether a write may have been executed (``made``), whether the setup is wrong so that a
-retry cannot help (``unfit``), and what the operator should do. Its ``why`` tells the backend how to
-react, for example to rediscover the primary.
+A fault says whether a write may have been executed (``applied``), whether the setup is wrong so
+that a retry cannot help (``permanent``), and what the operator should do. Its ``why`` tells the
+backend how to react, for example to rediscover the primary.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from redis.exceptions import (
 )
 from redis.exceptions import TimeoutError as RedisTimeout
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob.backend.tls import TlsDiagnosis
 
 Address: TypeAlias = tuple[str, int]
 
 
 class FaultKind(Enum):
-    """The kinds of fault that the backend handles itself; stored in ``Fault.why``."""
+    """The kinds of fault that the backend handles itself; stored in ``StoreError.why``."""
 
     LOST = auto()
     """The server did not respond, or is no longer the primary."""
@@ -64,7 +64,7 @@ class _ErrorRule(NamedTuple):
     pattern: str
     advice: str
     why: FaultKind | None = None
-    unfit: bool = False
+    permanent: bool = False
 
 
 _MAX_CLIENTS_ADVICE = "raise the server's maxclients, or close other clients"
@@ -73,12 +73,12 @@ _ERROR_RULES = (
         "AuthenticationError|NOAUTH|WRONGPASS|without any password configured",
         "authentication failed: set the user and password in redis.url, or in redis.user and "
         "redis.password; for sentinels, in redis.sentinel",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "NoPermissionError|ACL failure|can't run this command",
         "the ACL user lacks a permission: grant the permissions in deploy/redis/users.acl",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "ReadOnlyError|READONLY",
@@ -93,7 +93,7 @@ _ERROR_RULES = (
         "a fail-over cannot be detected: use another server, or set redis.failover_pause to false "
         "and use guards",
         FaultKind.NO_EPOCH,
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "BusyLoadingError|LOADING", "the server is loading its data: retry later", FaultKind.LOST
@@ -106,28 +106,28 @@ _ERROR_RULES = (
     _ErrorRule(
         "cluster support disabled",
         "the server is not a node of a cluster: use redis.url instead of redis.cluster",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "unknown command 'SENTINEL'",
         "the server is not a sentinel: redis.sentinel.hosts must list sentinels, not data servers",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "(?i)unknown (redis |sub)?command",
         "the server lacks a command: remove its rename-command line, or use a server that has "
         "all commands in deploy/redis/users.acl",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "DENIED .* protected mode",
         "set a password on the server, and in redis.password",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "SELECT is not allowed in cluster mode",
         "the server is a node of a Redis Cluster: list it in redis.cluster.hosts",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule("BUSY ", "another client's script blocks the server: wait, or run SCRIPT KILL"),
     _ErrorRule("max number of clients", _MAX_CLIENTS_ADVICE, FaultKind.LOST),
@@ -135,13 +135,13 @@ _ERROR_RULES = (
         "DB index is out of range",
         "the server has no database of that number: use one below its `databases` setting "
         "(default 16) in redis.url (redis://host:port/number) or redis.db",
-        unfit=True,
+        permanent=True,
     ),
     _ErrorRule(
         "No such master with that name",
         "no sentinel knows a primary of this name: set redis.sentinel.name to the name in the "
         "sentinels' configuration (sentinel monitor NAME)",
-        unfit=True,
+        permanent=True,
     ),
 )
 _WRONG_PROTOCOL_ADVICE = (
@@ -178,8 +178,8 @@ def to_fault(
     is_write: bool = False,
     host: str = "localhost",
     tls: bool = False,
-) -> Fault:
-    """Convert an error from redis-py or the socket to a `Fault`.
+) -> StoreError:
+    """Convert an error from redis-py or the socket to a `StoreError`.
 
     Args:
         error: The exception.
@@ -192,27 +192,29 @@ def to_fault(
         error.args = (str(error)[:end],)  # the arguments of a renamed AUTH include the password
     text = f"Redis at {name}: {error}"
     if isinstance(error, NoScriptError):
-        return Fault(text, why=FaultKind.NO_SCRIPT)
+        return StoreError(text, why=FaultKind.NO_SCRIPT)
     if redirect := as_redirect(error):
         to = redirect.host or host, redirect.port
-        return Fault(text, why=Redirection(to, isinstance(redirect, MovedError), redirect.slot_id))
+        return StoreError(
+            text, why=Redirection(to, isinstance(redirect, MovedError), redirect.slot_id)
+        )
     is_error_reply = isinstance(error, ResponseError)
     # Match the text of error replies only: a connection error may contain any host name.
     searched = f"{type(error).__name__} {error if is_error_reply else ''}"
     for rule in _ERROR_RULES:
         if re.search(rule.pattern, searched):
-            fault = Fault(text, rule.advice, why=rule.why, unfit=rule.unfit)
+            fault = StoreError(text, rule.advice, why=rule.why, permanent=rule.permanent)
             fault.full = rule.why is FaultKind.FULL
             return fault
     applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
     if is_error_reply:
         # A proxy may send it for a command that it has forwarded, and a script after a write.
-        return Fault(text, "the server rejected a command", made=applied)
+        return StoreError(text, "the server rejected a command", applied=applied)
     if cause := TLS.explain(_socket_error(error)):
-        text, advice, unfit = f"Redis at {name}: {cause.text}", cause.advice, cause.permanent
+        text, advice, permanent = f"Redis at {name}: {cause.text}", cause.advice, cause.permanent
     else:
-        advice, unfit = _explain_connection_error(error, tls=tls)
-    return Fault(text, advice, why=FaultKind.LOST, made=applied, unfit=unfit)
+        advice, permanent = _explain_connection_error(error, tls=tls)
+    return StoreError(text, advice, why=FaultKind.LOST, applied=applied, permanent=permanent)
 
 
 def as_redirect(error: Exception) -> AskError | None:

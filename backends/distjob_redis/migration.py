@@ -17,8 +17,8 @@ from __future__ import annotations
 import math
 import zlib
 
+from distjob.backend.connection import StoreError
 from distjob.backend.migration import PendingMigration
-from distjob.backend.source import Fault
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Router, Server, raise_on_fault
 from distjob_redis.layout import FORMAT, Layout, ttl_of
@@ -41,14 +41,15 @@ def migrated_format(stored: bytes | None) -> bytes | None:
 
 
 async def has_lost_old_format(
-    router: Router, namespace: str, shards: int, down: dict[Server, Fault]
+    router: Router, namespace: str, shards: int, down: dict[Server, StoreError]
 ) -> bool:
     """Return whether the namespace has no format, but records or sessions of 0.1.0 only.
 
     ``shards`` is this client's setting. ``down`` holds cluster nodes that are not waited for.
 
     Raises:
-        Fault: The data does not show in which shard a VM belongs, or a server cannot be reached.
+        StoreError: The data does not show in which shard a VM belongs, or a server cannot be
+            reached.
     """
     root = Layout(namespace)
     numbers = range(MAX_SHARDS) if isinstance(router, ClusterRouter) else ()
@@ -94,11 +95,11 @@ async def has_lost_old_format(
     if await router.execute("GET", root.format) is not None:
         return False  # another client has migrated during the scan, and wrote the newer data
     text = f"this namespace has lost its format key, and holds data of distjob 0.1.0 {problem}"
-    raise Fault(f"Redis at {router.name}: {text}", advice, unfit=True)
+    raise StoreError(f"Redis at {router.name}: {text}", advice, permanent=True)
 
 
 async def find_pending(router: Router, namespace: str, shards: int) -> PendingMigration | None:
-    """Return what has to be migrated, without changing anything. Raises `Fault`.
+    """Return what has to be migrated, without changing anything. Raises `StoreError`.
 
     ``shards`` is this client's setting. It is used only if the namespace has lost its format.
     """
@@ -110,7 +111,7 @@ async def find_pending(router: Router, namespace: str, shards: int) -> PendingMi
 
 
 async def _inspect(router: Router, namespace: str, *, sharded: bool) -> PendingMigration:
-    """Count the records, and find the sessions of 0.1.0. Raises `Fault`."""
+    """Count the records, and find the sessions of 0.1.0. Raises `StoreError`."""
     prefix = Layout(namespace).prefix
     if sharded:
         prefix = prefix.removesuffix(b"}:") + b":*}:"
@@ -131,7 +132,7 @@ async def migrate(router: Router, namespace: str) -> None:
     """Migrate the namespace, unless another client has done so.
 
     Raises:
-        Fault: A controller of 0.1.0 has a session, or a server cannot be reached.
+        StoreError: A controller of 0.1.0 has a session, or a server cannot be reached.
     """
     key = Layout(namespace).format
     new_format = migrated_format(await router.execute("GET", key))

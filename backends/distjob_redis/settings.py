@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob.backend.sections import Mistake, host_and_port
+from distjob.backend.sections import InvalidSetting, host_and_port
 from distjob.backend.transport import (
     TLS_FILES,
     CaFile,
@@ -68,7 +68,7 @@ class SentinelSettings(Private, frozen=True, kw_only=True):
         for host in self.hosts:
             parse_address(host, 26379)
         if self.user and not self.password:
-            raise Mistake("user", "requires a password")
+            raise InvalidSetting("user", "requires a password")
 
 
 class ClusterSettings(Private, frozen=True, kw_only=True):
@@ -173,12 +173,14 @@ class RedisSettings(Private, frozen=True, kw_only=True):
                         "applies only to sentinel or cluster; with url, put it in the URL "
                         "(rediss://host:port/number)"
                     )
-                    raise Mistake(name, requirement)
+                    raise InvalidSetting(name, requirement)
         if self.cluster is not None and self.db:
-            raise Mistake("db", "cannot be set for a cluster, which has only database 0: remove it")
+            raise InvalidSetting(
+                "db", "cannot be set for a cluster, which has only database 0: remove it"
+            )
         url = connection_of(self)
         if self.user and not url.password:
-            raise Mistake("user", "requires a password")
+            raise InvalidSetting("user", "requires a password")
         how = "begin redis.url with rediss://, or set redis.tls to true"
         check_tls_keys(url, "redis", tls=url.tls, how=how)
 
@@ -213,19 +215,22 @@ def connection_of(settings: RedisSettings) -> Url:
     With sentinels or a cluster, all but the address applies to each data server.
 
     Raises:
-        Mistake: The URL is invalid, or it and a key have different values for the same thing.
+        InvalidSetting: The URL is invalid, or it and a key have different values for the same
+            thing.
     """
     url = parse_url(settings.url)
     keys = ("user", "password", "db", "tls", *TLS_FILES)
     given = {key: value for key in keys if (value := getattr(settings, key))}
     for key, value in given.items():
         if getattr(url, key) and getattr(url, key) != value:
-            raise Mistake(key, "is also in redis.url, with another value: remove one of them")
+            raise InvalidSetting(
+                key, "is also in redis.url, with another value: remove one of them"
+            )
     return msgspec.structs.replace(url, **given)
 
 
 def parse_address(host: str, port: int) -> tuple[str, int]:
-    """Split an item of ``hosts`` into host and port; ``port`` is the default. Raises `Mistake`."""
+    """Split an item of ``hosts``; ``port`` is the default port. Raises `InvalidSetting`."""
     return host_and_port(host, port, "hosts")
 
 

@@ -16,7 +16,7 @@ from urllib.parse import unquote
 import msgspec
 
 from distjob._util.text import suggestion
-from distjob.backend.sections import Mistake, host_and_port
+from distjob.backend.sections import InvalidSetting, host_and_port
 
 MAX_DB = 65535
 _MAX_SOCKET_PATH = 107
@@ -91,7 +91,7 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_url(url: str) -> Url:
-    """Parse a Redis URL. Raises `Mistake` if it is invalid."""
+    """Parse a Redis URL. Raises `InvalidSetting` if it is invalid."""
     found = _PARTS.fullmatch(url)
     if found is None:
         raise _invalid_url(
@@ -123,7 +123,7 @@ def parse_url(url: str) -> Url:
 
 
 def _parse_tls(scheme: str, options: Mapping[str, str]) -> dict[str, Any]:
-    """Return the TLS fields of a `Url`. Raises `Mistake` for an option that turns off a check."""
+    """Return the TLS fields of a `Url`. Raises `InvalidSetting` if a check is turned off."""
     tls = scheme == "rediss"
     if flag := options.get("ssl"):
         tls = flag.lower() not in _FALSE
@@ -150,8 +150,8 @@ def _parse_tls(scheme: str, options: Mapping[str, str]) -> dict[str, Any]:
     return {"tls": True, "tls_options": passed_on, **files}
 
 
-def _invalid_url(requirement: str) -> Mistake:
-    return Mistake("url", requirement)
+def _invalid_url(requirement: str) -> InvalidSetting:
+    return InvalidSetting("url", requirement)
 
 
 def _parse_host_port(host_port: str) -> tuple[str, int]:
@@ -187,7 +187,7 @@ def _parse_db(text: str, where: str) -> int:
 
 
 def _parse_options(query: str) -> dict[str, str]:
-    """Parse the query string. Raises `Mistake` for an unknown or repeated option."""
+    """Parse the query string. Raises `InvalidSetting` for an unknown or repeated option."""
     found: dict[str, str] = {}
     for option in filter(None, query.split("&")):
         name, _, value = option.partition("=")

@@ -1,14 +1,14 @@
 """The SQLite backend: one file for the controllers of one host, with no server to install or run.
 
 Start with ``source.py``, which implements the store's operations. ``database.py`` has the tables,
-and ``feed.py`` and ``notify.py`` deliver wake-ups (notices that a VM's record has changed).
+and ``subscription.py`` and ``notify.py`` deliver wake-ups (notices that a VM's record has changed).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from distjob.backend.sections import Mistake, later, url_parts
+from distjob.backend.sections import InvalidSetting, lazy_import, url_parts
 from distjob.store import Backend
 from distjob_sqlite.paths import explain_path, resolve_path
 from distjob_sqlite.settings import FILE, SqliteSettings
@@ -24,17 +24,17 @@ def _section_from_url(url: str) -> Mapping[str, str]:
     expected = "sqlite:///var/lib/distjob/jobs.db: an absolute path, as in file:///"
     parts = url_parts(url, expected)
     if parts.hosts or parts.login or len(parts.path) < 2:
-        raise Mistake("", f"must be {expected}")
+        raise InvalidSetting("", f"must be {expected}")
     return {"path": f"/{parts.path.lstrip('/')}"}
 
 
 backend = Backend(
     settings=SqliteSettings,
-    source=later("distjob_sqlite.connecting:open_source"),  # `later` imports on first use
+    source=lazy_import("distjob_sqlite.connecting:open_connection"),
     promises={"file": FILE},
     where=_describe_location,
-    examine=later("distjob_sqlite.doctor:examine"),
+    examine=lazy_import("distjob_sqlite.doctor:examine"),
     urls={"sqlite": _section_from_url},
     identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
-    pending_migration=later("distjob_sqlite.migration:pending"),
+    pending_migration=lazy_import("distjob_sqlite.migration:pending"),
 )

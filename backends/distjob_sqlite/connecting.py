@@ -1,6 +1,7 @@
-"""Open the SQLite file, creating it if necessary, and build the source and its feed.
+"""Open the SQLite file, creating it if necessary, and build the connection and its subscription.
 
-The source has the store operations. The feed receives the notices that a VM's record has changed.
+The store connection has the store operations. The subscription receives the notices that a VM's
+record has changed.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ from functools import partial
 from pathlib import Path
 
 from distjob.backend.identity import Identity
-from distjob.backend.world import World
+from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import descriptor_fault
-from distjob_sqlite.feed import SqliteFeed
 from distjob_sqlite.paths import create_default_directory, resolve_path
 from distjob_sqlite.settings import SqliteSettings
-from distjob_sqlite.source import SqliteSource
+from distjob_sqlite.store_connection import SqliteStoreConnection
+from distjob_sqlite.subscription import SqliteSubscription
 
 # Not part of the numbered layout: releases without identities ignore the table.
 _IDENTITY_TABLE = """CREATE TABLE IF NOT EXISTS identity (
@@ -30,19 +31,19 @@ _REPLACE_IDENTITY = "INSERT OR REPLACE INTO identity VALUES (?, ?)"
 _READ_IDENTITY = "SELECT CAST(id AS BLOB) FROM identity WHERE namespace = ?"
 
 
-async def open_source(
+async def open_connection(
     settings: SqliteSettings,
     namespace: str,
     ttl: float,
-    world: World,
+    runtime: Runtime,
     _shard: int,
     *,
     identity: Identity | None = None,
-) -> SqliteSource:
+) -> SqliteStoreConnection:
     """Connect to the file. This is the ``source`` function of `distjob.store.Backend`.
 
-    It opens two connections, one for requests and one for the feed. ``ttl`` limits how long they
-    wait for other writers.
+    It opens two connections, one for requests and one for the subscription. ``ttl`` limits how long
+    they wait for other writers.
     """
     try:
         local_clock = clock_name()
@@ -72,20 +73,24 @@ async def open_source(
                 database.close()
 
     try:
-        await world.aside(open_twice)
+        await runtime.run_blocking(open_twice)
     except BaseException:
-        await world.aside(close)
+        await runtime.run_blocking(close)
         raise
-    request_database, feed_database = databases
-    return SqliteSource(
-        request_database, SqliteFeed(feed_database, namespace, world), namespace, world, local_clock
+    request_database, subscription_database = databases
+    return SqliteStoreConnection(
+        request_database,
+        SqliteSubscription(subscription_database, namespace, runtime),
+        namespace,
+        runtime,
+        local_clock,
     )
 
 
 def _check_identity(
     path: Path, namespace: str, identity: Identity, conn: sqlite3.Connection
 ) -> None:
-    """Check the namespace's identity. Raises `Fault`.
+    """Check the namespace's identity. Raises `StoreError`.
 
     If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
     ``identity.overwrites``.

@@ -18,7 +18,7 @@ from pathlib import Path
 from distjob._util.sqlitefile.faults import FileFault
 from distjob._util.sqlitefile.file import SqliteFile
 from distjob._util.sqlitefile.filesystems import NETWORK, filesystems, find_alias
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.faults import corruption_error, translate_fault
@@ -64,8 +64,8 @@ _LAYOUT = (
 class Database(SqliteFile):
     """One connection to the store's file, used by one thread at a time.
 
-    Operations raise `distjob.backend.source.Fault` or `RecordError`. The constructor can also raise
-    `ConfigError`.
+    Operations raise `distjob.backend.connection.StoreError` or `RecordError`. The constructor can
+    also raise `ConfigError`.
 
     Args:
         path: The database file.
@@ -123,8 +123,7 @@ class Database(SqliteFile):
                 f"{self.path} has layout {row[0]}, this distjob uses layout {SCHEMA}; "
                 "all controllers of a host must run versions of distjob with the same layout"
             )
-            # `unfit` marks a permanent error, which a retry cannot fix.
-            raise Fault(detail, unfit=True)
+            raise StoreError(detail, permanent=True)
         with migrating(self.path, conn):
             conn.execute(ForeignSessions.table)  # Files from earlier releases lack this table.
             self.check_identity(conn)

@@ -26,7 +26,7 @@ def has_wal_reset_bug(version: tuple[int, ...]) -> bool:
 
 def examine(store: Any) -> Iterator[Finding]:
     """Yield findings about the file that ``store`` uses, without changing anything."""
-    path: Path = store.verbs.source.database.path
+    path: Path = store.operations.connection.database.path
     yield ok(f"SQLite {sqlite3.sqlite_version}, file {path}")
     if has_wal_reset_bug(sqlite3.sqlite_version_info):
         yield warning(

@@ -1,4 +1,4 @@
-"""Translate problems with the SQLite file to `Fault` or `RecordError`, with advice."""
+"""Translate problems with the SQLite file to `StoreError` or `RecordError`, with advice."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from distjob._util.sqlitefile.faults import FileFault
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob.errors import RecordError
 
 _DESCRIPTORS_TO_CONNECT = 8
@@ -30,7 +30,7 @@ _ADVICE = {
 
 def translate_fault(
     path: Path, fault: FileFault, detail: str, *, connecting: bool, unanswered: bool
-) -> Fault | RecordError:
+) -> StoreError | RecordError:
     """Return the error to raise for a problem with the file.
 
     Args:
@@ -43,24 +43,24 @@ def translate_fault(
     if connecting and fault is FileFault.UNUSABLE and (shortage := _lack_of_descriptors(path)):
         return shortage
     if connecting and fault is FileFault.UNUSABLE and _is_out_of_inodes(path.parent):
-        return Fault(f"{path}: {detail}", "the disk has no free inodes; delete some files")
-    # `unfit` marks a permanent error, which a retry cannot fix.
+        return StoreError(f"{path}: {detail}", "the disk has no free inodes; delete some files")
     if connecting and fault in (FileFault.UNUSABLE, FileFault.NOT_SQLITE):
-        return Fault(f"sqlite.path {path}: {detail}", _advice_for_path(path), unfit=True)
+        return StoreError(f"sqlite.path {path}: {detail}", _advice_for_path(path), permanent=True)
     if connecting and fault is FileFault.FOREIGN:
-        return Fault(f"{path}: {detail}", "set sqlite.path to a separate file", unfit=True)
+        return StoreError(f"{path}: {detail}", "set sqlite.path to a separate file", permanent=True)
     if fault in _ADVICE:
-        # `made` says whether the write was applied: "no", or "unknown" if it may have been.
-        return Fault(f"{path}: {detail}", _ADVICE[fault], made="unknown" if unanswered else "no")
+        return StoreError(
+            f"{path}: {detail}", _ADVICE[fault], applied="unknown" if unanswered else "no"
+        )
     return corruption_error(path, detail)
 
 
-def descriptor_fault(path: Path | str, error: OSError) -> Fault | None:
+def descriptor_fault(path: Path | str, error: OSError) -> StoreError | None:
     """Return a temporary fault if ``error`` says that no file descriptor is left."""
     if error.errno not in (errno.EMFILE, errno.ENFILE):
         return None
     advice = "close some, or raise the limit (ulimit -n; with systemd: LimitNOFILE)"
-    return Fault(f"{path}: too many open files", advice)
+    return StoreError(f"{path}: too many open files", advice)
 
 
 def corruption_error(path: Path, detail: str) -> RecordError:
@@ -100,7 +100,7 @@ def _advice_for_path(path: Path) -> str:
     return "it must be a writable SQLite file in a writable directory, or not exist yet"
 
 
-def _lack_of_descriptors(path: Path) -> Fault | None:
+def _lack_of_descriptors(path: Path) -> StoreError | None:
     """Return a fault if too few files can be opened. SQLite's error does not include the errno."""
     try:
         with ExitStack() as opened:

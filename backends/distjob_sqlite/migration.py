@@ -17,9 +17,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from distjob._util import clock
+from distjob.backend.connection import StoreError
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.runtime import Runtime
 from distjob_sqlite.paths import resolve_path
 from distjob_sqlite.settings import SqliteSettings
 
@@ -51,7 +51,7 @@ def migrating(path: Path, conn: sqlite3.Connection) -> Iterator[None]:
     After an error the caller must close ``conn``, which rolls the transaction back.
 
     Raises:
-        Fault: A controller of 0.1.0 has a session.
+        StoreError: A controller of 0.1.0 has a session.
     """
     if not conn.execute(_NEEDS_MIGRATION).fetchall():
         yield
@@ -66,9 +66,9 @@ def migrating(path: Path, conn: sqlite3.Connection) -> Iterator[None]:
 
 
 async def pending(
-    settings: SqliteSettings, _namespace: str, _world: World
+    settings: SqliteSettings, _namespace: str, _runtime: Runtime
 ) -> PendingMigration | None:
-    """Return what has to be migrated, without changing the file. Blocks. Raises `Fault`."""
+    """Return what has to be migrated, without changing the file. Blocks. Raises `StoreError`."""
     path = resolve_path(settings.path)
     try:
         if not path.is_file():
@@ -79,8 +79,7 @@ async def pending(
             (records,) = conn.execute("SELECT count(*) FROM record").fetchone()
             return PendingMigration(str(path), records, _old_owners(conn))
     except (sqlite3.Error, OSError) as error:
-        # `unfit` marks a permanent error, which a retry cannot fix.
-        raise Fault(f"{path}: {error}", "check sqlite.path", unfit=True) from error
+        raise StoreError(f"{path}: {error}", "check sqlite.path", permanent=True) from error
 
 
 def _old_owners(conn: sqlite3.Connection) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ import os
 from itertools import takewhile
 from pathlib import Path
 
-from distjob.backend.sections import Mistake, check_stray_characters
+from distjob.backend.sections import InvalidSetting, check_stray_characters
 from distjob.errors import ConfigError
 
 ROOT_DIRECTORY = Path("/var/lib/distjob")
@@ -49,7 +49,7 @@ def default_path() -> DefaultPath:
     )
     try:
         check_stray_characters(folder, variable)
-    except Mistake as error:
+    except InvalidSetting as error:
         raise ConfigError(f"no path is given, and ${variable} {error.right}") from None
     if Path(xdg_home).is_absolute():
         return DefaultPath.in_directory(

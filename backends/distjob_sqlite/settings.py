@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from distjob._util.text import check_path
-from distjob.backend.sections import Mistake, check_stray_characters
+from distjob.backend.sections import InvalidSetting, check_stray_characters
 from distjob.errors import BadRequest
 from distjob.store import Guarantees
 from distjob_sqlite.paths import default_path
@@ -59,4 +59,4 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         try:
             check_path(self.path)
         except BadRequest as error:
-            raise Mistake("path", str(error)) from None
+            raise InvalidSetting("path", str(error)) from None

@@ -2,8 +2,8 @@
 
 A commit is one ZooKeeper transaction (a "multi"). A distjob session is three ephemeral nodes, one
 of which is its heartbeat; other clients end the session when the heartbeat stops for a TTL.
-`distjob_zookeeper.layout` describes the nodes, and `distjob_zookeeper.source` implements the store
-operations.
+`distjob_zookeeper.layout` describes the nodes, and `distjob_zookeeper.store_connection` implements
+the store operations.
 
 No acknowledged write is lost as long as a majority of the servers keeps its disks.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from distjob.backend.sections import Mistake, check_timeout, later, url_parts
+from distjob.backend.sections import InvalidSetting, check_timeout, lazy_import, url_parts
 from distjob.store import Backend
 from distjob_zookeeper.settings import PROMISES, ZookeeperRecipe, ZookeeperSettings
 
@@ -24,18 +24,18 @@ def _parse_url(url: str) -> Mapping[str, str]:
     expected = "zookeeper://host1,host2,host3/chroot, with :port where it is not 2181"
     parts = url_parts(url, expected)
     if not parts.hosts:
-        raise Mistake("", f"must be {expected}")
+        raise InvalidSetting("", f"must be {expected}")
     return {"hosts": ",".join(parts.hosts) + parts.path.rstrip("/"), **parts.login}
 
 
 backend = Backend(
     settings=ZookeeperSettings,
     check=check_timeout,
-    source=later("distjob_zookeeper.source:connected"),  # `later` imports on first use
+    source=lazy_import("distjob_zookeeper.store_connection:connected"),
     extra="zookeeper",
     promises=PROMISES,
-    examine=later("distjob_zookeeper.doctor:examine"),
+    examine=lazy_import("distjob_zookeeper.doctor:examine"),
     urls={"zookeeper": _parse_url},
     identifies=True,  # stores and checks a UUID for each namespace, to detect a wrong store
-    pending_migration=later("distjob_zookeeper.migration:pending"),
+    pending_migration=lazy_import("distjob_zookeeper.migration:pending"),
 )

@@ -27,7 +27,7 @@ from typing import Any
 from kazoo.exceptions import NoNodeError, NotEmptyError
 
 from distjob._util.keys import describe_key
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Versioned
 from distjob_zookeeper.client.requests import MultiFailure
@@ -147,7 +147,7 @@ class Commit:
 
         Raises:
             RecordError: The children of the VM's node were changed.
-            Fault: The parent node of all VMs is missing.
+            StoreError: The parent node of all VMs is missing.
         """
         if isinstance(failure.error, NotEmptyError) or current.version == self._expected:
             msg = (
@@ -157,7 +157,7 @@ class Commit:
             raise RecordError(msg)
         if self.parent_missing(failure):
             msg = f"{describe_key(self._vm)}: the parent of ZooKeeper node {self.path} was deleted"
-            raise Fault(msg)
+            raise StoreError(msg)
 
     def _checked_size(self) -> int:
         """Return the size of the multi in bytes. Raise `RecordError` if it is too large.

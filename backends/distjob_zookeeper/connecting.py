@@ -21,9 +21,9 @@ from kazoo.protocol.states import ZnodeStat
 from kazoo.security import ACL, Permissions
 
 from distjob._util.clock import wall
+from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
-from distjob.backend.source import Fault
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.probes import list_servers
 from distjob_zookeeper.client.requests import (
@@ -66,7 +66,7 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
         The leader's time, in seconds since the Unix epoch.
 
     Raises:
-        Fault: A check failed, or ZooKeeper cannot be reached.
+        StoreError: A check failed, or ZooKeeper cannot be reached.
     """
     await ensure_identity(connection, layout, identity)
     await _create_missing_nodes(connection, layout)
@@ -78,7 +78,9 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
         change=True,
     )
     if any(isinstance(result, NoNodeError | MultiFailure) for result in (stored_node, *checks)):
-        raise Fault(f"{connection.where}: another client is deleting the nodes in {layout.root}")
+        raise StoreError(
+            f"{connection.where}: another client is deleting the nodes in {layout.root}"
+        )
     check_format(connection, layout, stored_node)
     return next(float(op.last_modified) for op in checks[-1] if isinstance(op, ZnodeStat))
 
@@ -86,7 +88,7 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
 async def ensure_identity(
     connection: Connection, layout: Layout, identity: Identity, *, urgent: bool = False
 ) -> None:
-    """Check the namespace's identity. Raises `Fault`.
+    """Check the namespace's identity. Raises `StoreError`.
 
     If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
     ``identity.overwrites``.
@@ -107,7 +109,7 @@ async def ensure_identity(
 
 
 def check_identity(connection: Connection, identity: Identity, fetched: Any) -> None:
-    """Check the result of reading the identity node. Raises `Fault`."""
+    """Check the result of reading the identity node. Raises `StoreError`."""
     identity.check(None if isinstance(fetched, NoNodeError) else fetched[0], connection.where)
 
 
@@ -116,10 +118,10 @@ def check_format(connection: Connection, layout: Layout, stored_node: Any) -> No
 
     Raises:
         OldLayout: The namespace belongs to distjob 0.1.0.
-        Fault: The node is missing, or its format is not supported.
+        StoreError: The node is missing, or its format is not supported.
     """
     if isinstance(stored_node, NoNodeError):
-        raise Fault(f"{connection.where}: another client has deleted {layout.format}")
+        raise StoreError(f"{connection.where}: another client has deleted {layout.format}")
     stored = stored_node[0] or b""
     if stored == LAYOUT_1:
         raise OldLayout(connection.where)
@@ -129,7 +131,7 @@ def check_format(connection: Connection, layout: Layout, stored_node: Any) -> No
             f"{stored[:40].decode(errors='replace')}, but this version of distjob reads format "
             f"{FORMAT}"
         )
-        raise Fault(msg, "run the same version on every controller", unfit=True)
+        raise StoreError(msg, "run the same version on every controller", permanent=True)
 
 
 async def rebase(connection: Connection, layout: Layout, known_version: int) -> None:
@@ -138,7 +140,7 @@ async def rebase(connection: Connection, layout: Layout, known_version: int) -> 
     ``known_version`` is the latest version that this client saw before the restore from backup.
     Without a new base, fencing tokens would repeat, and a resource that checks them could accept
     the old holder of a job. Does nothing if another client has already raised the base. Raises
-    `Fault`.
+    `StoreError`.
     """
     fetched = await connection.request(get_data(layout.format), get_children(layout.sessions))
     if not any(isinstance(result, NoNodeError) for result in fetched):
@@ -153,17 +155,17 @@ async def rebase(connection: Connection, layout: Layout, known_version: int) -> 
         if not isinstance(outcome, MultiFailure):
             return
     msg = f"{connection.where}: cannot end all sessions after a restore while new ones are opened"
-    raise Fault(msg, "try again")
+    raise StoreError(msg, "try again")
 
 
 async def is_ensemble(connection: Connection) -> bool:
-    """Ask the current server whether it is part of an ensemble. Raises `Fault`.
+    """Ask the current server whether it is part of an ensemble. Raises `StoreError`.
 
     The settings cannot tell: one name or one load balancer can stand for several servers.
     """
     try:
         (stored_node,) = await connection.request(get_data(_ENSEMBLE_CONFIG))
-    except Fault as fault:
+    except StoreError as fault:
         if not _is_denied(fault):
             raise
         # Only an election raises the upper half of the zxid.
@@ -172,17 +174,17 @@ async def is_ensemble(connection: Connection) -> bool:
 
 
 async def check_same_data(connection: Connection, layout: Layout) -> None:
-    """Raise `Fault` if the configured addresses lead to separate standalone servers.
+    """Raise `StoreError` if the configured addresses lead to separate standalone servers.
 
     kazoo connects to any of them, so clients of unrelated servers would all be granted the same
     job. The creation zxid and time of the format node are compared at every address.
     """
-    servers = await connection.world.aside(partial(list_servers, connection.client))
+    servers = await connection.runtime.run_blocking(partial(list_servers, connection.client))
     if len(servers) == 1:
         return
     (reference,) = await connection.request(exists(layout.format))
     for server in servers:
-        with suppress(Fault):  # skip a server that is down
+        with suppress(StoreError):  # skip a server that is down
             fetched = await connection.request_from(server, exists(layout.format))
             if (
                 not fetched
@@ -194,11 +196,11 @@ async def check_same_data(connection: Connection, layout: Layout) -> None:
         return
     msg = f"{connection.where}: these servers are not one ensemble: {server} has separate data"
     advice = "join them (server.1=..., server.2=...), or list only one in zookeeper.hosts"
-    raise Fault(msg, advice, unfit=True)
+    raise StoreError(msg, advice, permanent=True)
 
 
 async def check_request_size(connection: Connection) -> None:
-    """Raise `Fault` if the server rejects the largest request that distjob may send.
+    """Raise `StoreError` if the server rejects the largest request that distjob may send.
 
     A server drops the connection at every request above its jute.maxbuffer. The test is an
     existence check of a very long path. It is repeated, because a connection may also be lost by
@@ -207,7 +209,7 @@ async def check_request_size(connection: Connection) -> None:
     for _ in range(SIZE_CHECK_ATTEMPTS):
         try:
             await connection.request(exists("/" + "x" * MAX_PACKET_BYTES))
-        except Fault as fault:
+        except StoreError as fault:
             last_fault = fault
             await connection.wait_connected()
             await connection.request(sync("/"))  # if this fails too, the size is not the cause
@@ -218,7 +220,7 @@ async def check_request_size(connection: Connection) -> None:
         "could not begin or end on a VM with a long queue"
     )
     advice = "set the servers' jute.maxbuffer to 1048575, its default, or more"
-    raise Fault(msg, advice, unfit=True) from last_fault
+    raise StoreError(msg, advice, permanent=True) from last_fault
 
 
 async def _create_missing_nodes(connection: Connection, layout: Layout) -> None:
@@ -257,7 +259,7 @@ async def _create_root(connection: Connection, root: str) -> None:
     for path in missing:
         try:
             await connection.request(multi(partial(build, path)), change=True)
-        except Fault as fault:
+        except StoreError as fault:
             if not _is_denied(fault):
                 raise
             # Another user may have created the node meanwhile.
@@ -267,7 +269,7 @@ async def _create_root(connection: Connection, root: str) -> None:
                     f"grant this user CREATE on {posixpath.dirname(path)} (setAcl in zkCli.sh), or "
                     "use another chroot in zookeeper.hosts"
                 )
-                raise Fault(msg, advice, unfit=True) from fault
+                raise StoreError(msg, advice, permanent=True) from fault
 
 
 def _inherit(connection: Connection, acl: list[ACL], path: str) -> list[ACL]:
@@ -296,14 +298,14 @@ async def _read_acl(connection: Connection, path: str) -> list[ACL] | None:
     """Return a node's ACL: empty if this user may not read it, None if the node is missing."""
     try:
         (fetched,) = await connection.request(get_acls(path))
-    except Fault as fault:
+    except StoreError as fault:
         if not _is_denied(fault):
             raise
         return []
     return None if isinstance(fetched, NoNodeError) else list(fetched[0])
 
 
-def _is_denied(fault: Fault) -> bool:
+def _is_denied(fault: StoreError) -> bool:
     return isinstance(fault.__cause__, NoAuthError)
 
 

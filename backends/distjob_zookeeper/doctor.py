@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from kazoo.exceptions import NoNodeError
 
 from distjob.backend.findings import Finding, danger, ok, warning
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob_zookeeper.client.probes import Server, list_servers, query
 from distjob_zookeeper.client.requests import get_acls
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
@@ -21,33 +21,33 @@ from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
-    from distjob_zookeeper.source import ZookeeperSource
+    from distjob_zookeeper.store_connection import ZookeeperStoreConnection
 
 MIN_VERSION = (3, 5)
 
 
 def examine(store: Any) -> Iterator[Finding]:
     """Yield findings about the servers, the ensemble, TLS and ACLs."""
-    source: ZookeeperSource = store.verbs.source
-    client = source.connection.client
+    store_connection: ZookeeperStoreConnection = store.operations.connection
+    client = store_connection.connection.client
     modes: dict[Server, str] = {}
     servers = list_servers(client)
     for server in servers:
-        yield from _check_server(client, server, source.settings.timeout, modes)
+        yield from _check_server(client, server, store_connection.settings.timeout, modes)
     yield from _check_topology(modes, len(client.hosts), len(servers))
-    remote = not source.connection.is_local
-    if remote and not source.settings.tls:
+    remote = not store_connection.connection.is_local
+    if remote and not store_connection.settings.tls:
         message = "no TLS: traffic can be read and changed on the network"
         yield warning(message, "set zookeeper.tls")
-    if not source.settings.user:
+    if not store_connection.settings.user:
         message = "open ACLs: any client that can connect may change jobs"
         yield Finding("warning" if remote else "ok", message, "set zookeeper.user and password")
         return
-    folder = source.layout.vms
-    (result,) = now(source.connection.request(get_acls(folder)))  # `now` runs it synchronously
+    folder = store_connection.layout.vms
+    (result,) = run_sync(store_connection.connection.request(get_acls(folder)))
     # Permission bit 1 is READ. Any other bit for "world" lets every client change something.
     if not isinstance(result, NoNodeError) and any(
-        acl.id.scheme == "world" and acl.perms & ~1 for acl in result[0]
+        acl.id.scheme == "runtime" and acl.perms & ~1 for acl in result[0]
     ):
         message = f"{folder} was created before zookeeper.user was set: any client may change it"
         yield warning(message, "set the ACL of this node and all its descendants")

@@ -45,7 +45,7 @@ class SessionExpirer:
     def __init__(self, sessions: Sessions) -> None:
         self._connection = sessions.connection
         self._layout = sessions.layout
-        self._world = sessions.world
+        self._runtime = sessions.runtime
         self._sessions = sessions
         self._heartbeats = sessions.heartbeats
 
@@ -86,17 +86,17 @@ class SessionExpirer:
         """
         own_sessions = [session for session in sessions if session in self._sessions.own]
         others = [session for session in sessions if session not in self._sessions.own]
-        now = self._world.monotonic()
+        now = self._runtime.monotonic()
         for session in others:
             self._heartbeats.track(session, self._ttl_of(session), now)
         requests = [
             request
             for session in others
-            for request in self._sessions.feed.watch_other(session, heartbeat=follow)
+            for request in self._sessions.subscription.watch_other(session, heartbeat=follow)
         ]
         requests += [exists(self._layout.session(session)) for session in own_sessions]
         _, *results = await self._connection.request(sync(self._layout.sessions), *requests)
-        now = self._world.monotonic()
+        now = self._runtime.monotonic()
         remaining: dict[str, tuple[float, int | None]] = {}
         for session in others:
             session_node, heartbeat, *results = results

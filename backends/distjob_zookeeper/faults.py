@@ -1,4 +1,4 @@
-"""Converts kazoo's errors to a `Fault`: whether a write may have been applied, and what to do."""
+"""Converts kazoo's errors to a `StoreError`, with the outcome of a write and advice."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kazoo.exceptions import (
 )
 from kazoo.handlers.threading import KazooTimeoutError
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob.backend.tls import Cause
 
 EXPECTED_ERRORS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
@@ -70,12 +70,12 @@ NO_SASL = Cause(
 
 def to_fault(
     error: BaseException, where: str, reason: str, timeout: float, *, change: bool
-) -> Fault:
-    """Convert a kazoo error to a `Fault`, whose ``made`` says whether a write may have been
+) -> StoreError:
+    """Convert a kazoo error to a `StoreError`, whose ``applied`` says whether a write may have been
     applied.
 
-    Rejected credentials and missing permissions are marked ``unfit`` (permanent), which makes them
-    a configuration error at connect.
+    Rejected credentials and missing permissions are marked ``permanent``, which makes
+    them a configuration error at connect.
 
     Args:
         error: The error that a request raised.
@@ -103,5 +103,5 @@ def to_fault(
         advice = "run listquota in zkCli.sh on /distjob, its ancestors and its descendants"
     # After ConnectionClosedError, kazoo may still send a request that it had queued.
     unchanged = isinstance(error, _UNCHANGED) and not isinstance(error, ConnectionClosedError)
-    made: Literal["no", "unknown"] = "unknown" if change and not unchanged else "no"
-    return Fault(message, advice, made=made, unfit=isinstance(error, _DENIED))
+    applied: Literal["no", "unknown"] = "unknown" if change and not unchanged else "no"
+    return StoreError(message, advice, applied=applied, permanent=isinstance(error, _DENIED))

@@ -14,7 +14,7 @@ import asyncio
 from typing import Any, NamedTuple
 
 from distjob._util.deadline import left, suspended
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob_zookeeper.client.requests import MultiFailure, Requester, multi
 from distjob_zookeeper.commit import Commit
 
@@ -69,7 +69,8 @@ class Groups:
             changed for another reason, and the caller must send the commit alone.
 
         Raises:
-            Fault: No reply arrived in time. ``made`` says whether the commit may have been applied.
+            StoreError: No reply arrived in time. ``applied`` says whether the commit may have been
+                applied.
         """
         if commit.wake or commit.size > MAX_MEMBER_BYTES:  # wake-ups could hide each other
             return None
@@ -91,12 +92,16 @@ class Groups:
             results = await future
         finally:
             timer.cancel()
-        if isinstance(results, Fault):  # a copy, because the members must not share a traceback
-            raise Fault(results.text, results.advice, made=results.made) from results.__cause__
+        if isinstance(
+            results, StoreError
+        ):  # a copy, because the members must not share a traceback
+            raise StoreError(
+                results.text, results.advice, applied=results.applied
+            ) from results.__cause__
         return results
 
     async def close(self) -> None:
-        """Stop the tasks that send groups. Their members get a `Fault`."""
+        """Stop the tasks that send groups. Their members get a `StoreError`."""
         for sender in self._senders:
             sender.cancel()
         if self._senders:
@@ -113,8 +118,8 @@ class Groups:
             with suspended():  # the task has inherited the deadline of the first member
                 # The server answers in order, so the weight limits the work in front of a renewal.
                 (results,) = await self._connection.request(request, change=True, weight=size)
-        except Fault as fault:
-            results = fault if fault.made == "unknown" else None
+        except StoreError as fault:
+            results = fault if fault.applied == "unknown" else None
         if isinstance(results, list):
             self._max_members = min(self._max_members + size, MAX_MEMBERS)
         elif isinstance(results, MultiFailure) and results.op_index:
@@ -136,8 +141,8 @@ class Groups:
             return
         where = self._connection.where
         if group.sent:
-            future.set_result(Fault(f"{where} did not answer in time", made="unknown"))
+            future.set_result(StoreError(f"{where} did not answer in time", applied="unknown"))
         else:
             future.set_result(
-                Fault(f"{where}: the commit was not sent in time; nothing was changed")
+                StoreError(f"{where}: the commit was not sent in time; nothing was changed")
             )

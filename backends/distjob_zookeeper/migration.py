@@ -27,9 +27,9 @@ from kazoo.exceptions import NoNodeError
 
 from distjob._util.clock import wall
 from distjob.backend.appending import appended
+from distjob.backend.connection import StoreError
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.runtime import Runtime
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
@@ -65,7 +65,7 @@ async def migrate(connection: Connection, layout: Layout) -> None:
     """Migrate the namespace if it needs that, or finish a migration that another client began.
 
     Raises:
-        Fault: A controller of 0.1.0 has a session, or ZooKeeper cannot be reached.
+        StoreError: A controller of 0.1.0 has a session, or ZooKeeper cannot be reached.
     """
     for _ in range(_MAX_ROUNDS):
         state = await _read_state(connection, layout)
@@ -81,15 +81,20 @@ async def migrate(connection: Connection, layout: Layout) -> None:
             await connection.request(multi(begin), change=True)
         elif await _convert_all(connection, layout):
             await connection.request(multi(partial(_finish, layout, state)), change=True)
-    raise Fault(f"{connection.where}: {layout.root} changes too often to migrate it", "try again")
+    raise StoreError(
+        f"{connection.where}: {layout.root} changes too often to migrate it", "try again"
+    )
 
 
 async def pending(
-    settings: ZookeeperSettings, namespace: str, world: World
+    settings: ZookeeperSettings, namespace: str, runtime: Runtime
 ) -> PendingMigration | None:
-    """Return what has to be migrated, without changing anything. Raises `Fault`."""
+    """Return what has to be migrated, without changing anything. Raises `StoreError`."""
     make_client, chroot = client_factory(settings, _SESSION_TIMEOUT)
-    connection, layout = Connection(make_client, world, settings.timeout), Layout(namespace, chroot)
+    connection, layout = (
+        Connection(make_client, runtime, settings.timeout),
+        Layout(namespace, chroot),
+    )
     try:
         await connection.start()
         if not any(await _read_state(connection, layout)):

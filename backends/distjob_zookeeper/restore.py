@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from kazoo.exceptions import NoNodeError
 
 from distjob._util.clock import wall
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import MultiFailure, exists, get_children, get_data, multi
 from distjob_zookeeper.connecting import check_format
@@ -38,7 +38,7 @@ _POLL_INTERVAL = 1.0
 
 
 async def catch_up(connection: Connection, layout: Layout) -> None:
-    """Raise the base to the wall clock if the namespace has no session. Raises `Fault`."""
+    """Raise the base to the wall clock if the namespace has no session. Raises `StoreError`."""
     first_read = None
     for _ in range(_MAX_ATTEMPTS):
         format_node, sessions_stat = await connection.request(
@@ -62,7 +62,7 @@ async def catch_up(connection: Connection, layout: Layout) -> None:
         (results,) = await connection.request(request, change=True)
         if not isinstance(results, MultiFailure):
             return
-    raise Fault(f"{connection.where}: {layout.sessions} changes too often", "try again")
+    raise StoreError(f"{connection.where}: {layout.sessions} changes too often", "try again")
 
 
 def _raise_base(layout: Layout, base: int, version: int, cversion: int, txn: Any) -> None:
@@ -84,9 +84,9 @@ async def end_restored_sessions(
     """If all sessions look as if they came from a backup, wait until they end or one is renewed.
 
     ``now`` is the leader's time in seconds. It only decides whether to wait: ``expirer`` ends a
-    session after a TTL without a renewal. Raises `Fault`.
+    session after a TTL without a renewal. Raises `StoreError`.
     """
-    world = connection.world
+    runtime = connection.runtime
     sessions = await _all_overdue(connection, layout, now)
     if not sessions:
         return
@@ -97,10 +97,10 @@ async def end_restored_sessions(
         longest,
     )
     # The wait is bounded, because a server clock that was set back hides renewals.
-    deadline = world.monotonic() + 2 * longest + _POLL_INTERVAL
-    while sessions and world.monotonic() < deadline:
+    deadline = runtime.monotonic() + 2 * longest + _POLL_INTERVAL
+    while sessions and runtime.monotonic() < deadline:
         remaining = await expirer.remaining(sessions)
-        await world.bell.wait(min(_POLL_INTERVAL, max(remaining.values())))
+        await runtime.wakeup.wait(min(_POLL_INTERVAL, max(remaining.values())))
         sessions = await _all_overdue(connection, layout, now)
 
 

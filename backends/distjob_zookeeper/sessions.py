@@ -39,8 +39,8 @@ from typing import Any
 
 from kazoo.exceptions import NoNodeError
 
+from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
-from distjob.backend.source import Fault
 from distjob.store import Void
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import MultiFailure, Request, get_data, multi, sync
@@ -51,11 +51,11 @@ from distjob_zookeeper.connecting import (
     prepare,
     rebase,
 )
-from distjob_zookeeper.feed import OwnSession, ZookeeperFeed
 from distjob_zookeeper.heartbeats import HeartbeatTracker
 from distjob_zookeeper.layout import Layout, session_id
 from distjob_zookeeper.restore import catch_up
 from distjob_zookeeper.settings import full_timeout, longest_renewal_gap
+from distjob_zookeeper.subscription import OwnSession, ZookeeperSubscription
 
 log = logging.getLogger("distjob.zookeeper")
 
@@ -65,7 +65,7 @@ ROLLED_BACK = "the servers have lost recent writes, as they do when a backup is 
 
 
 class Sessions:
-    """The sessions of one source.
+    """The sessions of one store connection.
 
     ``ttl`` is the TTL in seconds that was configured at connect. ``name`` is the client's unique
     id.
@@ -78,14 +78,14 @@ class Sessions:
         self.own: dict[str, OwnSession] = {}
         """The sessions that this client opened and whose nodes may still exist."""
         self.heartbeats = HeartbeatTracker()
-        self.feed = ZookeeperFeed(connection, layout, self.own, self.heartbeats)
+        self.subscription = ZookeeperSubscription(connection, layout, self.own, self.heartbeats)
         self.connection = connection
         self.layout = layout
         self.ttl = ttl
-        self.world = connection.world
+        self.runtime = connection.runtime
         self._name = name
         self._serials = itertools.count(1)
-        self._open_lock = self.world.lock()
+        self._open_lock = self.runtime.lock()
         self._known_version = 0
         """The latest record version that earlier kazoo clients have seen."""
         self._rolled_back = False
@@ -94,7 +94,7 @@ class Sessions:
         """The last `Connection.generation` that `verify_connection` has checked; -1 for none."""
 
     async def open(self, ttl: float, owner: str) -> str:
-        """Open a session and return its id. Raises `Fault`.
+        """Open a session and return its id. Raises `StoreError`.
 
         The ZooKeeper session timeout is chosen for the configured TTL. A longer ``ttl`` is safe
         only while the connection stays up.
@@ -117,10 +117,10 @@ class Sessions:
                 await self.prepare()
                 if not await self._create_nodes(name, ttl, owner):
                     msg = f"{self.connection.where}: another client is deleting {self.layout.root}"
-                    raise Fault(msg)
+                    raise StoreError(msg)
             if self._rolled_back:  # detected during this call; the next attempt raises the base
                 await self.end(name)
-                raise Fault(f"{self.connection.where}: {ROLLED_BACK}", "try again")
+                raise StoreError(f"{self.connection.where}: {ROLLED_BACK}", "try again")
             return name
 
     async def prepare(self) -> float:
@@ -128,7 +128,7 @@ class Sessions:
         return await prepare(self.connection, self.layout, self._identity, self._name)
 
     async def read(self, *requests: Request) -> list[Any]:
-        """Send reads whose zxids become record versions, and return their results. Raises `Fault`.
+        """Return the results of reads whose zxids become record versions. Raises `StoreError`.
 
         The version base can change only while there is no session. So if this client has none, the
         base is read as well: another client may have raised it.
@@ -155,7 +155,7 @@ class Sessions:
         below the last confirmed one reveals that. ``urgent`` requests bypass the limit on requests
         in flight.
         """
-        generation, now = self.connection.generation, self.world.monotonic()
+        generation, now = self.connection.generation, self.runtime.monotonic()
         if self._verified_generation == generation:
             return
         await ensure_identity(self.connection, self.layout, self._identity, urgent=urgent)
@@ -180,7 +180,7 @@ class Sessions:
         """Replace the kazoo client if it cannot reconnect and this client has no live session.
 
         Raises:
-            Fault: The new client cannot connect either.
+            StoreError: The new client cannot connect either.
         """
         async with self._open_lock:
             if not self.connection.connected and self.all_expired():
@@ -188,7 +188,7 @@ class Sessions:
 
     def all_expired(self) -> bool:
         """Return whether this client has no live session."""
-        now = self.world.monotonic()
+        now = self.runtime.monotonic()
         return all(own.expired(now) for own in list(self.own.values()))
 
     async def _refresh_connection(self, ttl: float) -> None:
@@ -202,14 +202,19 @@ class Sessions:
 
     async def _replace_client(self, age: float) -> None:
         """Replace the kazoo client if its connection is at least ``age`` seconds old."""
-        if self.world.monotonic() - self.connection.connected_since >= age:
+        if self.runtime.monotonic() - self.connection.connected_since >= age:
             self._known_version = max(self._known_version, self._latest_version)
             await self.connection.replace()
-            self.feed.mark_watching(self.connection.generation)  # there is nothing to watch yet
+            self.subscription.mark_watching(
+                self.connection.generation
+            )  # there is nothing to watch yet
 
     async def _create_nodes(self, name: str, ttl: float, owner: str) -> bool:
         """Create and watch the session's nodes. Return False if the namespace is missing."""
-        own, zxid_epoch = OwnSession(ttl, owner, self.world.monotonic()), self.heartbeats.zxid_epoch
+        own, zxid_epoch = (
+            OwnSession(ttl, owner, self.runtime.monotonic()),
+            self.heartbeats.zxid_epoch,
+        )
         # The session counts as lost until its creation is confirmed. If the result stays unknown,
         # the next `open` therefore deletes its nodes.
         own.lost = True
@@ -226,13 +231,13 @@ class Sessions:
             reads = (
                 get_data(self.layout.identity),
                 get_data(self.layout.format),
-                *self.feed.watch_own(name),
+                *self.subscription.watch_own(name),
             )
             created, identity_node, format_node, *results = await self.connection.request(
                 multi(build), *reads, change=True
             )
-        except Fault as fault:
-            if fault.made == "no":  # the write was certainly not applied
+        except StoreError as fault:
+            if fault.applied == "no":
                 del self.own[name]
             raise
         if isinstance(created, MultiFailure):
@@ -245,7 +250,7 @@ class Sessions:
         if zxid_epoch != self.heartbeats.zxid_epoch:
             own.lost = True
         for result in results:
-            self.feed.handle_watch_result(name, result)
+            self.subscription.handle_watch_result(name, result)
         if self._latest_version <= self._known_version:  # a new write must have a later version
             self._on_rollback()
         return True
@@ -259,9 +264,9 @@ class Sessions:
         """
         own = self.own.get(session)
         # A foreign or expired session is not renewed, so the connection needs no check for it.
-        if own is not None and not own.expired(self.world.monotonic()):
+        if own is not None and not own.expired(self.runtime.monotonic()):
             await self.verify_connection(urgent=True)
-        sent_at, zxid_epoch = self.world.monotonic(), self.heartbeats.zxid_epoch
+        sent_at, zxid_epoch = self.runtime.monotonic(), self.heartbeats.zxid_epoch
         if own is not None and self._rolled_back:
             await self.end(session)
             return Void(ROLLED_BACK)
@@ -274,20 +279,20 @@ class Sessions:
 
         (results,) = await self.connection.request(multi(build), change=True, urgent=True)
         if isinstance(results, MultiFailure):
-            self.feed.mark_lost(session)
+            self.subscription.mark_lost(session)
         if own.lost:
             return False
         granted = self.connection.sockets.granted_timeout
         if sent_at - own.renewed_at > longest_renewal_gap(self.ttl, granted):
             # Do not end the session: its jobs remain held until the previous renewal runs out.
-            raise Fault(
+            raise StoreError(
                 f"{self.connection.where}: a renewal after {sent_at - own.renewed_at:.1f} s is too "
                 f"late for the session timeout of {granted:g} s",
                 f"raise the servers' maxSessionTimeout to {full_timeout(self.ttl):g} s",
             )
         own.renewed_at = max(own.renewed_at, sent_at)
         own.heartbeat_version = max(own.heartbeat_version, results[1].version)
-        self.heartbeats.record_own_write(zxid_epoch, results[1].mzxid, self.world.monotonic())
+        self.heartbeats.record_own_write(zxid_epoch, results[1].mzxid, self.runtime.monotonic())
         return True
 
     async def end(self, session: str) -> None:
@@ -307,7 +312,7 @@ class Sessions:
 
         Their nodes would otherwise exist as long as the ZooKeeper session.
         """
-        now = self.world.monotonic()
+        now = self.runtime.monotonic()
         for session in sessions:
             if (own := self.own.get(session)) is not None and own.expired(now):
                 await self.end(session)
@@ -315,7 +320,7 @@ class Sessions:
     def expired(self, session: str) -> bool:
         """Return whether ``session`` belongs to this client and must no longer be used."""
         own = self.own.get(session)
-        return own is not None and own.expired(self.world.monotonic())
+        return own is not None and own.expired(self.runtime.monotonic())
 
     def settle_number(self, session: str) -> int:
         """Return the data version of the session's node that its commits must check."""
@@ -336,7 +341,7 @@ class Sessions:
         """Mark all sessions as lost, because their ephemeral nodes are gone. Thread-safe."""
         self.heartbeats.new_zxid_epoch()
         for session in list(self.own):
-            self.feed.mark_lost(session)
+            self.subscription.mark_lost(session)
 
     @property
     def _latest_version(self) -> int:

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from distjob.backend.sections import STOP_ALL, Mistake, check_stray_characters, host_and_port
+from distjob.backend.sections import STOP_ALL, InvalidSetting, check_stray_characters, host_and_port
 from distjob.backend.transport import (
     CaFile,
     CertFile,
@@ -85,9 +85,9 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
         """Reject keys that contradict each other."""
         parse_hosts(self.hosts)
         if self.password and not self.user:
-            raise Mistake("password", "requires zookeeper.user: set both or none")
+            raise InvalidSetting("password", "requires zookeeper.user: set both or none")
         if self.auth == "sasl" and not self.user:
-            raise Mistake("auth", "sasl requires a user: set zookeeper.user, too")
+            raise InvalidSetting("auth", "sasl requires a user: set zookeeper.user, too")
         check_tls_keys(self, "zookeeper", tls=self.tls, how="set zookeeper.tls to true as well")
 
 
@@ -108,18 +108,20 @@ class ZookeeperRecipe(ZookeeperSettings, frozen=True, kw_only=True, forbid_unkno
 
 
 def parse_hosts(hosts: str) -> tuple[list[tuple[str, int]], str]:
-    """Split ``hosts`` into (host, port) pairs and the chroot. Raises `Mistake`.
+    """Split ``hosts`` into (host, port) pairs and the chroot. Raises `InvalidSetting`.
 
     The chroot has no trailing slash, and is empty if there is none.
     """
     servers, _, chroot = hosts.partition("/")
     if "," in chroot or ";" in chroot:
         advice = "write the chroot once, after the last host (zk1:2181,zk2:2181/vms)"
-        raise Mistake("hosts", f"{advice}: {STOP_ALL}")
+        raise InvalidSetting("hosts", f"{advice}: {STOP_ALL}")
     check_stray_characters(chroot, "hosts")
     parts = [part for part in chroot.split("/") if part]
     if not {".", ".."}.isdisjoint(parts):
-        raise Mistake("hosts", "the chroot (after the first '/') must not contain '.' or '..'")
+        raise InvalidSetting(
+            "hosts", "the chroot (after the first '/') must not contain '.' or '..'"
+        )
     addresses = [host_and_port(server, 2181, "hosts") for server in servers.split(",")]
     return addresses, "".join(f"/{part}" for part in parts)
 

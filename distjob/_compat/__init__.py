@@ -5,6 +5,7 @@ program that uses none never loads it.
 
     abort.py        ``abort(api=, wait=)``
     backend.py      ``Backend(connect=, connect_async=)``
+    toolkit.py      the old names in ``distjob.backend``
     store.py        stores without ``append`` and ``settle``
     offloop.py      ``distjob.offloop.OffLoop``
     both.py         ``distjob.both``

@@ -18,7 +18,9 @@ from distjob.store import AsyncStore, Backend, Store
 
 def adapt_backend(backend: Backend) -> None:
     """Warn, and make ``backend.examine`` receive the backend's own store, not the adapter."""
-    warn_deprecated("Backend(connect=, connect_async=)", "pass source=, see distjob.backend.source")
+    warn_deprecated(
+        "Backend(connect=, connect_async=)", "pass source=, see distjob.backend.connection"
+    )
     if examine := backend.examine:
         force_setattr(backend, "examine", lambda store: examine(_unwrap(store)))
 

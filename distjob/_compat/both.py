@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
 
 from distjob.backend._forwarding import ForwardingStore
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync as now
 
 __all__ = ["Blocking", "Lock", "ThreadLock", "now"]
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from distjob.backend.opened import Blocking
+from distjob.backend.wrappers import Blocking
 from distjob.config import SessionSettings, Settings, backends, identities_of, open_backend
 
 
@@ -28,8 +28,8 @@ class ConfiguredStore(Blocking):
 
     def __init__(self, settings: Settings) -> None:
         store: Any = open_backend(settings)
-        # ``verbs`` is the asyncio-style store that the blocking store wraps.
-        super().__init__(store.verbs)
+        # ``operations`` is the asyncio-style store that the blocking store wraps.
+        super().__init__(store.operations)
 
 
 class ShardedStore:

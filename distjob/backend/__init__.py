@@ -1,9 +1,9 @@
-"""Building blocks for backends. To write a backend, start with `distjob.backend.source`.
+"""Building blocks for backends. To write a backend, start with `distjob.backend.connection`.
 
 What a backend implements or uses:
 
-- ``source``: the interfaces `Source` and `Feed`, and the error `Fault`.
-- ``world``: the I/O runtime, which lets one implementation serve threads and asyncio.
+- ``source``: the interfaces `StoreConnection` and `Subscription`, and the error `StoreError`.
+- ``runtime``: the I/O runtime, which lets one implementation serve threads and asyncio.
 - ``sections``, ``transport``: validation of settings, hosts, URLs and TLS files.
 - ``tls``: the cause of a failed TLS connection.
 - ``credentials``: passwords that are read from their files again for each login.
@@ -15,10 +15,10 @@ What a backend implements or uses:
 - ``interrupts``: an event and a thread start that survive an exception from a signal handler.
 - ``greenlets``: detection of eventlet and gevent.
 
-What distjob uses to turn a source into a store:
+What distjob uses to turn a connection into a store:
 
 - ``opened``: the `Store` and `AsyncStore` wrappers, and the translation of errors.
-- ``listening``, ``inbox``: reconnection of feeds, and the buffer for their events.
-- ``life``: checks for use after close or fork.
+- ``listening``, ``inbox``: reconnection of subscriptions, and the buffer for their events.
+- ``lifecycle``: checks for use after close or fork.
 - ``threads``, ``tasks``: the runtimes for blocking code and for asyncio.
 """

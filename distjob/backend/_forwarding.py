@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.store import Entry, Guarantees
 
 T = TypeVar("T")
@@ -29,7 +29,7 @@ class ForwardingStore:
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Return the result of ``coroutine``. Override this if the coroutine can suspend."""
-        return now(coroutine)
+        return run_sync(coroutine)
 
     open_session = forwarded("open_session")
     keep_alive = forwarded("keep_alive")

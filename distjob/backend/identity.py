@@ -1,6 +1,6 @@
 """The identity of a namespace: a random UUID that tells one store from another at the same address.
 
-The first client writes it. A source reads it on every new connection and for every new session,
+The first client writes it. A connection reads it on every new connection and for every new session,
 and passes it to `Identity.check`. A missing or different identity means that the address leads to
 another store, or that the store has lost its data. A client cannot tell which, so:
 
@@ -20,14 +20,14 @@ import uuid
 from typing import Literal, TypeAlias
 
 from distjob._util import clock
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 
 log = logging.getLogger("distjob")
 
 Write: TypeAlias = Literal["never", "if missing", "always"]
 
 
-class WrongStore(Fault):
+class WrongStore(StoreError):
     """The namespace has no identity, or not the expected one."""
 
 
@@ -115,7 +115,7 @@ class Identity:
         if self._pinned:
             command = "distjob init --force" if found else "distjob init"
             advice = f"check the address and the namespace; if they are right, run '{command}'"
-            return WrongStore(f"{text}, but store_id is {self._pinned}", advice, unfit=True)
+            return WrongStore(f"{text}, but store_id is {self._pinned}", advice, permanent=True)
         advice = (
             "the store has lost its data, or its address leads to several servers; "
             f"no job begins for at least {self._ttl:g} s"

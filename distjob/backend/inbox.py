@@ -1,4 +1,4 @@
-"""A buffer for the events that a store's feeds have delivered but the client has not received.
+"""A buffer for the events that subscriptions have delivered but the client has not received.
 
 Events for a session that was not opened on this store, or that has ended, are dropped. A wake-up
 for an earlier session therefore cannot reach the next one.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 
-from distjob.backend.source import EVERYBODY
+from distjob.backend.connection import EVERYBODY
 from distjob.store import Event, Missed
 
 MOST = 10_000

@@ -10,17 +10,17 @@ from __future__ import annotations
 
 import msgspec
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 
 _MAX_NAMED = 5
 
 
-class OldLayout(Fault):
-    """The namespace has the layout of distjob 0.1.0. A source that is connecting migrates it."""
+class OldLayout(StoreError):
+    """The namespace has the layout of distjob 0.1.0. Connecting migrates it."""
 
     def __init__(self, where: str) -> None:
         text = f"{where}: this namespace has the layout of distjob 0.1.0"
-        super().__init__(text, "run 'distjob migrate'", unfit=True)
+        super().__init__(text, "run 'distjob migrate'", permanent=True)
 
 
 class PendingMigration(msgspec.Struct, frozen=True):
@@ -34,18 +34,18 @@ class PendingMigration(msgspec.Struct, frozen=True):
     """The owners of the live sessions of distjob 0.1.0, each as "controller host pid"."""
 
     def check(self) -> None:
-        """Raise `Fault` if old controllers prevent the migration."""
+        """Raise `StoreError` if old controllers prevent the migration."""
         check_no_old_controllers(self.where, self.old_controllers)
 
 
 def check_no_old_controllers(where: str, owners: tuple[str, ...]) -> None:
-    """Raise a `Fault` that names the ``owners`` of old sessions, if there are any."""
+    """Raise a `StoreError` that names the ``owners`` of old sessions, if there are any."""
     if not owners:
         return
     names = ", ".join(map(repr, sorted(owners)[:_MAX_NAMED]))
     if len(owners) > _MAX_NAMED:
         names += f" and {len(owners) - _MAX_NAMED} more"
-    raise Fault(
+    raise StoreError(
         f"{where}: cannot migrate while distjob 0.1.0 is in use by {names} (controller, host, pid)",
         "stop these controllers and try again; the session of a killed one expires after its TTL",
     )

@@ -1,7 +1,7 @@
 """Helpers that validate a backend's section of the settings before it connects.
 
 A settings Struct validates itself in ``__post_init__``, and `distjob.store.Backend.check` validates
-what depends on the session TTL. Both raise `Mistake`.
+what depends on the session TTL. Both raise `InvalidSetting`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import re
 import unicodedata
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from distjob.backend._renamed import old_names
 
 _HOST = re.compile(r"\[([0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?)\]|([^\x00-\x20:/@\[\]]+)")
 _PORT = re.compile(r"[0-9]{1,5}")
@@ -21,7 +23,7 @@ STOP_ALL = "stop all controllers that run with this value, then correct it"
 """Advice for a value that selects a store by accident; a rolling change would use two stores."""
 
 
-class Mistake(ValueError):
+class InvalidSetting(ValueError):
     """A validation error in a backend's settings. distjob reports it as a `ConfigError`.
 
     Args:
@@ -39,7 +41,7 @@ class Mistake(ValueError):
         return f"{self.key}: {self.right}"
 
 
-def later(path: str) -> Callable[..., Any]:
+def lazy_import(path: str) -> Callable[..., Any]:
     """Import lazily: return a function that imports ``path`` when called, and calls it.
 
     Use it for the fields of a `distjob.store.Backend` that need the optional client library.
@@ -59,14 +61,14 @@ def check_timeout(settings: Any, ttl: float) -> None:
     """Check that ``settings.timeout``, the timeout of one request, is at most the session TTL.
 
     Raises:
-        Mistake: The timeout is longer than ``ttl`` seconds.
+        InvalidSetting: The timeout is longer than ``ttl`` seconds.
     """
     if settings.timeout > ttl:
         right = (
             "must be at most session.ttl, ideally a fifth of it, or one lost reply could expire "
             "the session (the default is 2, or session.ttl if that is lower)"
         )
-        raise Mistake("timeout", right)
+        raise InvalidSetting("timeout", right)
 
 
 def check_stray_characters(name: str, key: str) -> None:
@@ -76,7 +78,7 @@ def check_stray_characters(name: str, key: str) -> None:
     Removing them instead would move this controller away from others that have kept them.
 
     Raises:
-        Mistake: ``name``, the value of ``key``, has such a character.
+        InvalidSetting: ``name``, the value of ``key``, has such a character.
     """
     last = name.rpartition("/")[2]
     if invisible := [char for char in name if unicodedata.category(char) in ("Cc", "Cf")]:
@@ -87,7 +89,7 @@ def check_stray_characters(name: str, key: str) -> None:
         problem = "ends with a quotation mark"
     else:
         return
-    raise Mistake(key, f"{problem}, and so names another store: {STOP_ALL}")
+    raise InvalidSetting(key, f"{problem}, and so names another store: {STOP_ALL}")
 
 
 def host_and_port(text: str, port: int | None, key: str) -> tuple[str, int]:
@@ -102,18 +104,20 @@ def host_and_port(text: str, port: int | None, key: str) -> tuple[str, int]:
         The host, without brackets, and the port.
 
     Raises:
-        Mistake: The address is invalid.
+        InvalidSetting: The address is invalid.
     """
     match = _HOST.match(text)
     rest = text[match.end() :] if match else text
     if match is None or rest[:1] not in ("", ":"):
-        raise Mistake(key, "a host must be a name, an IPv4 address, or an IPv6 address in brackets")
+        raise InvalidSetting(
+            key, "a host must be a name, an IPv4 address, or an IPv6 address in brackets"
+        )
     if rest:
         if not _PORT.fullmatch(rest[1:]) or not 0 < int(rest[1:]) < 65536:
-            raise Mistake(key, "the port after ':' must be a number from 1 to 65535")
+            raise InvalidSetting(key, "the port after ':' must be a number from 1 to 65535")
         port = int(rest[1:])
     if port is None:
-        raise Mistake(key, "the port is missing; write host:port")
+        raise InvalidSetting(key, "the port is missing; write host:port")
     return match[1] or match[2], port
 
 
@@ -140,12 +144,16 @@ def url_parts(url: str, right: str) -> UrlParts:
         right: An example of a valid URL, for the error message.
 
     Raises:
-        Mistake: The URL is invalid.
+        InvalidSetting: The URL is invalid.
     """
     from urllib.parse import unquote
 
     match = _URL.fullmatch(url)
     if match is None:
-        raise Mistake("", f"must be {right}; use a settings file for further options")
+        raise InvalidSetting("", f"must be {right}; use a settings file for further options")
     user, password, hosts, path = (unquote(part or "") for part in match.groups())
     return UrlParts(user, password, tuple(filter(None, hosts.split(","))), path)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

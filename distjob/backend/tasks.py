@@ -9,17 +9,18 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from distjob._util import clock
-from distjob.backend.world import Bell, Lock
+from distjob.backend._renamed import old_attribute, old_method, old_names
+from distjob.backend.runtime import Lock, WakeupEvent
 from distjob.errors import BackendUnavailable
 
 T = TypeVar("T")
 
 
 class Tasks:
-    """The `distjob.backend.world.World` (I/O runtime) for the running event loop."""
+    """The `distjob.backend.runtime.Runtime` for the running event loop."""
 
     kind: Literal["tasks"] = "tasks"
 
@@ -34,7 +35,7 @@ class Tasks:
         except RuntimeError as error:
             msg = "no event loop is running; a forked child must start its own event loop"
             raise BackendUnavailable(msg) from error
-        self.bell: Bell = TaskBell()
+        self.wakeup: WakeupEvent = TaskWakeupEvent()
         self._executors: dict[str, ThreadPoolExecutor] = {}
 
     def check(self) -> None:
@@ -48,7 +49,7 @@ class Tasks:
     def lock(self) -> Lock:
         return TaskLock()
 
-    async def aside(self, call: Callable[[], T], lane: str = "") -> T:
+    async def run_blocking(self, call: Callable[[], T], lane: str = "") -> T:
         """Run ``call`` in the thread of ``lane``, or without a lane in a temporary thread."""
         in_context = partial(copy_context().run, call)
         if not lane:
@@ -64,13 +65,16 @@ class Tasks:
         return future.done()
 
     def close(self) -> None:
-        self.bell.close()
+        self.wakeup.close()
         for executor in self._executors.values():
             executor.shutdown(wait=False)
 
+    bell = old_attribute("bell", "wakeup")
+    aside = old_method("aside", run_blocking)
+
 
 class TaskLock(Lock):
-    """A fair `distjob.backend.world.Lock` for asyncio tasks."""
+    """A fair `distjob.backend.runtime.Lock` for asyncio tasks."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -89,35 +93,37 @@ class TaskLock(Lock):
         self._lock.release()
 
 
-class TaskBell:
-    """A `distjob.backend.world.Bell` (wake-up event) for the running event loop."""
+class TaskWakeupEvent:
+    """A `distjob.backend.runtime.WakeupEvent` for the running event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
-        self._rung = asyncio.Event()
+        self._event = asyncio.Event()
 
-    def ring(self) -> None:
+    def set(self) -> None:
         if threading.get_ident() == self._thread:
-            self._rung.set()
+            self._event.set()
         else:
-            _call_soon(self._loop, self._rung.set)
+            _call_soon(self._loop, self._event.set)
 
     async def wait(self, seconds: float, files: Collection[int] = ()) -> None:
         for file in files:
-            self._loop.add_reader(file, self._rung.set)
+            self._loop.add_reader(file, self._event.set)
         try:
             async with asyncio.timeout(max(0.0, seconds)):
-                await self._rung.wait()
+                await self._event.wait()
         except TimeoutError:
             return
         finally:
             for file in files:
                 self._loop.remove_reader(file)
-        self._rung.clear()
+        self._event.clear()
 
     def close(self) -> None:
-        self._rung.set()
+        self._event.set()
+
+    ring = old_method("ring", set)  # noqa: A003
 
 
 def _start_thread(call: Callable[[], T]) -> Future[T]:
@@ -132,7 +138,7 @@ def _start_thread(call: Callable[[], T]) -> Future[T]:
             future.set_exception(error)
 
     # On eventlet's asyncio hub, an executor has real threads, whereas `Thread.start` fails.
-    executor = ThreadPoolExecutor(1, "distjob-aside")
+    executor = ThreadPoolExecutor(1, "distjob-blocking")
     executor.submit(run)
     executor.shutdown(wait=False)
     return future
@@ -147,3 +153,7 @@ def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *ar
 def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

@@ -1,6 +1,6 @@
 """The I/O runtime of blocking stores: waiting blocks the calling thread.
 
-The methods are coroutines that never suspend. Run them with `distjob.backend.world.now`.
+The methods are coroutines that never suspend. Run them with `distjob.backend.runtime.run_sync`.
 """
 
 from __future__ import annotations
@@ -11,22 +11,23 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable, Collection
-from typing import Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from distjob._util import clock
+from distjob.backend._renamed import old_attribute, old_method, old_names
 from distjob.backend.interrupts import ThreadEvent
-from distjob.backend.world import Bell, Lock
+from distjob.backend.runtime import Lock, WakeupEvent
 
 T = TypeVar("T")
 
 
 class Threads:
-    """The `distjob.backend.world.World` (I/O runtime) for blocking code. Thread-safe."""
+    """The `distjob.backend.runtime.Runtime` for blocking code. Thread-safe."""
 
     kind: Literal["threads"] = "threads"
 
     def __init__(self) -> None:
-        self.bell: Bell = ThreadBell()
+        self.wakeup: WakeupEvent = ThreadWakeupEvent()
 
     def check(self) -> None:
         """Do nothing, because any thread may use this runtime."""
@@ -37,7 +38,7 @@ class Threads:
     def lock(self) -> Lock:
         return ThreadLock()
 
-    async def aside(self, call: Callable[[], T], lane: str = "") -> T:  # noqa: ARG002
+    async def run_blocking(self, call: Callable[[], T], lane: str = "") -> T:  # noqa: ARG002
         return call()
 
     async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
@@ -46,11 +47,14 @@ class Threads:
         return done.wait(seconds)
 
     def close(self) -> None:
-        self.bell.close()
+        self.wakeup.close()
+
+    bell = old_attribute("bell", "wakeup")
+    aside = old_method("aside", run_blocking)
 
 
 class ThreadLock(Lock):
-    """A `distjob.backend.world.Lock` that blocks the calling thread. It is not reentrant."""
+    """A `distjob.backend.runtime.Lock` that blocks the calling thread. It is not reentrant."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # an RLock knows its owner, which `leave_all` needs
@@ -92,22 +96,22 @@ def broken_off() -> None:
             lock.leave_all()
 
 
-class ThreadBell:
-    """A `distjob.backend.world.Bell` (wake-up event) for threads.
+class ThreadWakeupEvent:
+    """A `distjob.backend.runtime.WakeupEvent` for threads.
 
     To wait for file descriptors as well, it creates a selector and a socket pair on first use. It
     uses `selectors` because eventlet and gevent remove `select.poll`.
     """
 
     def __init__(self) -> None:
-        self._rung = ThreadEvent()
+        self._event = ThreadEvent()
         self._selector: selectors.BaseSelector | None = None
         self._writer: socket.socket | None = None
         self._reader: socket.socket | None = None
         self._closed = False
 
-    def ring(self) -> None:
-        self._rung.set()
+    def set(self) -> None:
+        self._event.set()
         # Set the flag first: a waiter that has only just created the socket checks the flag before
         # it sleeps.
         if (writer := self._writer) is not None:
@@ -119,12 +123,12 @@ class ThreadBell:
         if files and not self._closed:
             self._select(max(0.0, seconds), files)
         else:
-            self._rung.wait(seconds)
-        self._rung.clear()
+            self._event.wait(seconds)
+        self._event.clear()
 
     def close(self) -> None:
         self._closed = True
-        self.ring()
+        self.set()
         for resource in (self._selector, self._writer, self._reader):
             if resource is not None:
                 resource.close()
@@ -135,7 +139,7 @@ class ThreadBell:
         try:
             for file in files:
                 selector.register(file, selectors.EVENT_READ)
-            if self._rung.is_set():
+            if self._event.is_set():
                 return
             for key, _ in selector.select(seconds):
                 if key.data is self and self._reader is not None:
@@ -145,7 +149,7 @@ class ThreadBell:
             self._unregister_files(selector)
 
     def _unregister_files(self, selector: selectors.BaseSelector) -> None:
-        """Unregister all descriptors but the bell's own, because their numbers may be reused."""
+        """Unregister all descriptors but the event's own, because their numbers may be reused."""
         for key in list(selector.get_map().values()):
             if key.data is not self:
                 selector.unregister(key.fileobj)
@@ -158,3 +162,9 @@ class ThreadBell:
         selector.register(reader, selectors.EVENT_READ, self)
         self._reader, self._writer, self._selector = reader, writer, selector
         return selector
+
+    ring = old_method("ring", set)  # noqa: A003
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

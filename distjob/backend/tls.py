@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 
 ALERT = b"\x15\x03"
 """The start of a TLS alert record, with which a TLS port may answer plain text."""
@@ -25,9 +25,9 @@ class Cause(NamedTuple):
     permanent: bool = False
     """Whether an operator must change something. Otherwise the failure may pass."""
 
-    def fault(self, where: str, why: object = None) -> Fault:
+    def fault(self, where: str, why: object = None) -> StoreError:
         """Return the fault for the servers that ``where`` names."""
-        return Fault(f"{where}: {self.text}", self.advice, unfit=self.permanent, why=why)
+        return StoreError(f"{where}: {self.text}", self.advice, permanent=self.permanent, why=why)
 
 
 _UNTRUSTED = "the server's certificate is not trusted ({detail})"

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 
 from distjob._util.redact import HIDDEN, is_secret, redacted
-from distjob.backend.sections import Mistake
+from distjob.backend.sections import InvalidSetting
 from distjob.errors import ConfigError
 
 
@@ -82,13 +82,13 @@ def check_tls_keys(settings: Any, section: str, *, tls: bool, how: str) -> None:
         how: How to enable TLS, for the error message.
 
     Raises:
-        Mistake: A key is set that would have no effect.
+        InvalidSetting: A key is set that would have no effect.
     """
     for name in TLS_FILES:
         if getattr(settings, name) and not tls:
-            raise Mistake(name, f"requires TLS: {how}")
+            raise InvalidSetting(name, f"requires TLS: {how}")
     if settings.key_file and not settings.cert_file:
-        raise Mistake("key_file", f"requires {section}.cert_file: set both or neither")
+        raise InvalidSetting("key_file", f"requires {section}.cert_file: set both or neither")
 
 
 def tls_context(settings: Any, section: str) -> ssl.SSLContext:

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from distjob._util.extras import missing_extra
 from distjob._util.text import suggestion
 from distjob.backend.identity import Identity
-from distjob.backend.opened import Blocking, opened, told
-from distjob.backend.sections import Mistake, check_timeout
+from distjob.backend.runtime import run_sync
+from distjob.backend.sections import InvalidSetting, check_timeout
 from distjob.backend.threads import Threads
-from distjob.backend.world import now
+from distjob.backend.wrappers import Blocking, opened, translate_errors
 from distjob.errors import ConfigError
 from distjob.store import AsyncStore, Backend, Store
 
@@ -141,7 +141,7 @@ def url_to_mapping(url: str) -> Mapping[str, Any]:
         if scheme in parsers:
             try:
                 return {"backend": name, name: parsers[scheme](url)}
-            except Mistake as error:
+            except InvalidSetting as error:
                 raise ConfigError(f"store URL: {error.right}") from None
     listed = ", ".join(f"{item}://" for item in sorted(schemes))
     raise ConfigError(
@@ -187,7 +187,7 @@ def check_against_ttl(name: str, section: Any, ttl: float) -> tuple[str, str] | 
     try:
         if backend.check is not None:
             backend.check(section, ttl)
-    except Mistake as error:
+    except InvalidSetting as error:
         return f"{name}.{error.key}", error.right
     return None
 
@@ -219,9 +219,9 @@ def connect(
             from distjob._compat.backend import complete_store
 
             return complete_store(backend.connect(section, namespace, ttl))
-        world = Threads()
-        source = backend.source(section, namespace, ttl, world, shard, **kwargs)
-        return Blocking(now(opened(source, world, ttl, identity)))
+        runtime = Threads()
+        connection = backend.source(section, namespace, ttl, runtime, shard, **kwargs)
+        return Blocking(run_sync(opened(connection, runtime, ttl, identity)))
 
 
 async def connect_async(
@@ -243,9 +243,9 @@ async def connect_async(
             return await deprecated.connect_async(name, backend, section, namespace, ttl)
         from distjob.backend.tasks import Tasks  # imported late: blocking programs skip asyncio
 
-        world = Tasks()
-        source = backend.source(section, namespace, ttl, world, shard, **kwargs)
-        return await opened(source, world, ttl, identity)
+        runtime = Tasks()
+        connection = backend.source(section, namespace, ttl, runtime, shard, **kwargs)
+        return await opened(connection, runtime, ttl, identity)
 
 
 def records_to_migrate(name: str, section: Any, namespace: str) -> int | None:
@@ -255,11 +255,11 @@ def records_to_migrate(name: str, section: Any, namespace: str) -> int | None:
         BackendUnavailable: A controller of 0.1.0 has a session, or the store cannot be reached.
         ConfigError: The settings are wrong.
     """
-    backend, world = find(name), Threads()
+    backend, runtime = find(name), Threads()
 
     async def count() -> int | None:
         find_pending = backend.pending_migration
-        pending = await find_pending(section, namespace, world) if find_pending else None
+        pending = await find_pending(section, namespace, runtime) if find_pending else None
         if pending is None:
             return None
         pending.check()
@@ -267,9 +267,9 @@ def records_to_migrate(name: str, section: Any, namespace: str) -> int | None:
 
     try:
         with _explain_missing_library(name, backend):
-            return now(told(count(), connecting=True))
+            return run_sync(translate_errors(count(), connecting=True))
     finally:
-        world.close()
+        runtime.close()
 
 
 def _find_and_check(name: str, section: Any, ttl: float) -> Backend:

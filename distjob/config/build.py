@@ -22,7 +22,7 @@ from distjob._util.redact import HIDDEN, is_secret, redacted
 from distjob._util.text import suggestion
 from distjob._validation import check_not_months, parse_duration
 from distjob.backend.credentials import FileText, read_text, trimmed
-from distjob.backend.sections import Mistake
+from distjob.backend.sections import InvalidSetting
 from distjob.config.field_types import (
     accepts_text,
     alternative_names,
@@ -181,7 +181,7 @@ class Builder:
         line = node.line
         try:
             return self._resolve_paths(struct(**values))
-        except Mistake as error:
+        except InvalidSetting as error:
             message = self.without_secrets(error.right)
             line = nodes[error.key].line if error.key in nodes else line
             path = child_path(path, error.key)

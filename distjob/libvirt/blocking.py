@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 from distjob._validation import Limits, Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.client import Client
 from distjob.libvirt import proxy
 from distjob.libvirt.orphans import Orphan, reconcile
@@ -219,7 +219,7 @@ class Domains:
             DistjobError: The job was not granted (see `Client.begin`), or was lost.
         """
         planned = proxy.plan_with_image(conn, "saveImageDefineXML", file, dxml, flags)
-        return int(now(call_connection(self._settings, planned, int)))
+        return int(run_sync(call_connection(self._settings, planned, int)))
 
     def reconcile(self, *conns: Any) -> list[Orphan]:
         """End the orphans whose work libvirt has finished, and update the others.
@@ -242,10 +242,10 @@ class Domains:
             libvirt.libvirtError: A connection is lost. Earlier orphans may have been ended.
             DistjobError: The store is unreachable. It is safe to call this again.
         """
-        return now(reconcile(self._settings, conns))
+        return run_sync(reconcile(self._settings, conns))
 
     def _create(self, planned: proxy.ConnectionCall, limits: Limits | None = None) -> Domain:
-        raw = now(call_connection(self._settings, planned, planned.domain_from, limits))
+        raw = run_sync(call_connection(self._settings, planned, planned.domain_from, limits))
         return Domain(self._settings, raw)
 
 
@@ -254,7 +254,7 @@ class Part(Proxy):
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
         call = self._plan_call(name, args, kwargs)
-        result = now(CallRunner(self._settings, self.vm, self._domain).call(call))
+        result = run_sync(CallRunner(self._settings, self.vm, self._domain).call(call))
         return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> Part:
@@ -360,12 +360,12 @@ class _Blocking:
         hooks = sys.get_asyncgen_hooks()
         try:
             sys.set_asyncgen_hooks(None, None)
-            return now(self._manager.__aenter__())
+            return run_sync(self._manager.__aenter__())
         finally:
             sys.set_asyncgen_hooks(*hooks)
 
     def __exit__(self, *raised: Any) -> None:
-        now(self._manager.__aexit__(*raised))
+        run_sync(self._manager.__aexit__(*raised))
 
 
 class _Threads:
@@ -421,6 +421,8 @@ class _Threads:
         await self.repeat_until(worker.is_done, step, lambda: worker.cancel() or stop(), start)
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Any]:
-        thread = threading.Thread(target=lambda: now(work()), name="distjob-libvirt", daemon=True)
+        thread = threading.Thread(
+            target=lambda: run_sync(work()), name="distjob-libvirt", daemon=True
+        )
         start_thread(thread)
         return thread.join

@@ -11,11 +11,11 @@ from typing import Annotated
 
 import msgspec
 
-from distjob.backend.sections import Mistake, url_parts
-from distjob.backend.source import Source
-from distjob.backend.world import World
+from distjob.backend.connection import StoreConnection
+from distjob.backend.runtime import Runtime
+from distjob.backend.sections import InvalidSetting, url_parts
 from distjob.store import Backend
-from distjob.testing.memory import MemoryServer, MemorySource
+from distjob.testing.memory import MemoryServer, MemoryStoreConnection
 
 _SERVERS: dict[tuple[str, str], MemoryServer] = {}
 
@@ -33,16 +33,16 @@ class MemorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     ] = "default"
 
 
-async def _open_source(
+async def _open_connection(
     settings: MemorySettings,
     namespace: str,
     ttl: float,  # noqa: ARG001  each session gets its TTL when it is opened
-    world: World,
+    runtime: Runtime,
     shard: int,  # noqa: ARG001  this backend has only one shard
-) -> Source:
+) -> StoreConnection:
     """Connect to the `MemoryServer` for this name and namespace, creating it on first use."""
     server = _SERVERS.setdefault((settings.name, namespace), MemoryServer())
-    return MemorySource(server, world)
+    return MemoryStoreConnection(server, runtime)
 
 
 def _section_from_url(url: str) -> Mapping[str, str]:
@@ -50,8 +50,10 @@ def _section_from_url(url: str) -> Mapping[str, str]:
     url_format = "memory://name"
     parts = url_parts(url, url_format)
     if len(parts.hosts) > 1 or parts.login or parts.path:
-        raise Mistake("", f"must be {url_format}")
+        raise InvalidSetting("", f"must be {url_format}")
     return dict(zip(("name",), parts.hosts, strict=False))
 
 
-backend = Backend(settings=MemorySettings, source=_open_source, urls={"memory": _section_from_url})
+backend = Backend(
+    settings=MemorySettings, source=_open_connection, urls={"memory": _section_from_url}
+)

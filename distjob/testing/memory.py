@@ -1,9 +1,9 @@
 """An in-memory store: a dict of values, sessions with deadlines, and an event queue per session.
 
 `MemoryServer` implements the store operations. It takes no lock, starts no thread and reads only
-the clock that it is given, so a simulation can drive it in virtual time. `MemorySource` connects
-one client to a server in real time, and is the smallest example of a backend. Do not call a server
-directly while sources use it, unless you hold its ``changed`` lock.
+the clock that it is given, so a simulation can drive it in virtual time. `MemoryStoreConnection`
+connects one client to a server in real time, and is the smallest example of a backend. Do not call
+a server directly while store connections use it, unless you hold its ``changed`` lock.
 
 A commit's author is the session that writes. A wake-up is an event that notifies a session of a
 changed value. Settling a session makes its writes that have not run yet return `Settled`.
@@ -14,18 +14,19 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 import msgspec
 
 from distjob._util import clock
+from distjob.backend._renamed import old_names
 from distjob.backend.appending import appended
-from distjob.backend.opened import Blocking, OpenStore
+from distjob.backend.connection import Subscription
+from distjob.backend.runtime import Runtime, WakeupEvent
 from distjob.backend.settling import Settling
-from distjob.backend.source import Feed
 from distjob.backend.tasks import Tasks
 from distjob.backend.threads import Threads
-from distjob.backend.world import Bell, World
+from distjob.backend.wrappers import Blocking, OpenStore
 from distjob.store import (
     ABSENT,
     Committed,
@@ -54,14 +55,14 @@ class _NotifyingLock:
     """
 
     def __init__(self) -> None:
-        self.bells: set[Bell] = set()
+        self.wakeups: set[WakeupEvent] = set()
         """The wake-up events of the listening clients."""
         self._lock = threading.Lock()
 
     def notify_all(self) -> None:
         """Wake all listening clients. The caller must hold the lock."""
-        for bell in self.bells:
-            bell.ring()
+        for wakeup in self.wakeups:
+            wakeup.set()
 
     def __enter__(self) -> None:
         self._lock.acquire()
@@ -89,7 +90,7 @@ class MemoryServer:
 
     def __init__(self, clock: Callable[[], float] = clock.monotonic) -> None:
         self.changed = _NotifyingLock()
-        """The lock that sources hold around each call. The server itself never takes it."""
+        """The lock that connections hold around each call. The server itself never takes it."""
         self._clock = clock
         self._version = ABSENT
         self._values: dict[str, Versioned] = {}
@@ -205,14 +206,14 @@ class MemoryServer:
         return state
 
 
-class MemorySource:
+class MemoryStoreConnection:
     """One client's connection to a `MemoryServer` in the same process.
 
-    The methods are documented in `distjob.backend.source.Source`.
+    The methods are documented in `distjob.backend.connection.StoreConnection`.
 
     Args:
         server: The shared state.
-        world: The I/O runtime, which is either blocking or asyncio.
+        runtime: The I/O runtime, which is either blocking or asyncio.
     """
 
     guarantees = Guarantees(
@@ -223,15 +224,15 @@ class MemorySource:
         versions_survive_loss=False,
     )
 
-    def __init__(self, server: MemoryServer, world: World) -> None:
+    def __init__(self, server: MemoryServer, runtime: Runtime) -> None:
         self._server = server
-        self._world = world
+        self._runtime = runtime
         self._settling = Settling()
-        self._feed = MemoryFeed(server, world)
+        self._subscription = MemorySubscription(server, runtime)
 
     async def open(self, ttl: float, owner: str) -> str:
         session = await self._run_locked(lambda: self._server.open_session(ttl, owner))
-        self._feed.listen(session)
+        self._subscription.listen(session)
         return session
 
     async def renew(self, session: str) -> bool:
@@ -279,15 +280,15 @@ class MemorySource:
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
         return await self._run_locked(
-            lambda: self._server.remaining(sessions, watcher=self._feed.newest())
+            lambda: self._server.remaining(sessions, watcher=self._subscription.newest())
         )
 
     async def scan(self) -> AsyncIterator[tuple[str, Versioned]]:
         for entry in await self._run_locked(self._server.scan):
             yield entry
 
-    async def feeds(self) -> Collection[Feed]:
-        return (self._feed,)
+    async def feeds(self) -> Collection[Subscription]:
+        return (self._subscription,)
 
     async def let_go(self) -> None:
         """Do nothing, because there is no connection to close."""
@@ -303,29 +304,28 @@ class MemorySource:
             with self._server.changed:
                 return call()
 
-        # `aside` runs a blocking function off the event loop; one lane keeps its calls in order.
-        return await self._world.aside(locked, lane="memory")
+        return await self._runtime.run_blocking(locked, lane="memory")
 
     def _forget(self, session: str) -> None:
         """Drop the client-side state of a session that has ended."""
-        self._feed.deafen(session)
+        self._subscription.deafen(session)
         self._settling.end(session)
 
 
-class MemoryFeed(Feed):
+class MemorySubscription(Subscription):
     """Fetches the events of one client's sessions from a `MemoryServer`.
 
-    The methods without a docstring are documented in `distjob.backend.source.Feed`.
+    The methods without a docstring are documented in `distjob.backend.connection.Subscription`.
 
     Args:
         server: The shared state.
-        world: The I/O runtime. Its wake-up event (``bell``) is set when new events may be
+        runtime: The I/O runtime. Its ``wakeup`` is set when new events may be
             available.
     """
 
-    def __init__(self, server: MemoryServer, world: World) -> None:
+    def __init__(self, server: MemoryServer, runtime: Runtime) -> None:
         self._server = server
-        self._world = world
+        self._runtime = runtime
         self._sessions: list[str] = []
 
     def listen(self, session: str) -> None:
@@ -345,7 +345,7 @@ class MemoryFeed(Feed):
 
     async def open(self) -> bool:
         with self._server.changed:
-            self._server.changed.bells.add(self._world.bell)
+            self._server.changed.wakeups.add(self._runtime.wakeup)
         return False  # no event was missed: the server queues them
 
     async def take(self) -> Sequence[tuple[str, Event]]:
@@ -370,7 +370,7 @@ class MemoryFeed(Feed):
 
     async def close(self) -> None:
         with self._server.changed:
-            self._server.changed.bells.discard(self._world.bell)
+            self._server.changed.wakeups.discard(self._runtime.wakeup)
 
 
 class MemoryStore(Blocking):
@@ -381,8 +381,8 @@ class MemoryStore(Blocking):
     """
 
     def __init__(self, server: MemoryServer) -> None:
-        world = Threads()
-        super().__init__(OpenStore(MemorySource(server, world), world, TTL))
+        runtime = Threads()
+        super().__init__(OpenStore(MemoryStoreConnection(server, runtime), runtime, TTL))
 
 
 class AsyncMemoryStore(OpenStore):
@@ -393,10 +393,14 @@ class AsyncMemoryStore(OpenStore):
     """
 
     def __init__(self, server: MemoryServer) -> None:
-        world = Tasks()
-        super().__init__(MemorySource(server, world), world, TTL)
+        runtime = Tasks()
+        super().__init__(MemoryStoreConnection(server, runtime), runtime, TTL)
 
     @classmethod
     async def connect(cls, server: MemoryServer) -> Self:
         """Return a new store on ``server``. This is a coroutine, as it is for the other stores."""
         return cls(server)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar
 
 from distjob.aio import AsyncClient
 from distjob.backend._forwarding import ForwardingStore, forwarded
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore
 
@@ -50,9 +50,8 @@ class LoopThread:
             coroutine.close()
             raise BackendUnavailable("the event loop was closed")
         if self.in_forked_child:
-            # `now` runs a coroutine synchronously. The store detects the fork and raises without
-            # suspending.
-            return now(coroutine)
+            # The store detects the fork and raises without suspending.
+            return run_sync(coroutine)
         future = asyncio.run_coroutine_threadsafe(self._track_call(coroutine), self.loop)
         try:
             return future.result()

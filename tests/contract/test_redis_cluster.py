@@ -19,7 +19,7 @@ from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import ClusterSettings
-from support.backends.redis import open_store, source_of
+from support.backends.redis import connection_of, open_store
 from support.servers import RedisCluster, wait_for
 
 # The commands that the store sends. The nodes' own replication traffic must not be counted.
@@ -90,7 +90,7 @@ class TestRedisCluster(StoreContract):
     @pytest.fixture
     def fail_over(self, redis_cluster: RedisCluster, connect: Connect) -> Callable[[], None]:
         def fail_over() -> None:
-            router = source_of(connect()).router
+            router = connection_of(connect()).router
             assert isinstance(router, ClusterRouter)
             old = redis_cluster.owner(router.slot)
             old.kill()

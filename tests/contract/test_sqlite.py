@@ -147,7 +147,7 @@ def track_started_commits(store: Any) -> threading.Semaphore:
 
     A later `settle` replaces the session's marker, which makes the store reject that commit.
     """
-    settling: Any = getattr(store, "verbs", getattr(store, "store", None)).source._settling
+    settling: Any = getattr(store, "operations", getattr(store, "store", None)).connection._settling
     started, mark = threading.Semaphore(0), settling.mark
 
     def tracking_mark(session: str) -> object:

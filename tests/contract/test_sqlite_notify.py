@@ -21,7 +21,7 @@ import pytest
 from distjob import Client, Job
 from distjob.config import load, open_backend
 from distjob.store import ABSENT
-from distjob_sqlite import feed, notify
+from distjob_sqlite import notify, subscription
 from support.state import KEY
 from support.wait import until
 
@@ -61,15 +61,15 @@ def fifo_paths(folder):
 def test_waiter_is_not_woken_by_changes_to_other_vms(settings, monkeypatch):
     """The waiter keeps sleeping while another client changes the database hundreds of times."""
     polling_threads = []
-    original_poll = feed.SqliteFeed._poll
+    original_poll = subscription.SqliteSubscription._poll
     # As long as the TTLs, so that no timer wakes the waiter on a slow machine.
-    monkeypatch.setattr(feed, "_FALLBACK_POLL_INTERVAL", 900.0)
+    monkeypatch.setattr(subscription, "_FALLBACK_POLL_INTERVAL", 900.0)
 
     def counting_poll(self, **kwargs):
         polling_threads.append(threading.get_ident())
         return original_poll(self, **kwargs)
 
-    monkeypatch.setattr(feed.SqliteFeed, "_poll", counting_poll)
+    monkeypatch.setattr(subscription.SqliteSubscription, "_poll", counting_poll)
     with (
         Client(open_backend(settings), ttl=900) as client,
         Client(open_backend(settings), ttl=900) as other,
@@ -139,7 +139,9 @@ def test_signals_reach_a_client_that_opened_the_database_through_a_symlink(setti
         sessions = {store: store.open_session(60.0, "me") for store in (client, other)}
         for number, (sender, receiver) in enumerate([(client, other), (other, client)]):
             poller = select.poll()
-            poller.register(receiver.verbs.source._feed.when_readable(), select.POLLIN)
+            poller.register(
+                receiver.operations.connection._subscription.when_readable(), select.POLLIN
+            )
             assert not poller.poll(0)
             sender.commit(f"vm-{number}", ABSENT, b"x", sessions[sender], (sessions[receiver],))
             assert poller.poll(0)
@@ -152,13 +154,16 @@ def test_late_signals_do_not_cause_fast_polling(settings, monkeypatch):
     monkeypatch.setattr(notify, "signal", lambda *args: delayed_signals.append(args))
     with closing(open_backend(settings)) as store:
         session = store.open_session(60.0, "me")
-        for number in range(4 * feed._MAX_UNSIGNALED):
+        for number in range(4 * subscription._MAX_UNSIGNALED):
             store.commit(f"vm-{number}", ABSENT, b"x", session, (session,))
             while number % 2 and delayed_signals:
                 send_signal(*delayed_signals.pop())
             assert store.receive(session, 30.0)
         # `pause` is the time until the next poll, which must still be the long interval.
-        assert store.verbs.source._feed.pause() == feed._FALLBACK_POLL_INTERVAL
+        assert (
+            store.operations.connection._subscription.pause()
+            == subscription._FALLBACK_POLL_INTERVAL
+        )
 
 
 def test_holder_that_had_to_wait_is_notified_of_the_next_waiter(settings, pool):
@@ -180,7 +185,7 @@ def test_closing_a_session_keeps_the_fifo_open_while_the_receiver_uses_it(settin
     """A closed file descriptor would be invalid, or could be reused for another file."""
     with closing(open_backend(settings)) as store:
         session = store.open_session(60.0, "me")
-        sqlite_feed = store.verbs.source._feed
+        sqlite_feed = store.operations.connection._subscription
         fd = sqlite_feed.when_readable()
         store.close_session(session)
         assert fifo_paths(tmp_path) == []
@@ -213,7 +218,7 @@ def test_waiter_falls_back_to_polling_without_a_working_fifo(
     else:
         monkeypatch.setattr(os, "mkfifo", refuse)
     with Client(open_backend(settings)) as client, Client(open_backend(settings)) as other:
-        for _ in range(feed._MAX_UNSIGNALED + 1):
+        for _ in range(subscription._MAX_UNSIGNALED + 1):
             lease = client.begin("vm", Job.MODIFY)
             waiting = threading.Thread(target=lambda: other.begin("vm", Job.MODIFY).end())
             waiting.start()

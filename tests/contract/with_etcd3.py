@@ -48,7 +48,9 @@ class TestEtcdWithEtcd3Client(test_etcd.TestEtcd):
             yield EtcdRecipe(client=client, timeout=TIMEOUT)
 
 
-@pytest.mark.parametrize("modules", ["etcd3, distjob_etcd.source", "distjob_etcd.source, etcd3"])
+@pytest.mark.parametrize(
+    "modules", ["etcd3, distjob_etcd.store_connection", "distjob_etcd.store_connection, etcd3"]
+)
 def test_both_libraries_can_be_imported_in_either_order(modules: str) -> None:
     """Both register an rpc.proto with protobuf."""
     subprocess.run([sys.executable, "-c", f"import {modules}"], timeout=60, check=True)

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from distjob.backend.opened import Blocking
+from distjob.backend.wrappers import Blocking
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Event, Reply, Store, Versioned
 from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, cancelled, forks
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.memory import AsyncMemoryStore, MemoryFeed, MemoryServer, MemoryStore
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore, MemorySubscription
 from support.servers import EtcdNode
 
 CONTRACT = FaultContract()
@@ -30,7 +30,7 @@ class BaseStore(Blocking):
     """A working store. Each subclass breaks one operation."""
 
     def __init__(self, store: Any) -> None:
-        super().__init__(store.verbs)
+        super().__init__(store.operations)
 
 
 class HidesUnknownOutcome(BaseStore):
@@ -160,7 +160,7 @@ def test_contract_detects_store_that_ignores_fork(
         def section(self, at: At) -> tuple[str, dict[str, Any]]:
             return "sqlite", {"path": str(tmp_path / "jobs.db"), "busy_timeout": at.timeout}
 
-    disable_fork_check = "from distjob.backend.life import Life\nLife.forked = False\n"
+    disable_fork_check = "from distjob.backend.lifecycle import Life\nLife.forked = False\n"
     monkeypatch.setattr(forks, "_BLOCKING_SCRIPT", disable_fork_check + forks._BLOCKING_SCRIPT)
     with pytest.raises(TEST_FAILURES, match="a child has used the store of its parent"):
         CONTRACT.test_forked_child_neither_hangs_nor_disturbs_parent(
@@ -170,7 +170,7 @@ def test_contract_detects_store_that_ignores_fork(
 
 def test_contract_detects_event_lost_by_cancelled_receive(monkeypatch: pytest.MonkeyPatch) -> None:
     """The broken feed awaits after it has dequeued events, so a cancellation loses them."""
-    server, take = MemoryServer(), MemoryFeed.take
+    server, take = MemoryServer(), MemorySubscription.take
 
     @asynccontextmanager
     async def opened() -> Any:
@@ -180,7 +180,7 @@ def test_contract_detects_event_lost_by_cancelled_receive(monkeypatch: pytest.Mo
         finally:
             await store.close()
 
-    async def take_then_sleep(self: MemoryFeed) -> Sequence[tuple[str, Event]]:
+    async def take_then_sleep(self: MemorySubscription) -> Sequence[tuple[str, Event]]:
         events = await take(self)
         await asyncio.sleep(0.02)
         return events
@@ -188,6 +188,6 @@ def test_contract_detects_event_lost_by_cancelled_receive(monkeypatch: pytest.Mo
     # EVENT_TIMEOUT is the contract's timeout for an expected event. Shorten it: this event never
     # comes.
     monkeypatch.setattr(cancelled, "EVENT_TIMEOUT", 2.0)
-    monkeypatch.setattr(MemoryFeed, "take", take_then_sleep)
+    monkeypatch.setattr(MemorySubscription, "take", take_then_sleep)
     with pytest.raises((*TEST_FAILURES, TimeoutError)):
         CONTRACT.test_cancelled_receive_loses_no_event(opened)

@@ -17,7 +17,7 @@ from kazoo.client import KazooClient
 import distjob
 from distjob._util import clock
 from distjob.backend.identity import Identity, WrongStore
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.cli import init as init_command
 from distjob.config import load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
@@ -25,7 +25,7 @@ from distjob.store import Void
 from distjob.testing.contract import committed, try_until
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import OnLoop
-from support.backends.redis import raw_client, source_of
+from support.backends.redis import connection_of, raw_client
 from support.cli import invoke
 from support.fixtures.stores import settings_of
 from support.servers.plan import process_plan
@@ -274,6 +274,8 @@ def test_client_stays_with_its_server_while_renewals_succeed(site):
         # With a ttl of 0, only the first attempt is refused, unless a renewal restarts the wait.
         for _ in range(2):
             with pytest.raises(WrongStore):
-                now(source_of(store).router.open_connection())  # `now` runs the coroutine
+                run_sync(
+                    connection_of(store).router.open_connection()
+                )  # `run_sync` runs the coroutine
             assert store.keep_alive(session)
         store.close()

@@ -1,10 +1,11 @@
-"""Tests of `Listening` in virtual time, with feeds that disconnect, hang, resume or lose events.
+"""Tests of `Listening` in virtual time, with subscriptions that fail, hang, resume or lose events.
 
 Every event that was sent must be received, or be followed by `Missed`. This also holds when the
 receiver is cancelled or interrupted. No task may busy-loop.
 
-`Listening` receives a store's events from feeds (subscriptions). A vital feed is one that carries
-wake-ups. `Missed` tells the receiver that events may have been lost. "s" is the only session.
+`Listening` receives a store's events from subscriptions. A vital subscription is
+one that carries wake-ups. `Missed` tells the receiver that events may have been lost. "s" is the
+only session.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from typing import Any
 
 import pytest
 
+from distjob.backend.connection import StoreError
 from distjob.backend.inbox import Inbox
-from distjob.backend.life import Life
-from distjob.backend.listening import Listening
-from distjob.backend.source import Fault
+from distjob.backend.lifecycle import Lifecycle
+from distjob.backend.subscriptions import Listening
 from distjob.store import Event, Missed, Woken
-from support.virtual_time import Cancelled, SimTask, SimWorld
+from support.virtual_time import Cancelled, SimRuntime, SimTask
 
 SILENCE_TIMEOUT = 1.0
 FAULT_DURATION = 60.0
@@ -54,32 +55,32 @@ class Scheduler:
 
 
 class Server:
-    """Sends events to the subscribed feeds, and keeps them for feeds that resume."""
+    """Sends events to the open subscriptions, and keeps them for those that resume."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
-        self.subscribed: set[SimFeed] = set()
+        self.subscribed: set[SimSubscription] = set()
         self.sent: list[Event] = []
         self.down_until = 0.0
 
     def send(self) -> None:
         self.sent.append(event := Woken("vm", len(self.sent) + 1, None))
-        for feed in self.subscribed:
-            feed.arrive(event)
+        for subscription in self.subscribed:
+            subscription.arrive(event)
 
     @property
     def down(self) -> bool:
         return self.scheduler.now < self.down_until
 
 
-class SimFeed:
+class SimSubscription:
     """A simulated subscription. If ``resumes`` is true, it loses no events when it reconnects."""
 
-    def __init__(self, world: SimWorld, server: Server, *, vital: bool, resumes: bool) -> None:
+    def __init__(self, runtime: SimRuntime, server: Server, *, vital: bool, resumes: bool) -> None:
         self.vital = vital
         self.resumes = resumes
         self.opened = 0
-        self._world = world
+        self._runtime = runtime
         self._server = server
         self._pending: list[tuple[str, Event]] = []
         self._other_messages = 0
@@ -88,11 +89,11 @@ class SimFeed:
         self._disconnected = False
 
     async def open(self) -> bool:
-        """Subscribe, and return whether events may have been lost since the feed was last open."""
+        """Subscribe, and return whether events may have been lost since the last subscription."""
         rng = self._server.scheduler.rng
-        await self._world.sleep(rng.choice((0.001, 0.01, 0.3)))
+        await self._runtime.sleep(rng.choice((0.001, 0.01, 0.3)))
         if self._server.down:
-            raise Fault("the server is down")
+            raise StoreError("the server is down")
         self.opened += 1
         self._hung = self._disconnected = False
         if not self.resumes:
@@ -105,7 +106,7 @@ class SimFeed:
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
         if not self._pending and self._disconnected:
-            raise Fault("disconnected")
+            raise StoreError("disconnected")
         if not self._pending and not self._other_messages:
             return None
         self._other_messages = 0
@@ -113,16 +114,16 @@ class SimFeed:
         return events
 
     async def prod(self) -> None:
-        """Ping the server, which answers unless it is down or the feed hangs."""
+        """Ping the server, which answers unless it is down or the subscription hangs."""
         if not self._hung and not self._server.down:
             self._other_messages += 1
-            self._world.bell.ring()
+            self._runtime.wakeup.set()
 
     def when_readable(self) -> int | None:
         return None
 
     def pause(self) -> float:
-        """Return the time until the next poll: never, as ``bell`` wakes the receiver."""
+        """Return the time until the next poll: never, as ``wakeup`` wakes the receiver."""
         return float("inf")
 
     async def close(self) -> None:
@@ -135,38 +136,38 @@ class SimFeed:
                 self._pending.append(("s", event))
             else:
                 self._other_messages += 1
-            self._world.bell.ring()
+            self._runtime.wakeup.set()
 
     def disconnect(self) -> None:
         self._disconnected = self in self._server.subscribed
         self._server.subscribed.discard(self)
-        self._world.bell.ring()
+        self._runtime.wakeup.set()
 
     def hang(self) -> None:
         """Stop delivering messages without reporting an error."""
         self._hung = True
 
 
-class SimSource:
-    """Offers one vital feed (one of two, unless it resumes) and sometimes a non-vital feed."""
+class SimStoreConnection:
+    """Has one vital subscription (one of two, unless it resumes) and sometimes a non-vital one."""
 
-    def __init__(self, world: SimWorld, scheduler: Scheduler) -> None:
+    def __init__(self, runtime: SimRuntime, scheduler: Scheduler) -> None:
         rng = scheduler.rng
         self.server = Server(scheduler)
         resumes = rng.random() < 0.3
         self.vital = [
-            SimFeed(world, self.server, vital=True, resumes=resumes)
+            SimSubscription(runtime, self.server, vital=True, resumes=resumes)
             for _ in range(1 if resumes else 2)
         ]
-        self.other = SimFeed(world, Server(scheduler), vital=False, resumes=False)
+        self.other = SimSubscription(runtime, Server(scheduler), vital=False, resumes=False)
         self.with_other = rng.random() < 0.5
-        self._world = world
+        self._runtime = runtime
 
-    async def feeds(self) -> Collection[SimFeed]:
-        await self._world.sleep(0.001)
+    async def feeds(self) -> Collection[SimSubscription]:
+        await self._runtime.sleep(0.001)
         rng = self.server.scheduler.rng
         if rng.random() < 0.1:
-            raise Fault("feed discovery failed")
+            raise StoreError("feed discovery failed")
         return [rng.choice(self.vital), *([self.other] if self.with_other else [])]
 
 
@@ -175,14 +176,14 @@ class Simulation:
 
     def __init__(self, seed: int, listening: type[Listening] = Listening) -> None:
         self.scheduler = scheduler = Scheduler(seed)
-        self.world = SimWorld(scheduler, lambda: scheduler.now)
-        self.source = SimSource(self.world, scheduler)
+        self.runtime = SimRuntime(scheduler, lambda: scheduler.now)
+        self.store_connection = SimStoreConnection(self.runtime, scheduler)
         self.inbox = Inbox()
         self.listening = listening(
-            self.source,
-            self.world,
+            self.store_connection,
+            self.runtime,
             self.inbox,
-            Life(self.world),
+            Lifecycle(self.runtime),
             SILENCE_TIMEOUT,  # type: ignore[arg-type]
         )
         self.inbox.begin("s")
@@ -197,13 +198,15 @@ class Simulation:
             started = self.scheduler.now
             try:
                 # hear() returns the session's events; its second argument is the timeout.
-                for event in await self.listening.hear("s", self.scheduler.rng.choice((0.0, 5.0))):
+                for event in await self.listening.receive(
+                    "s", self.scheduler.rng.choice((0.0, 5.0))
+                ):
                     self.received_events.append((self.scheduler.now, event))
-            except Fault:
+            except StoreError:
                 self.fault_times.append(self.scheduler.now)
-                await self.world.sleep(0.1)
+                await self.runtime.sleep(0.1)
             if self.scheduler.now == started:
-                await self.world.sleep(0.01)
+                await self.runtime.sleep(0.01)
 
     def start(self) -> None:
         def on_done(_: object, error: BaseException | None) -> None:
@@ -214,17 +217,17 @@ class Simulation:
 
     def inject_fault(self) -> None:
         """Inject a random fault, or none, and schedule the next call."""
-        rng, source = self.scheduler.rng, self.source
+        rng, store_connection = self.scheduler.rng, self.store_connection
         if self.faulty:
             match rng.randrange(8):
                 case 0:
-                    rng.choice([*source.vital, source.other]).disconnect()
+                    rng.choice([*store_connection.vital, store_connection.other]).disconnect()
                 case 1:
-                    rng.choice([*source.vital, source.other]).hang()
+                    rng.choice([*store_connection.vital, store_connection.other]).hang()
                 case 2:
-                    source.server.down_until = self.scheduler.now + rng.random() * 5
-                    for feed in source.vital:
-                        feed.disconnect()
+                    store_connection.server.down_until = self.scheduler.now + rng.random() * 5
+                    for subscription in store_connection.vital:
+                        subscription.disconnect()
                 case 3 if self.receiving:
                     self.receiving.cancel()
                 case 4:
@@ -232,7 +235,7 @@ class Simulation:
             self.scheduler.after(rng.random() * 2, self.inject_fault)
 
     def send_events(self) -> None:
-        self.source.server.send()
+        self.store_connection.server.send()
         if self.faulty:
             self.scheduler.after(self.scheduler.rng.random() * 0.5, self.send_events)
 
@@ -264,11 +267,13 @@ class Simulation:
         ]
         # The last Missed covers every event before the first one received after it.
         first_after_missed = (
-            min(after, default=len(self.source.server.sent) + 1) if last_missed >= 0 else 0
+            min(after, default=len(self.store_connection.server.sent) + 1)
+            if last_missed >= 0
+            else 0
         )
         return [
             event.version
-            for event in self.source.server.sent
+            for event in self.store_connection.server.sent
             if isinstance(event, Woken)
             and event.version not in received
             and (last_missed < 0 or event.version > first_after_missed)
@@ -294,17 +299,21 @@ def test_runs_include_faults_missed_events_and_reconnections() -> None:
         for simulation in simulations
         for _, event in simulation.received_events
     )
-    assert any(feed.opened > 3 for simulation in simulations for feed in simulation.source.vital)
+    assert any(
+        subscription.opened > 3
+        for simulation in simulations
+        for subscription in simulation.source.vital
+    )
 
 
 class NeverPings(Listening):
-    """A mutant that never checks whether a silent feed is alive."""
+    """A mutant that never checks whether a silent subscription is alive."""
 
     async def _check_silence(self, subscription: Any) -> None: ...
 
 
 class DropsMissed(Listening):
-    """A mutant that discards the `Missed` event after it opens a feed."""
+    """A mutant that discards the `Missed` event after it opens a subscription."""
 
     async def _open(self, subscription: Any) -> None:
         await super()._open(subscription)

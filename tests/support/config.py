@@ -10,11 +10,11 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 
-from distjob.backend.source import Source
-from distjob.backend.world import World
+from distjob.backend.connection import StoreConnection
+from distjob.backend.runtime import Runtime
 from distjob.config import load
 from distjob.errors import ConfigError
-from distjob.testing.memory import MemoryServer, MemorySource
+from distjob.testing.memory import MemoryServer, MemoryStoreConnection
 
 SECRET = "hunter2-s3cr3t"
 
@@ -65,22 +65,22 @@ class Point:
         return self._target
 
 
-class RecordingSource(MemorySource):
+class RecordingStoreConnection(MemoryStoreConnection):
     """An in-memory source that records in ``asked`` the arguments that it was opened with."""
 
-    def __init__(self, world: World, *asked: object) -> None:
-        super().__init__(MemoryServer(), world)
+    def __init__(self, runtime: Runtime, *asked: object) -> None:
+        super().__init__(MemoryServer(), runtime)
         self.asked = asked
 
 
-async def open_recording_source(
-    section: Section, namespace: str, ttl: float, world: World, _: int
-) -> Source:
+async def open_recording_connection(
+    section: Section, namespace: str, ttl: float, runtime: Runtime, _: int
+) -> StoreConnection:
     """Open an in-memory source that records its URL, namespace and TTL."""
-    return RecordingSource(world, section.url, namespace, ttl)
+    return RecordingStoreConnection(runtime, section.url, namespace, ttl)
 
 
-async def open_without_library(*_: object) -> Source:
+async def open_without_library(*_: object) -> StoreConnection:
     """Fail like a backend whose client library is not installed."""
     import library_that_nobody_has.client  # type: ignore[import-not-found]  # noqa: F401
 

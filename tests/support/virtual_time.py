@@ -1,4 +1,4 @@
-"""An I/O runtime (`distjob.backend.world.World`) that runs coroutines in virtual time.
+"""An I/O runtime (`distjob.backend.runtime.Runtime`) that runs coroutines in virtual time.
 
 Code in `distjob.backend` awaits only its runtime, so a test can run it here step by step under a
 seeded scheduler. That exercises thousands of interleavings, for example of broken connections.
@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from typing import Any, Literal, Protocol, TypeVar
 
-from distjob.backend.world import Bell, Lock
+from distjob.backend.runtime import Lock, WakeupEvent
 
 T = TypeVar("T")
 Resume = Callable[[], None]
@@ -88,11 +88,11 @@ class SimTask:
         self._on_done(result, error)
 
 
-class SimWorld:
+class SimRuntime:
     """The runtime of one simulated host.
 
     Args:
-        scheduler: The source of virtual time.
+        scheduler: The store connection of virtual time.
         monotonic: The host's monotonic clock.
         to_virtual: Converts a duration on the host's clock to the scheduler's seconds.
     """
@@ -108,7 +108,7 @@ class SimWorld:
         self.scheduler = scheduler
         self.monotonic = monotonic
         self.to_virtual = to_virtual
-        self.bell: Bell = SimBell(self)
+        self.wakeup: WakeupEvent = SimWakeupEvent(self)
 
     def check(self) -> None:
         """Do nothing. A simulation has no other thread or event loop to be called from."""
@@ -116,7 +116,7 @@ class SimWorld:
     def lock(self) -> Lock:
         return SimLock(self)
 
-    async def aside(self, call: Callable[[], T], lane: str = "") -> T:
+    async def run_blocking(self, call: Callable[[], T], lane: str = "") -> T:
         """Run a blocking function. Other tasks may run first, as with a real worker thread."""
         await self.sleep(0.0)
         return call()
@@ -147,18 +147,18 @@ class SimWorld:
         await Suspend(lambda resume: self.scheduler.after(self.to_virtual(seconds), resume))
 
     def close(self) -> None:
-        self.bell.close()
+        self.wakeup.close()
 
 
-class SimBell:
-    """A wake-up event (`distjob.backend.world.Bell`) that resets when a wait returns."""
+class SimWakeupEvent:
+    """A wake-up event (`distjob.backend.runtime.WakeupEvent`) that resets when a wait returns."""
 
-    def __init__(self, world: SimWorld) -> None:
-        self._world = world
+    def __init__(self, runtime: SimRuntime) -> None:
+        self._runtime = runtime
         self._is_set = False
         self._waiters: list[Resume] = []
 
-    def ring(self) -> None:
+    def set(self) -> None:
         """Set the event and wake all waiters."""
         self._is_set = True
         for resume in self._waiters:
@@ -173,18 +173,18 @@ class SimBell:
         self._is_set = False
 
     def close(self) -> None:
-        self.ring()
+        self.set()
 
     def _register(self, resume: Resume, seconds: float) -> None:
         self._waiters.append(resume)
-        self._world.scheduler.after(self._world.to_virtual(seconds), resume)
+        self._runtime.scheduler.after(self._runtime.to_virtual(seconds), resume)
 
 
 class SimLock(Lock):
-    """A first-come, first-served `distjob.backend.world.Lock` in virtual time."""
+    """A first-come, first-served `distjob.backend.runtime.Lock` in virtual time."""
 
-    def __init__(self, world: SimWorld) -> None:
-        self._world = world
+    def __init__(self, runtime: SimRuntime) -> None:
+        self._runtime = runtime
         self._held = False
         self._queue: deque[list[Resume]] = deque()
         """One entry per waiter. An entry gets the waiter's resume function when it suspends."""
@@ -202,7 +202,7 @@ class SimLock(Lock):
         def register(resume: Resume) -> None:
             entry.append(resume)
             if seconds is not None:
-                self._world.scheduler.after(self._world.to_virtual(seconds), resume)
+                self._runtime.scheduler.after(self._runtime.to_virtual(seconds), resume)
 
         try:
             await Suspend(register)

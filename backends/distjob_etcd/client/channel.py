@@ -24,7 +24,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from distjob._util import clock
-from distjob.backend.world import World
+from distjob.backend.runtime import Runtime
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.call import Call
 from distjob_etcd.client.connection import Connection, LoopConnection, ThreadConnection
@@ -45,8 +45,8 @@ _CLOSED = Failure(Code.CANCELLED, "the channel was closed", before_send=True)
 class Http2Channel:
     """A `Channel` to the endpoint ``name`` that connects on first use, and again when necessary."""
 
-    def __init__(self, name: str, settings: EtcdSettings, world: World) -> None:
-        on_loop = world.kind == "tasks"
+    def __init__(self, name: str, settings: EtcdSettings, runtime: Runtime) -> None:
+        on_loop = runtime.kind == "tasks"
         self._new_results: Callable[[], ThreadResults | TaskResults] = (
             partial(TaskResults, Timeouts()) if on_loop else ThreadResults
         )

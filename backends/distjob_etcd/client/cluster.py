@@ -16,8 +16,8 @@ from typing import Any
 from distjob._util.deadline import left
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
+from distjob.backend.runtime import Runtime
 from distjob.backend.transport import stays_here, tls_context
-from distjob.backend.world import World
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import (
@@ -30,7 +30,7 @@ from distjob_etcd.client.members import (
     Metadata,
     shuffled,
 )
-from distjob_etcd.faults import NO_LEADER, PREFIX, EtcdFault, Failure
+from distjob_etcd.faults import NO_LEADER, PREFIX, EtcdError, Failure
 from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 
 log = logging.getLogger("distjob.etcd")
@@ -44,7 +44,7 @@ _MIN_TIMEOUT = 0.005
 class Cluster:
     """Tries the members in turn until one responds, and keeps using that member."""
 
-    def __init__(self, members: Sequence[Member], settings: EtcdSettings, world: World) -> None:
+    def __init__(self, members: Sequence[Member], settings: EtcdSettings, runtime: Runtime) -> None:
         self.members = members
         self.timeout = settings.timeout
         """Timeout of one request in seconds, shared by all members that are tried."""
@@ -58,21 +58,21 @@ class Cluster:
         """The latest revision that a quorum has confirmed."""
         self.on_revision_drop: Callable[[], None] = lambda: None
         """Called when a quorum reports an earlier revision, as after a restore from backup."""
-        self.world = world
+        self.runtime = runtime
         self._index = 0
         self._credentials = (settings.user, settings.password) if settings.user else None
         self._user_metadata: Callable[[], Metadata] = tuple
         self._token = ""
-        self._login_lock = world.lock()
+        self._login_lock = runtime.lock()
 
     @classmethod
-    def from_settings(cls, settings: EtcdSettings, world: World) -> Cluster:
+    def from_settings(cls, settings: EtcdSettings, runtime: Runtime) -> Cluster:
         """Create the cluster's channels without sending anything.
 
         Raises:
             ConfigError: The TLS files or the user's channel cannot be used, or the process is
                 patched by eventlet or gevent.
-            Fault: `grpc.aio` cannot be used in this forked process.
+            StoreError: `grpc.aio` cannot be used in this forked process.
         """
         refuse("etcd", "eventlet", "gevent")
         if settings.ca_file or settings.cert_file:
@@ -80,16 +80,16 @@ class Cluster:
         recipe = settings if isinstance(settings, EtcdRecipe) else EtcdRecipe()
         names = shuffled(settings.names)  # so that clients spread over the members
         if recipe.client is None and recipe.make is None:
-            members = [Member(name, Http2Channel(name, settings, world)) for name in names]
-            return cls(members, settings, world)
+            members = [Member(name, Http2Channel(name, settings, runtime)) for name in names]
+            return cls(members, settings, runtime)
         from distjob_etcd.client import supplied  # imports grpcio
 
         if recipe.client is None and (make := recipe.make) is not None:
-            members = [supplied.make_member(make, name, world) for name in names]
-            cluster = cls(members, settings, world)
+            members = [supplied.make_member(make, name, runtime) for name in names]
+            cluster = cls(members, settings, runtime)
         else:
-            member, metadata = supplied.wrap_user_client(recipe.client, world)
-            cluster = cls([member], settings, world)
+            member, metadata = supplied.wrap_user_client(recipe.client, runtime)
+            cluster = cls([member], settings, runtime)
             cluster._user_metadata = metadata
         cluster.secure = None
         return cluster
@@ -101,7 +101,7 @@ class Cluster:
 
     def deadline(self) -> float:
         """Return the monotonic deadline for a request that starts now."""
-        return self.world.monotonic() + left(self.timeout)  # capped by the caller's deadline
+        return self.runtime.monotonic() + left(self.timeout)  # capped by the caller's deadline
 
     @property
     def name(self) -> str:
@@ -124,7 +124,7 @@ class Cluster:
                 response = await self.request(
                     AUTHENTICATE, request, deadline=deadline, with_token=False
                 )
-            except EtcdFault as fault:
+            except EtcdError as fault:
                 if not fault.failure.auth_off:
                     raise
                 log.warning("etcd at %s has authentication off; etcd.user is ignored", self.name)
@@ -155,7 +155,7 @@ class Cluster:
             group_key: Lets a transaction share a request with concurrent ones.
 
         Raises:
-            EtcdFault: The request failed. ``made`` says whether a write may have been applied.
+            EtcdError: The request failed. ``applied`` says whether a write may have been applied.
         """
         idempotent = idempotent or not change
         deadline = deadline or self.deadline()
@@ -164,7 +164,7 @@ class Cluster:
         in_doubt = False  # whether any attempt may have been applied
         while True:
             member, token, known = self.members[self._index], self._token, self.revision
-            remaining = max(deadline - self.world.monotonic(), _MIN_TIMEOUT)
+            remaining = max(deadline - self.runtime.monotonic(), _MIN_TIMEOUT)
             per_member = remaining / untried
             # False means: only probe this member now, and send the write in the next iteration.
             sent = idempotent or member.responsive or untried == 1
@@ -202,7 +202,7 @@ class Cluster:
                 if (
                     safe_to_resend
                     and untried > 0
-                    and deadline - self.world.monotonic() > _MIN_TIMEOUT
+                    and deadline - self.runtime.monotonic() > _MIN_TIMEOUT
                 ):
                     continue
                 if not change and failure.disconnected and not retried:
@@ -212,7 +212,7 @@ class Cluster:
             if failure.before_send:
                 member, failure = _most_specific(failures)
             fault = failure.fault(member.name, change=change, prefix=self.prefix)
-            fault.made = "unknown" if in_doubt else "no"
+            fault.applied = "unknown" if in_doubt else "no"
             raise fault
 
     def current(self) -> tuple[Member, Metadata]:
@@ -229,7 +229,7 @@ class Cluster:
         """
         current_index, responses = self._index, []
         for index, member in enumerate(self.members):
-            per_member = max(deadline - self.world.monotonic(), _MIN_TIMEOUT) / len(self.members)
+            per_member = max(deadline - self.runtime.monotonic(), _MIN_TIMEOUT) / len(self.members)
             if index != current_index:
                 response = await member.channel.call(
                     method, request, per_member, self._request_metadata()

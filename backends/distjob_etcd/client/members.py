@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.faults import Failure
 
@@ -61,7 +61,7 @@ class Watch(Protocol):
     def send(self, request: rpc.WatchRequest) -> None:
         """Queue a request."""
 
-    async def receive(self) -> rpc.WatchResponse | Failure | Fault:
+    async def receive(self) -> rpc.WatchResponse | Failure | StoreError:
         """Wait for the next response, or for the reason why the stream has ended."""
 
     def cancel(self) -> None:

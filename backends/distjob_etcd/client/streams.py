@@ -8,9 +8,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TypeAlias
 
+from distjob.backend.connection import StoreError
 from distjob.backend.interrupts import ThreadEvent, start_thread
-from distjob.backend.source import Fault
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import Member, Metadata
 from distjob_etcd.faults import CANCELLED, Code, Failure
@@ -27,7 +27,7 @@ class Stream(ABC):
 
     def __init__(self, member: Member, metadata: Metadata, on_response: ResponseHandler) -> None:
         self.member = member
-        self.end_reason: Failure | Fault | None = None
+        self.end_reason: Failure | StoreError | None = None
         """The reason why the stream ended; None while it is open."""
         self._watch = member.channel.watch(metadata)
         self._on_response = on_response
@@ -52,13 +52,13 @@ class Stream(ABC):
         if self._finished.is_set():
             callback()
 
-    async def _read(self) -> Failure | Fault:
+    async def _read(self) -> Failure | StoreError:
         """Pass on the responses, and return the reason why the stream has ended."""
-        while not isinstance(response := await self._watch.receive(), Failure | Fault):
+        while not isinstance(response := await self._watch.receive(), Failure | StoreError):
             self._on_response(self, response)
         return response
 
-    def _end(self, reason: Failure | Fault) -> None:
+    def _end(self, reason: Failure | StoreError) -> None:
         """Record the first reason for the end, release the call, and run the callbacks."""
         self.end_reason = self.end_reason or reason
         self.cancel()
@@ -74,12 +74,14 @@ class ThreadStream(Stream):
         try:
             start_thread(threading.Thread(target=self._run, name=_READER_NAME, daemon=True))
         except RuntimeError as error:
-            self._end(Fault(f"etcd at {self.member.name}: cannot start the watch thread: {error}"))
+            self._end(
+                StoreError(f"etcd at {self.member.name}: cannot start the watch thread: {error}")
+            )
 
     def _run(self) -> None:
-        reason: Failure | Fault = _READER_CRASHED
+        reason: Failure | StoreError = _READER_CRASHED
         try:
-            reason = now(self._read())
+            reason = run_sync(self._read())
         finally:
             self._end(reason)
 
@@ -92,8 +94,8 @@ class TaskStream(Stream):
         # The callback also runs if the task is cancelled before it starts.
         self._reader.add_done_callback(self._on_reader_done)
 
-    def _on_reader_done(self, reader: asyncio.Task[Failure | Fault]) -> None:
-        reason: Failure | Fault = _READER_CRASHED
+    def _on_reader_done(self, reader: asyncio.Task[Failure | StoreError]) -> None:
+        reason: Failure | StoreError = _READER_CRASHED
         try:
             reason = CANCELLED if reader.cancelled() else reader.result()
         finally:

@@ -22,8 +22,8 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import (
@@ -45,18 +45,18 @@ _CANCEL_TIMEOUT = 1.0
 """Seconds to wait for gRPC to finish cancelled calls."""
 
 
-def make_member(make: Callable[[Any, str], Any], name: str, world: World) -> Member:
+def make_member(make: Callable[[Any, str], Any], name: str, runtime: Runtime) -> Member:
     """Create the member ``name`` with the user's channel factory ``make``.
 
     Raises:
         ConfigError: ``make`` returned the wrong type.
-        Fault: `grpc.aio` cannot be used in this forked process.
+        StoreError: `grpc.aio` cannot be used in this forked process.
     """
     module: Any = grpc
-    if on_loop := world.kind == "tasks":
+    if on_loop := runtime.kind == "tasks":
         if _AIO_PIDS - {os.getpid()}:
             msg = "cannot use EtcdRecipe.make: this process was forked after it had used grpc.aio"
-            raise Fault(msg, "fork before connecting, or start the process with 'spawn'")
+            raise StoreError(msg, "fork before connecting, or start the process with 'spawn'")
         _AIO_PIDS.add(os.getpid())
         module = grpc.aio
     channel = make(module, name)
@@ -69,14 +69,14 @@ def make_member(make: Callable[[Any, str], Any], name: str, world: World) -> Mem
     return Member(name, AioChannel(name, channel) if on_loop else BlockingChannel(name, channel))
 
 
-def wrap_user_client(client: Any, world: World) -> tuple[Member, Callable[[], Metadata]]:
+def wrap_user_client(client: Any, runtime: Runtime) -> tuple[Member, Callable[[], Metadata]]:
     """Wrap the user's `grpc.Channel` or etcd3 client, which distjob never closes.
 
     Returns:
         The member, and a function that returns the client's current auth metadata.
 
     Raises:
-        ConfigError: ``client`` has another type, or ``world`` is an asyncio runtime.
+        ConfigError: ``client`` has another type, or ``runtime`` is an asyncio runtime.
     """
     channel = client if isinstance(client, grpc.Channel) else getattr(client, "channel", None)
     if not isinstance(channel, grpc.Channel):
@@ -85,7 +85,7 @@ def wrap_user_client(client: Any, world: World) -> tuple[Member, Callable[[], Me
             f"attribute, got {type(client).__name__}"
         )
         raise ConfigError(msg)
-    if world.kind == "tasks":
+    if runtime.kind == "tasks":
         raise ConfigError("EtcdRecipe.client would block the event loop; use EtcdRecipe.make")
 
     def metadata() -> Metadata:
@@ -146,7 +146,7 @@ class BlockingChannel:
         """Send ``request`` and return the response or a `Failure`.
 
         Raises:
-            Fault: The channel is closed.
+            StoreError: The channel is closed.
         """
         send = partial(self._stubs[method], timeout=timeout, metadata=metadata)
         try:
@@ -245,7 +245,7 @@ class AioChannel:
         """Send ``request`` and return the response or a `Failure`.
 
         Raises:
-            Fault: The channel is closed.
+            StoreError: The channel is closed.
         """
         send = partial(self._stubs[method], timeout=timeout, metadata=metadata)
         try:

@@ -25,10 +25,10 @@ from redis.exceptions import (
 )
 
 from distjob._util.deadline import left
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob_redis.client.server import Command, Server
 from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
-from distjob_redis.feed import Channel
+from distjob_redis.subscription import Channel
 
 GRACE = 0.01
 """Extra seconds before a timeout, to read a reply that arrived while the event loop was blocked."""
@@ -83,7 +83,7 @@ class AsyncChannel(Channel):
                 if replies:
                     # Return the replies first, and wake the receiver again so that its next call
                     # raises the error. It has already consumed the signal for the task's end.
-                    self._world.bell.ring()
+                    self._runtime.wakeup.set()
                 else:
                     self._task.result()
             for reply in replies:
@@ -102,7 +102,7 @@ class AsyncChannel(Channel):
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             task.exception()  # mark it as retrieved, in case the channel is never read again
-        self._world.bell.ring()
+        self._runtime.wakeup.set()
 
     def _on_reply(self, wire: PublicApiWire, reply: Any) -> None:
         self._unread.append(reply)
@@ -110,7 +110,7 @@ class AsyncChannel(Channel):
             self._unread_bytes += len(reply[-1])
         if self._unread_bytes > MAX_UNREAD_BYTES:
             wire.fail(ConnectionError(f"more than {MAX_UNREAD_BYTES} bytes of messages are unread"))
-        self._world.bell.ring()
+        self._runtime.wakeup.set()
 
 
 class _Request(msgspec.Struct, eq=False):
@@ -175,7 +175,7 @@ class AsyncServer(Server):
         return request.replies
 
     async def open_connection(self) -> PublicApiWire:
-        """Open a new connection. Raises `RedisError`, `OSError` or `Fault`."""
+        """Open a new connection. Raises `RedisError`, `OSError` or `StoreError`."""
         try:
             return await open_wire(self._pool, self.address, self._check_connection)
         except (RedisError, OSError) as error:
@@ -294,7 +294,7 @@ class AsyncServer(Server):
         while self._outbox:
             try:
                 wire = await self.open_connection()
-            except (RedisError, OSError, Fault) as error:
+            except (RedisError, OSError, StoreError) as error:
                 self._fail(self._outbox, error)
                 break
             self._wire, self._used, self._draining = wire, False, False

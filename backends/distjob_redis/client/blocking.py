@@ -18,7 +18,7 @@ from redis.exceptions import (
 from distjob._util.deadline import left
 from distjob_redis.client.server import Command, Server
 from distjob_redis.client.wire import pack_command, socket_of
-from distjob_redis.feed import Channel
+from distjob_redis.subscription import Channel
 
 FULL_WAIT_FRACTION = 0.9
 """If at least this fraction of the timeout remains, rely on the socket timeout instead of polling.
@@ -140,7 +140,7 @@ class BlockingServer(Server):
         self._pool.disconnect()
 
     async def open_connection(self) -> Any:
-        """Open and check a new connection. Raises `Fault`."""
+        """Open and check a new connection. Raises `StoreError`."""
         connection = None
         try:
             connection = self._pool.get_connection()

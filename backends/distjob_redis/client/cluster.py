@@ -12,7 +12,7 @@ from typing import Any
 
 from redis.crc import key_slot
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob_redis.client.discovery import DiscoveringRouter
 from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.server import Command, Server
@@ -29,7 +29,7 @@ class ClusterRouter(DiscoveringRouter):
     kind = "cluster"
 
     def __init__(self, factory: ServerFactory, settings: ClusterSettings, prefix: bytes) -> None:
-        super().__init__(factory.world, factory.data)
+        super().__init__(factory.runtime, factory.data)
         self._ranges: list[tuple[range, Server]] = []
         """The slot ranges and their primaries."""
         self._seeds = [parse_address(host, 6379) for host in settings.hosts]
@@ -41,15 +41,17 @@ class ClusterRouter(DiscoveringRouter):
         self.slot = key_slot(prefix)
         self.name = "cluster of " + ", ".join(f"{host}:{port}" for host, port in self._seeds)
 
-    async def scatter(self, commands: Sequence[Command], down: dict[Server, Fault]) -> list[Any]:
+    async def scatter(
+        self, commands: Sequence[Command], down: dict[Server, StoreError]
+    ) -> list[Any]:
         """Send commands for any slots, in one round trip for each node, and return the replies.
 
-        The key is a command's first argument, and the command must be safe to repeat. A `Fault`
-        stands in the place of a missing reply. Nodes in ``down`` are skipped; others that fail are
-        added to it.
+        The key is a command's first argument, and the command must be safe to repeat. A
+        `StoreError` stands in the place of a missing reply. Nodes in ``down`` are skipped; others
+        that fail are added to it.
         """
         await self.server()
-        unassigned = Fault(f"Redis {self.name}: a slot is not assigned to any node")
+        unassigned = StoreError(f"Redis {self.name}: a slot is not assigned to any node")
         replies: list[Any] = [unassigned] * len(commands)
         groups: dict[Server, list[int]] = {}
         for index, command in enumerate(commands):
@@ -60,7 +62,7 @@ class ClusterRouter(DiscoveringRouter):
             if server not in down:
                 try:
                     node_replies = await server.exchange([commands[index] for index in indexes])
-                except Fault as fault:
+                except StoreError as fault:
                     down[server] = fault
             if server in down:
                 node_replies = [down[server]] * len(indexes)
@@ -73,7 +75,7 @@ class ClusterRouter(DiscoveringRouter):
     async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
         replies = await super().exchange(commands, is_write=is_write)
         for index, reply in enumerate(replies):
-            if isinstance(reply, Fault) and isinstance(reply.why, Redirection):
+            if isinstance(reply, StoreError) and isinstance(reply.why, Redirection):
                 replies[index] = await self._follow_redirections(
                     commands[index], reply, is_write=is_write
                 )
@@ -94,7 +96,7 @@ class ClusterRouter(DiscoveringRouter):
         for _ in range(MAX_REDIRECTIONS):
             yield server
             [reply] = await server.exchange([("GET", unused_key)])
-            if not isinstance(reply, Fault):
+            if not isinstance(reply, StoreError):
                 return
             if not isinstance(reply.why, Redirection):
                 raise reply
@@ -102,10 +104,10 @@ class ClusterRouter(DiscoveringRouter):
             if target is migrating_from and reply.why.moved:
                 return  # the migration is still in progress, and both nodes have been scanned
             server, migrating_from = target, None if reply.why.moved else server
-        raise Fault(f"Redis {self.name}: too many redirections for slot {self.slot}")
+        raise StoreError(f"Redis {self.name}: too many redirections for slot {self.slot}")
 
     async def check_same_cluster(self) -> None:
-        """Raise `Fault` if the configured hosts belong to different clusters.
+        """Raise `StoreError` if the configured hosts belong to different clusters.
 
         Nodes that were never joined can each own all slots. Clients that use different nodes would
         then all be granted the same job. Clusters are compared by the node ids in their slot maps.
@@ -116,22 +118,21 @@ class ClusterRouter(DiscoveringRouter):
             try:
                 slots = await seed.execute("CLUSTER", "SLOTS")
             # An unreachable node does no harm now. Clients that reach it later repeat this check.
-            except Fault:
+            except StoreError:
                 continue
             seed.drop_connections()
             other_nodes = {*_nodes(slots, seed).values()}
             if other_nodes and other_nodes.isdisjoint(self._nodes.values()):
                 msg = f"Redis at {seed.name} is in another cluster than {self._primaries[0].name}"
                 advice = "list the nodes of only one cluster in redis.cluster.hosts, or join them"
-                # `unfit` marks a permanent error, which a retry cannot fix.
-                raise Fault(msg, advice, unfit=True)
+                raise StoreError(msg, advice, permanent=True)
 
     async def confirm_primary(self) -> None:
         """Check that at least half of the primaries, the owner included, agree who has the slot.
 
         A replica is promoted by a majority, so at least one of those asked knows of a fail-over.
         Asking the old primary alone is not enough: it may accept writes for another
-        ``cluster-node-timeout``. Raises `Fault`.
+        ``cluster-node-timeout``. Raises `StoreError`.
         """
         for _ in range(2):
             owner = await self.server()
@@ -142,19 +143,19 @@ class ClusterRouter(DiscoveringRouter):
             self._suspects.add(disagreeing)
             self.invalidate(owner)
         msg = f"Redis {self.name}: the primaries disagree on the owner of slot {self.slot}"
-        raise Fault(msg, "a fail-over is in progress", why=FaultKind.LOST)
+        raise StoreError(msg, "a fail-over is in progress", why=FaultKind.LOST)
 
     async def _find_disagreeing_node(self, owner: Server) -> Server | None:
-        """Return a primary that names another owner; None if enough agree. Raises `Fault`."""
+        """Return a primary that names another owner; None if enough agree. Raises `StoreError`."""
         needed = (len(self._primaries) - 1) // 2  # with the owner, these overlap every majority
         other_nodes = [server for server in self._primaries if server is not owner]
-        failures: list[Fault] = []
+        failures: list[StoreError] = []
         for server in sorted(other_nodes, key=lambda node: node in self._suspects):
             if not needed:
                 break
             try:
                 slots = await server.execute("CLUSTER", "SLOTS")
-            except Fault as fault:
+            except StoreError as fault:
                 self._suspects.add(server)
                 failures.append(fault)
                 continue
@@ -166,7 +167,7 @@ class ClusterRouter(DiscoveringRouter):
         if needed:
             self.invalidate(owner)  # the list of primaries may be out of date
             msg = f"Redis {self.name}: too few primaries confirm {owner.name}: {failures[0]}"
-            raise Fault(msg, why=FaultKind.LOST)
+            raise StoreError(msg, why=FaultKind.LOST)
         return None
 
     def invalidate(self, server: Server) -> None:
@@ -174,9 +175,9 @@ class ClusterRouter(DiscoveringRouter):
         super().invalidate(server)
 
     async def _follow_redirections(self, command: Command, reply: Any, *, is_write: bool) -> Any:
-        """Follow redirections, starting with ``reply``. Return the final reply or a `Fault`."""
+        """Follow redirections from ``reply`` on. Return the final reply or a `StoreError`."""
         for _ in range(MAX_REDIRECTIONS):
-            if not isinstance(reply, Fault) or not isinstance(reply.why, Redirection):
+            if not isinstance(reply, StoreError) or not isinstance(reply.why, Redirection):
                 return reply
             target = self._server_at(reply.why.to)
             if reply.why.moved:
@@ -187,31 +188,31 @@ class ClusterRouter(DiscoveringRouter):
                 to_send = (("ASKING",), command)
             try:
                 reply = (await target.exchange(to_send, is_write=is_write))[-1]
-            except Fault as fault:
+            except StoreError as fault:
                 if fault.why is FaultKind.LOST:
                     self.invalidate(target)
                 return fault
-        return Fault(f"Redis {self.name}: too many redirections for slot {self.slot}")
+        return StoreError(f"Redis {self.name}: too many redirections for slot {self.slot}")
 
     async def _discover(self) -> Server:
-        """Return the slot's owner according to the first node that responds. Raises `Fault`."""
+        """Return the slot's owner according to the first node to reply. Raises `StoreError`."""
         candidates = dict.fromkeys([*self._primaries, *map(self._server_at, self._seeds)])
-        failures: list[Fault] = []
+        failures: list[StoreError] = []
         for server in sorted(candidates, key=lambda node: node in self._suspects):
             try:
                 return self._apply_slot_map(await server.execute("CLUSTER", "SLOTS"), server)
-            except Fault as fault:
+            except StoreError as fault:
                 self._suspects.add(server)
                 failures.append(fault)
-        # Prefer an ``unfit`` fault: a configuration error, such as a wrong password.
-        raise next((fault for fault in failures if fault.unfit), failures[0])
+        # Prefer a ``permanent`` fault: a configuration error, such as a wrong password.
+        raise next((fault for fault in failures if fault.permanent), failures[0])
 
     def _apply_slot_map(self, slots: Sequence[Any], source: Server) -> Server:
-        """Store the slot map that ``source`` sent, and return our slot's owner. Raises `Fault`."""
+        """Store the slot map of ``source``, and return our slot's owner. Raises `StoreError`."""
         self._suspects.discard(source)
         if not slots:
             msg = f"Redis at {source.name} is in a cluster without slots"
-            raise Fault(msg, "create the cluster first", unfit=True)
+            raise StoreError(msg, "create the cluster first", permanent=True)
         self._nodes = _nodes(slots, source)
         owner: Server | None = None
         ranges = []
@@ -224,7 +225,7 @@ class ClusterRouter(DiscoveringRouter):
         self._primaries = list(dict.fromkeys(primary for _, primary in ranges))
         if owner is None:
             msg = f"Redis {self.name}: slot {self.slot} is not assigned to any node"
-            raise Fault(msg, "run redis-cli --cluster check")
+            raise StoreError(msg, "run redis-cli --cluster check")
         return owner
 
 

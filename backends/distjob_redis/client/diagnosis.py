@@ -14,17 +14,17 @@ import ssl
 
 from redis.exceptions import InvalidResponse, ResponseError
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob.backend.tls import speaks_tls
 from distjob.backend.transport import proxy_outage
 from distjob_redis.faults import CLOSED_ADVICE, TLS, Address, FaultKind, is_timeout, to_fault
 from distjob_redis.url import Url
 
 
-def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fault | None:
+def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> StoreError | None:
     """Return the cause of the connect error ``error``, or None if the probes find none.
 
-    The fault is ``unfit`` if the setup is wrong, so that a retry cannot help.
+    The fault is ``permanent`` if the setup is wrong, so that a retry cannot help.
 
     Args:
         error: The error from redis-py.
@@ -37,12 +37,12 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> Fa
         return TLS.mismatch(server_uses_tls=False).fault(f"Redis at {name}", FaultKind.LOST)
     if isinstance(error, InvalidResponse):  # its text has only the first byte of the reply
         outage = proxy_outage(_ping(address, timeout, url if url.tls else None))
-        return outage and Fault(f"Redis at {name}: {outage[0]}", outage[1], why=FaultKind.LOST)
+        return outage and StoreError(f"Redis at {name}: {outage[0]}", outage[1], why=FaultKind.LOST)
     if to_fault(error, name, tls=url.tls).advice not in ("", CLOSED_ADVICE):
         return None  # the cause is known
     if url.tls:
         fault = to_fault(_handshake(address, url, timeout) or error, name, tls=True)
-        return fault if fault.unfit else None
+        return fault if fault.permanent else None
     if (reply := _ping(address, timeout)).startswith((b"-DENIED", b"-ERR max number")):
         first_sentence = reply[1:].decode(errors="replace").split(".")[0].strip()
         return to_fault(ResponseError(first_sentence), name)

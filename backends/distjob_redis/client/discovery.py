@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from distjob._util.deadline import left
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import Runtime
 from distjob_redis.client.server import FALLBACK_TIMEOUT, Command, Router, Server, primary_lost
 from distjob_redis.faults import Address, FaultKind
 
@@ -18,12 +18,12 @@ class DiscoveringRouter(Router):
     """Caches the discovered server until it is invalidated. Safe for threads or tasks.
 
     Args:
-        world: The I/O runtime (threads or asyncio), which provides locks and the wake-up event.
+        runtime: The I/O runtime (threads or asyncio), which provides locks and the wake-up event.
         create_server: Creates the `Server` for an address.
     """
 
-    def __init__(self, world: World, create_server: Callable[[Address], Server]) -> None:
-        self._world = world
+    def __init__(self, runtime: Runtime, create_server: Callable[[Address], Server]) -> None:
+        self._runtime = runtime
         self._create_server = create_server
         self._known: dict[Address, Server] = {}
         """All servers seen so far, by address."""
@@ -31,20 +31,20 @@ class DiscoveringRouter(Router):
         self._stale = True
         self._attempts = 0
         """The number of finished discoveries, whether they succeeded or failed."""
-        self._failure: Fault | None = None
+        self._failure: StoreError | None = None
         """The error of the last discovery, if it failed."""
         self._closed = False
-        self._lock = world.lock()
+        self._lock = runtime.lock()
 
     @abstractmethod
     async def _discover(self) -> Server:
-        """Query the sentinels or nodes for the primary of this router's shard. Raises `Fault`."""
+        """Query the sentinels or nodes for this shard's primary. Raises `StoreError`."""
 
     async def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> list[Any]:
         server = await self.server()
         try:
             replies = await server.exchange(commands, is_write=is_write)
-        except Fault as fault:
+        except StoreError as fault:
             if fault.why is FaultKind.LOST:
                 self.invalidate(server)
             raise
@@ -70,7 +70,7 @@ class DiscoveringRouter(Router):
                 closing.push_async_callback(server.close)
 
     async def _refresh(self, *, share: bool = False) -> Server:
-        """Discover the server again and return it. Raises `Fault`.
+        """Discover the server again and return it. Raises `StoreError`.
 
         With ``share``, a caller that has waited for another caller's discovery reuses its result.
         Otherwise many concurrent callers would each repeat the discovery in turn.
@@ -78,7 +78,9 @@ class DiscoveringRouter(Router):
         attempts = self._attempts
         # Wait until the caller's deadline, but at most FALLBACK_TIMEOUT seconds.
         if not await self._lock.take(left(FALLBACK_TIMEOUT)):
-            raise Fault(f"Redis {self.name}: timed out waiting for the discovery of the primary")
+            raise StoreError(
+                f"Redis {self.name}: timed out waiting for the discovery of the primary"
+            )
         try:
             if share and self._attempts != attempts:
                 if self._failure is not None:
@@ -89,7 +91,7 @@ class DiscoveringRouter(Router):
             try:
                 server = await self._discover()
                 await self._switch_to(server)
-            except Fault as fault:
+            except StoreError as fault:
                 self._failure = fault
                 raise
             finally:
@@ -103,13 +105,13 @@ class DiscoveringRouter(Router):
         old, self._current, self._stale = self._current, server, False
         if old is not None and old is not server:
             # Wake the receiver of pub/sub messages, so that it subscribes on the new server.
-            self._world.bell.ring()
+            self._runtime.wakeup.set()
             old.drop_connections()
 
     def _server_at(self, address: Address) -> Server:
-        """Return the server at ``address``, creating it if needed. Raises `Fault` once closed."""
+        """Return the server at ``address``, created if needed. Raises `StoreError` once closed."""
         if known := self._known.get(address):
             return known
         if self._closed:
-            raise Fault(f"Redis {self.name}: the store was closed")
+            raise StoreError(f"Redis {self.name}: the store was closed")
         return self._known.setdefault(address, self._create_server(address))

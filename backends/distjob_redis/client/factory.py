@@ -16,9 +16,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from distjob.backend.credentials import current
-from distjob.backend.sections import Mistake
+from distjob.backend.runtime import Runtime
+from distjob.backend.sections import InvalidSetting
 from distjob.backend.transport import tls_context
-from distjob.backend.world import World
 from distjob.errors import ConfigError
 from distjob_redis.client.aio import AsyncServer
 from distjob_redis.client.blocking import BlockingServer
@@ -31,21 +31,24 @@ from distjob_redis.url import Url, parse_url
 
 
 class ServerFactory:
-    """Creates blocking or asyncio servers, depending on the I/O runtime ``world``."""
+    """Creates blocking or asyncio servers, depending on the I/O runtime ``runtime``."""
 
     def __init__(
-        self, settings: RedisSettings, world: World, check_connection: ConnectionCheck | None = None
+        self,
+        settings: RedisSettings,
+        runtime: Runtime,
+        check_connection: ConnectionCheck | None = None,
     ) -> None:
         self._check_connection = check_connection
         """Called for every new connection to a data server, but not to a sentinel."""
         self.settings = settings
-        self.world = world
+        self.runtime = runtime
         self._url = connection_of(settings)
         self._login_url = parse_url(settings.url)
         """The last valid content of ``url_file`` that names the same server."""
         self._make = settings.make if isinstance(settings, RedisRecipe) else None
-        self._group = ServerGroup(world)
-        is_asyncio = world.kind == "tasks"
+        self._group = ServerGroup(runtime)
+        is_asyncio = runtime.kind == "tasks"
         self._module: Any = redis.asyncio if is_asyncio else redis
         self._server_class: type[Server] = AsyncServer if is_asyncio else BlockingServer
         self._connector_class = AsyncConnector if is_asyncio else BlockingConnector
@@ -97,7 +100,7 @@ class ServerFactory:
 
         A URL with a new address is ignored, because its password belongs to another server.
         """
-        with suppress(Mistake):  # the file may be half written
+        with suppress(InvalidSetting):  # the file may be half written
             new, old = parse_url(current(self.settings.url)), self._login_url
             if (new.host, new.port, new.path) == (old.host, old.port, old.path):
                 self._login_url = new

@@ -17,14 +17,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from distjob.backend.source import Fault, Feed
+from distjob.backend.connection import StoreError, Subscription
 from distjob.store import Event
 from distjob_redis.client.discovery import DiscoveringRouter
 from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.server import Execute, Server, pairs, raise_on_fault
 from distjob_redis.faults import Address, FaultKind
-from distjob_redis.feed import Subscriber
 from distjob_redis.settings import SentinelSettings, parse_address
+from distjob_redis.subscription import Subscriber
 
 log = logging.getLogger("distjob.redis")
 
@@ -35,7 +35,9 @@ class SentinelRouter(DiscoveringRouter):
     kind = "sentinel"
 
     def __init__(self, factory: ServerFactory, settings: SentinelSettings) -> None:
-        super().__init__(factory.world, lambda address: factory.data(address, self._check_primary))
+        super().__init__(
+            factory.runtime, lambda address: factory.data(address, self._check_primary)
+        )
         hosts = (parse_address(host, 26379) for host in settings.hosts)
         self.sentinels = tuple(factory.sentinel(host, settings) for host in hosts)
         self._primary_name = settings.name
@@ -52,7 +54,7 @@ class SentinelRouter(DiscoveringRouter):
         return f"{self._primary_name} ({', '.join(server.name for server in where)})"
 
     async def state(self, sentinel: Server) -> Mapping[str, str]:
-        """Return one sentinel's SENTINEL MASTER fields for the primary. Raises `Fault`.
+        """Return one sentinel's SENTINEL MASTER fields for the primary. Raises `StoreError`.
 
         The leader of a fail-over reports the old address in those fields until all replicas follow
         the new primary, which can take minutes (Redis issue 2615). So the address is queried
@@ -70,10 +72,10 @@ class SentinelRouter(DiscoveringRouter):
     async def confirm_primary(self) -> None:
         await self._refresh()
 
-    def feeds(self) -> Sequence[Feed]:
+    def feeds(self) -> Sequence[Subscription]:
         command = ("SUBSCRIBE", b"+switch-master")
         return [
-            sentinel.channel(SwitchSubscriber(sentinel, self._on_switch), self._world, command)
+            sentinel.channel(SwitchSubscriber(sentinel, self._on_switch), self._runtime, command)
             for sentinel in self.sentinels
         ]
 
@@ -109,42 +111,42 @@ class SentinelRouter(DiscoveringRouter):
     async def _majority_address(self) -> Address:
         """Return the address that a majority of the sentinels name after the latest fail-over.
 
-        Raises `Fault` if too few answer, or too few know of that fail-over yet.
+        Raises `StoreError` if too few answer, or too few know of that fail-over yet.
         """
         majority = len(self.sentinels) // 2 + 1
         reports: list[tuple[int, Address, str]] = []
-        failures: list[Fault] = []
+        failures: list[StoreError] = []
         for sentinel in self._order:
             try:
                 state = await self.state(sentinel)
                 _check_peer_count(sentinel, state, majority)
                 primary = state["ip"], int(state["port"])
                 reports.append((int(state["config-epoch"]), primary, state["runid"]))
-            except Fault as fault:
+            except StoreError as fault:
                 failures.append(fault)
                 self._order = [*(other for other in self._order if other is not sentinel), sentinel]
             if sum(epoch == max(reports)[0] for epoch, _, _ in reports) == majority:
                 return self._latest_address(reports)
         if len(reports) >= majority:
             msg = f"Redis Sentinel: fewer than {majority} sentinels agree on the primary"
-            raise Fault(
+            raise StoreError(
                 f"{msg} {self._primary_name!r}", "a fail-over is in progress", why=FaultKind.LOST
             )
         # Permanent errors, such as a wrong password, are the cause if they rule out a majority.
-        permanent = [failure for failure in failures if failure.unfit]
+        permanent = [failure for failure in failures if failure.permanent]
         if len(self.sentinels) - len(permanent) < majority:
             raise permanent[0]
         msg = (
             f"Redis Sentinel: {len(reports)} of {len(self.sentinels)} sentinels name a primary "
             f"{self._primary_name!r}, {majority} are needed ({'; '.join(map(str, failures))})"
         )
-        raise Fault(msg, why=FaultKind.LOST)
+        raise StoreError(msg, why=FaultKind.LOST)
 
     def _latest_address(self, reports: Sequence[tuple[int, Address, str]]) -> Address:
         """Return the address with the highest config epoch.
 
         ``reports`` holds each sentinel's config epoch, and the address and run id of its primary.
-        Raises `Fault` if two different servers have the highest epoch.
+        Raises `StoreError` if two different servers have the highest epoch.
         """
         last_epoch, primary, run_id = max(reports)
         for epoch, other, other_run_id in reports:
@@ -155,11 +157,11 @@ class SentinelRouter(DiscoveringRouter):
                 name = self._primary_name
                 msg = f"Redis Sentinel: two servers are named as the primary {name!r}, {both}"
                 advice = "list only sentinels that monitor the same primary in redis.sentinel.hosts"
-                raise Fault(msg, advice, why=FaultKind.LOST)
+                raise StoreError(msg, advice, why=FaultKind.LOST)
         return primary
 
     async def _check_primary(self, address: Address, execute: Execute) -> None:
-        """Check that a new connection leads to the primary. Raises `Fault`.
+        """Check that a new connection leads to the primary. Raises `StoreError`.
 
         The server may have been demoted or replaced since it was discovered.
         """
@@ -167,14 +169,14 @@ class SentinelRouter(DiscoveringRouter):
         current = await self._majority_address()
         if current != address:
             msg = f"{where}: the sentinels now name {current[0]}:{current[1]} as the primary"
-            raise Fault(msg, why=FaultKind.LOST)
+            raise StoreError(msg, why=FaultKind.LOST)
         if "role:master" not in _text(await execute("INFO", "replication")):
             msg = f"{where}: the sentinels name it as the primary, but it is a replica"
-            raise Fault(msg, "a fail-over may be in progress", why=FaultKind.LOST)
+            raise StoreError(msg, "a fail-over may be in progress", why=FaultKind.LOST)
 
 
 def _check_peer_count(sentinel: Server, state: Mapping[str, str], majority: int) -> None:
-    """Raise `Fault` if a sentinel knows too few other sentinels to form a majority.
+    """Raise `StoreError` if a sentinel knows too few other sentinels to form a majority.
 
     Isolated sentinels could each name a different primary. The backend only works while a majority
     is up, so a sentinel of a working group knows that many, unless it has just started.
@@ -182,7 +184,7 @@ def _check_peer_count(sentinel: Server, state: Mapping[str, str], majority: int)
     others = int(state["num-other-sentinels"])
     if others + 1 < majority:
         msg = f"the sentinel at {sentinel.name} knows {others} others, but needs {majority - 1}"
-        raise Fault(msg, "check that all sentinels monitor the same primary")
+        raise StoreError(msg, "check that all sentinels monitor the same primary")
 
 
 class SwitchSubscriber(Subscriber):
@@ -212,8 +214,8 @@ class SwitchSubscriber(Subscriber):
             self._on_switch(message)
         return ()
 
-    def failed(self, fault: Fault) -> None:
-        if fault.unfit and not self._warned:
+    def failed(self, fault: StoreError) -> None:
+        if fault.permanent and not self._warned:
             self._warned = True
             log.warning("%s: fail-overs will be detected late", fault)
 

@@ -22,18 +22,18 @@ from typing import Any, Literal, TypeAlias
 
 from redis.exceptions import RedisError
 
-from distjob.backend.source import Fault, Feed
-from distjob.backend.world import World
+from distjob.backend.connection import StoreError, Subscription
+from distjob.backend.runtime import Runtime
 from distjob_redis.faults import Address, FaultKind, to_fault
-from distjob_redis.feed import Channel
 from distjob_redis.layout import Script
+from distjob_redis.subscription import Channel
 
 Command: TypeAlias = tuple[Any, ...]
 Replies: TypeAlias = Coroutine[Any, Any, list[Any]]
 Execute: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 """Sends one command on a specific connection and returns its reply."""
 ConnectionCheck: TypeAlias = Callable[[Address, Execute], Coroutine[Any, Any, None]]
-"""Checks a new connection to an address. If it raises `Fault`, the connection is closed."""
+"""Checks a new connection to an address. If it raises `StoreError`, the connection is closed."""
 
 
 FALLBACK_TIMEOUT = 3600.0
@@ -57,10 +57,10 @@ def renewing() -> Iterator[None]:
 class ServerGroup:
     """The servers and sentinels of one router, which are reached through the same network."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime = runtime
         self.servers: list[Server] = []
-        self.diagnose: Callable[[Exception, Address], Fault | None] | None = None
+        self.diagnose: Callable[[Exception, Address], StoreError | None] | None = None
         """A blocking function that looks for the cause of a connect error."""
 
     def reset_connections(self) -> None:
@@ -71,7 +71,7 @@ class ServerGroup:
         """
         for server in self.servers.copy():
             server.reset_connections()
-        self.world.bell.ring()  # wake the receiver of pub/sub messages, so that it subscribes again
+        self.runtime.wakeup.set()  # so that the receiver of messages subscribes again
 
 
 class Router(ABC):
@@ -89,19 +89,19 @@ class Router(ABC):
     def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> Replies:
         """Send commands in one round trip and return their replies.
 
-        An error reply is returned as a `Fault` in the list.
+        An error reply is returned as a `StoreError` in the list.
 
         Args:
             commands: The commands, each a tuple of its name and arguments.
-            is_write: Whether the commands change data. If so, a `Fault` raised after they were sent
-                reports an unknown outcome.
+            is_write: Whether the commands change data. If so, a `StoreError` raised after they were
+                sent reports an unknown outcome.
 
         Raises:
-            Fault: The connection failed or timed out.
+            StoreError: The connection failed or timed out.
         """
 
     async def execute(self, *command: Any, is_write: bool = False) -> Any:
-        """Send one command and return its reply. Raises `Fault`, also for an error reply."""
+        """Send one command and return its reply. Raises `StoreError`, also for an error reply."""
         return raise_on_fault(await self.exchange((command,), is_write=is_write))[0]
 
     async def run_script(self, script: Script, *arguments: Any) -> Any:
@@ -110,8 +110,8 @@ class Router(ABC):
         return await self.finish_script(script, arguments, reply)
 
     async def finish_script(self, script: Script, arguments: Sequence[Any], reply: Any) -> Any:
-        """Return a script's result, given the ``reply`` to its EVALSHA. Raises `Fault`."""
-        if isinstance(reply, Fault):
+        """Return a script's result, given the ``reply`` to its EVALSHA. Raises `StoreError`."""
+        if isinstance(reply, StoreError):
             if reply.why is not FaultKind.NO_SCRIPT:
                 raise reply
             reply = await self.execute("EVAL", script.text, *arguments, is_write=True)
@@ -119,16 +119,16 @@ class Router(ABC):
 
     @abstractmethod
     async def server(self) -> Server:
-        """Return the shard's primary, discovering it if needed. Raises `Fault`."""
+        """Return the shard's primary, discovering it if needed. Raises `StoreError`."""
 
     async def servers(self) -> Sequence[Server]:
-        """Return every server that may have keys. Raises `Fault`."""
+        """Return every server that may have keys. Raises `StoreError`."""
         return (await self.server(),)
 
     async def holders(self, unused_key: bytes) -> AsyncIterator[Server]:  # noqa: ARG002
         """Yield the servers to scan for the shard's keys, each after the previous one is scanned.
 
-        ``unused_key`` is a key of the shard that never exists. Raises `Fault`.
+        ``unused_key`` is a key of the shard that never exists. Raises `StoreError`.
         """
         yield await self.server()
 
@@ -142,7 +142,7 @@ class Router(ABC):
     async def confirm_primary(self) -> None:  # noqa: B027
         """Check with the sentinels or other nodes, if any, which server is the primary."""
 
-    def feeds(self) -> Sequence[Feed]:
+    def feeds(self) -> Sequence[Subscription]:
         """Return the subscriptions that announce a change of the primary."""
         return ()
 
@@ -224,10 +224,10 @@ class Server(Router):
             self.drop_connections()
 
     async def diagnose(self, error: Exception) -> None:
-        """Raise a `Fault` that names the cause of a connect error, if the group finds one."""
+        """Raise a `StoreError` that names the cause of a connect error, if the group finds one."""
         group = self._group
         if group is not None and (diagnose := group.diagnose) and self.address[1]:
-            fault = await group.world.aside(lambda: diagnose(error, self.address))
+            fault = await group.runtime.run_blocking(lambda: diagnose(error, self.address))
             if fault is not None:
                 raise fault from error
 
@@ -243,22 +243,22 @@ class Server(Router):
     async def info(self, *settings: str) -> Mapping[str, Any]:
         """Return the server's INFO fields and its configuration values that match ``settings``.
 
-        Values that the ACL user may not read are left out. Raises `Fault`.
+        Values that the ACL user may not read are left out. Raises `StoreError`.
         """
         commands = [("INFO",), *(("CONFIG", "GET", name) for name in settings)]
         info_reply, *config_replies = await self.exchange(commands)
         info = parse_info(raise_on_fault([info_reply])[0])
         for reply in config_replies:
-            if not isinstance(reply, Fault):
+            if not isinstance(reply, StoreError):
                 info |= {name.decode(): value.decode() for name, value in pairs(reply)}
         return info
 
-    def to_fault(self, error: Exception, *, is_write: bool = False) -> Fault:
-        """Convert an error to a `Fault`. ``is_write`` says that a write had been sent."""
+    def to_fault(self, error: Exception, *, is_write: bool = False) -> StoreError:
+        """Convert an error to a `StoreError`. ``is_write`` says that a write had been sent."""
         return to_fault(error, self.name, is_write=is_write, host=self.address[0], tls=self._tls)
 
     def convert_errors(self, replies: list[Any], *, is_write: bool) -> list[Any]:
-        """Replace each error in ``replies`` with a `Fault`, and reconnect to a lost primary."""
+        """Turn each error in ``replies`` into a `StoreError`, and reconnect to a lost primary."""
         converted = [
             self.to_fault(r, is_write=is_write) if isinstance(r, RedisError) else r for r in replies
         ]
@@ -269,7 +269,7 @@ class Server(Router):
 
 def primary_lost(replies: Iterable[Any]) -> bool:
     """Return whether a reply shows that the server no longer works as the primary."""
-    return any(isinstance(reply, Fault) and reply.why is FaultKind.LOST for reply in replies)
+    return any(isinstance(reply, StoreError) and reply.why is FaultKind.LOST for reply in replies)
 
 
 def pairs(reply: Any) -> Iterable[tuple[Any, Any]]:
@@ -284,8 +284,8 @@ def parse_info(reply: bytes, prefix: str = "") -> dict[str, Any]:
 
 
 def raise_on_fault(replies: Sequence[Any]) -> Sequence[Any]:
-    """Return ``replies``, or raise the first `Fault` among them."""
+    """Return ``replies``, or raise the first `StoreError` among them."""
     for reply in replies:
-        if isinstance(reply, Fault):
+        if isinstance(reply, StoreError):
             raise reply
     return replies

@@ -96,7 +96,7 @@ def _cancellation_check() -> Callable[[], None]:
 async def open_wire(
     pool: Any, address: tuple[str, int], check_connection: ConnectionCheck | None
 ) -> PublicApiWire:
-    """Open and check a connection from ``pool``. Raises `RedisError`, `OSError` or `Fault`.
+    """Open and check a connection from ``pool``. Raises `RedisError`, `OSError` or `StoreError`.
 
     After a failure or a cancellation, redis-py may return an open but unchecked connection to the
     pool. So the pool's idle connections are closed and never reused.

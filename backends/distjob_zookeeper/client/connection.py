@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 from kazoo.exceptions import WriterNotClosedException
 from kazoo.protocol.states import KazooState, KeeperState
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import Runtime
 from distjob.backend.transport import stays_here
-from distjob.backend.world import World
 from distjob_zookeeper.client.probes import Server, diagnose
 from distjob_zookeeper.client.requests import InflightLimiter, Request, Requester
 from distjob_zookeeper.client.sockets import SocketHandler
@@ -40,14 +40,14 @@ class Connection(Requester):
     """A connection to one ensemble, through kazoo clients that ``make_client`` creates."""
 
     def __init__(
-        self, make_client: Callable[[], KazooClient], world: World, timeout: float
+        self, make_client: Callable[[], KazooClient], runtime: Runtime, timeout: float
     ) -> None:
-        super().__init__(make_client(), world, timeout)
+        super().__init__(make_client(), runtime, timeout)
         self.on_session_lost: Callable[[], None] = lambda: None
         """Called in a kazoo thread when the ZooKeeper session and its ephemeral nodes are lost."""
         self.generation = 0
         """Incremented whenever the connection, and with it every watch, is lost."""
-        self.connected_since = world.monotonic()
+        self.connected_since = runtime.monotonic()
         """A monotonic time just before the current connection was made."""
         self._make_client = make_client
         self._zk_session_id: int | None = None
@@ -90,17 +90,17 @@ class Connection(Requester):
         """Connect and log in. Every address is tried at least once, in case some of them hang.
 
         Raises:
-            Fault: No connection was made. The caller must still call `stop`.
+            StoreError: No connection was made. The caller must still call `stop`.
         """
         seconds = self.timeout * len(self.client.hosts)
-        deadline = self.world.monotonic() + seconds
+        deadline = self.runtime.monotonic() + seconds
         if await self._try_each_address():
             return
         cause, message = None, self.client.logger.last_message
         if message and "time-out" not in message:  # a probe of a silent server would hang as well
-            cause = await self.world.aside(partial(diagnose, self.client, self.timeout))
+            cause = await self.runtime.run_blocking(partial(diagnose, self.client, self.timeout))
         if not (cause and cause.permanent):
-            await self._wait_for(self._has_login_result, deadline - self.world.monotonic())
+            await self._wait_for(self._has_login_result, deadline - self.runtime.monotonic())
         if not self._check_login():
             raise cause.fault(self.where) if cause else self.connect_fault(seconds)
 
@@ -108,7 +108,7 @@ class Connection(Requester):
         """Send a request to one specific server with a temporary client, and return the result.
 
         Raises:
-            Fault: The server did not respond.
+            StoreError: The server did not respond.
         """
 
         def make_client() -> KazooClient:
@@ -117,7 +117,7 @@ class Connection(Requester):
             client.handler.only_address = server.address
             return client
 
-        temporary = Connection(make_client, self.world, self.timeout)
+        temporary = Connection(make_client, self.runtime, self.timeout)
         try:
             if not await temporary._try_each_address():
                 raise temporary.connect_fault(self.timeout)
@@ -130,29 +130,28 @@ class Connection(Requester):
         """Replace the kazoo client, and end the old one's ZooKeeper session if it is connected.
 
         Raises:
-            Fault: The new client did not connect in time. It keeps trying in the background.
+            StoreError: The new client did not connect in time. It keeps trying in the background.
         """
-        await self.world.aside(partial(self._stop_client, self.client, end_session=True))
+        await self.runtime.run_blocking(partial(self._stop_client, self.client, end_session=True))
         with self._lock:
             if self._closed:
-                raise Fault(f"{self.where}: this client was closed")
+                raise StoreError(f"{self.where}: this client was closed")
             self._start_client(self._make_client())
         await self.wait_connected()
 
     async def wait_connected(self, seconds: float = 0.0) -> None:
-        """Wait up to ``seconds`` (default: `timeout`) for a connection. Raises `Fault`."""
+        """Wait up to ``seconds`` (default: `timeout`) for a connection. Raises `StoreError`."""
         seconds = seconds or self.timeout
         if not await self._wait_for(lambda: self.connected, seconds):
             raise self.connect_fault(seconds)
 
-    def connect_fault(self, seconds: float = 0.0) -> Fault:
+    def connect_fault(self, seconds: float = 0.0) -> StoreError:
         """Return a fault that explains why there is no connection after ``seconds``."""
         logger = self.client.logger
         if cause := self.sockets.login_error or (logger.auth_error and LOGIN_REFUSED):
             return cause.fault(self.where)
         if problem := self.sockets.session_timeout_error():
-            # `unfit` marks a permanent error, which a retry cannot fix.
-            return Fault(f"{self.where}: {problem}", unfit=True)
+            return StoreError(f"{self.where}: {problem}", permanent=True)
         advice = UNREACHABLE_ADVICE
         # The server closed the connection before the handshake.
         if logger.last_message.endswith(("socket connection broken", "reset by peer")):
@@ -160,7 +159,7 @@ class Connection(Requester):
         elif logger.last_message.endswith("during the login"):
             advice = "check the network; ZooKeeper 3.5 also does this after a wrong SASL password"
         advice = f"{advice} ({logger.last_message or 'no answer'})"
-        return Fault(f"{self.where}: no connection within {seconds:g} s", advice)
+        return StoreError(f"{self.where}: no connection within {seconds:g} s", advice)
 
     async def stop(self, *, end_session: bool) -> None:
         """Stop the client for good.
@@ -170,13 +169,13 @@ class Connection(Requester):
         with self._lock:
             self._closed = True
             client = self.client
-        await self.world.aside(partial(self._stop_client, client, end_session=end_session))
+        await self.runtime.run_blocking(partial(self._stop_client, client, end_session=end_session))
 
     async def _try_each_address(self) -> bool:
         """Start the client, and return whether it logs in during its first round of attempts.
 
         Raises:
-            Fault: A server has refused this client for good.
+            StoreError: A server has refused this client for good.
         """
         self._start_client(self.client)
         sockets, attempts = self.sockets, 0
@@ -191,7 +190,7 @@ class Connection(Requester):
         return self._check_login()
 
     def _has_login_result(self) -> bool:
-        return self._is_logged_in() or self.connect_fault().unfit
+        return self._is_logged_in() or self.connect_fault().permanent
 
     def _is_logged_in(self) -> bool:
         """Return whether the login is complete. kazoo counts as connected before that."""
@@ -199,35 +198,35 @@ class Connection(Requester):
         return self.connected and transport is not None and transport.logged_in
 
     def _check_login(self) -> bool:
-        """Return whether the client is logged in. Raise `Fault` if it was refused for good."""
+        """Return whether the client is logged in. Raise `StoreError` if it was refused for good."""
         if self._is_logged_in():
             return True
-        if (fault := self.connect_fault()).unfit:
+        if (fault := self.connect_fault()).permanent:
             raise fault
         return False
 
     async def _wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait up to ``seconds`` for a condition on kazoo's state, and return whether it holds."""
-        deadline = self.world.monotonic() + seconds
+        deadline = self.runtime.monotonic() + seconds
         while not condition():
-            remaining = deadline - self.world.monotonic()
+            remaining = deadline - self.runtime.monotonic()
             if remaining <= 0:
                 return False
-            await self.world.answered(partial(self._add_waiter, condition), remaining)
+            await self.runtime.answered(partial(self._add_waiter, condition), remaining)
         return True
 
     def _start_client(self, client: KazooClient) -> None:
         self.client = client
         self._zk_session_id = None
-        self.limiter = InflightLimiter(self.world)
-        self.connected_since = self.world.monotonic()
+        self.limiter = InflightLimiter(self.runtime)
+        self.connected_since = self.runtime.monotonic()
         self.generation += 1
         client.add_listener(partial(self._on_state_change, client))
         client.handler.on_progress = self._wake_waiters
         client.start_async()
 
     def _stop_client(self, client: KazooClient, *, end_session: bool) -> None:
-        """Stop a kazoo client. This blocks, so callers run it through `World.aside`."""
+        """Stop a kazoo client. This blocks, so callers run it through `Runtime.run_blocking`."""
         if not end_session or not client.connected:
             client.handler.abort()
         # kazoo waits for the server to confirm the close. Abort the socket if the server is silent.
@@ -259,7 +258,7 @@ class Connection(Requester):
                 self._zk_session_id = None
                 self.on_session_lost()
         self._wake_waiters()
-        self.world.bell.ring()  # wake the receiver of the store's events
+        self.runtime.wakeup.set()  # wake the receiver of the store's events
 
     def _wake_waiters(self) -> None:
         with self._lock:

@@ -24,8 +24,8 @@ from kazoo.exceptions import KazooException, RolledBackError, RuntimeInconsisten
 from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 
 from distjob._util.deadline import left
-from distjob.backend.source import Fault
-from distjob.backend.world import World
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import Runtime
 from distjob_zookeeper import faults
 
 MAX_IN_FLIGHT = 200
@@ -146,13 +146,13 @@ def multi(build: Callable[[Any], object]) -> Request:
 class Requester:
     """Sends requests through one kazoo client and waits for their results."""
 
-    def __init__(self, client: KazooClient, world: World, timeout: float) -> None:
+    def __init__(self, client: KazooClient, runtime: Runtime, timeout: float) -> None:
         self.client = client
         self.timeout = timeout
         """Seconds to wait for a connection, and for the results of each batch."""
         self.where = "ZooKeeper at " + ",".join(f"{host}:{port}" for host, port in client.hosts)
-        self.limiter = InflightLimiter(world)
-        self.world = world
+        self.limiter = InflightLimiter(runtime)
+        self.runtime = runtime
 
     async def request(
         self, *requests: Request, change: bool = False, urgent: bool = False, weight: int = 1
@@ -171,27 +171,27 @@ class Requester:
             multi that failed with such an error gives a `MultiFailure`.
 
         Raises:
-            Fault: There is no connection, the batch timed out, or a request failed otherwise.
-                ``made`` says whether a write may have been applied.
+            StoreError: There is no connection, the batch timed out, or a request failed otherwise.
+                ``applied`` says whether a write may have been applied.
         """
         seconds = left(self.timeout)  # the timeout, shortened to the caller's deadline
-        deadline = self.world.monotonic() + seconds
+        deadline = self.runtime.monotonic() + seconds
         self._check_connected()
         limiter = self.limiter
         if not urgent and not await limiter.acquire(len(requests) * weight, seconds):
-            raise Fault(f"{self.where}: too many requests are in flight; nothing was changed")
+            raise StoreError(f"{self.where}: too many requests are in flight; nothing was changed")
         results: list[RequestResult] = []
         try:  # no await in this block, so a cancellation cannot leak the acquired slots
             self._check_connected()
-            transport, sent_at = self.client.handler.transport, self.world.monotonic()
+            transport, sent_at = self.client.handler.transport, self.runtime.monotonic()
             results.extend(map(self._queue, requests))
         finally:
             if not urgent:
                 limiter.release((len(requests) - len(results)) * weight)
                 for result in results:
                     result.on_ready(partial(limiter.release, weight))
-        await self.world.answered(
-            partial(_when_all_ready, results), deadline - self.world.monotonic()
+        await self.runtime.answered(
+            partial(_when_all_ready, results), deadline - self.runtime.monotonic()
         )
         if not all(result.ready() for result in results) and transport.last_read_at < sent_at:
             transport.abort()
@@ -202,7 +202,7 @@ class Requester:
                 error, self.where, self._last_warning(), self.timeout, change=change
             )
             if change and len(results) > 1:  # the other requests may have been applied
-                fault.made = "unknown"
+                fault.applied = "unknown"
             raise fault from error
 
     def send(self, request: Request, on_ready: Callable[[RequestResult], object]) -> RequestResult:
@@ -228,9 +228,9 @@ class Requester:
         return bool(self.client.connected) and not self.client.handler.transport.aborted
 
     def _check_connected(self) -> None:
-        """Raise `Fault` if disconnected. kazoo would queue the request and send it too late."""
+        """Raise `StoreError` if disconnected. kazoo would send the request too late."""
         if not self.connected:
-            raise Fault(f"{self.where}: not connected{self._last_warning()}")
+            raise StoreError(f"{self.where}: not connected{self._last_warning()}")
 
     def _last_warning(self) -> str:
         """Return kazoo's last warning as a suffix for an error message, or ""."""
@@ -274,15 +274,15 @@ def _value_of(result: RequestResult) -> Any:
 class InflightLimiter:
     """A first-in, first-out counting semaphore for requests, usable from threads and tasks."""
 
-    def __init__(self, world: World, limit: int = MAX_IN_FLIGHT) -> None:
-        self._world = world
+    def __init__(self, runtime: Runtime, limit: int = MAX_IN_FLIGHT) -> None:
+        self._runtime = runtime
         self._limit = limit
         self.in_flight = 0
         """The number of reserved slots."""
         self.waiting = 0
         """The number of waiting callers. The first holds `_head_lock`, and is woken when it fits.
         """
-        self._head_lock = world.lock()
+        self._head_lock = runtime.lock()
         self._head_size = 0
         self._wake_head: Callable[[], object] = _no_op
         self._lock = threading.Lock()
@@ -292,15 +292,15 @@ class InflightLimiter:
         """Reserve slots for ``size`` requests, one each. Return False after ``seconds`` without
         room.
         """
-        deadline = self._world.monotonic() + seconds
+        deadline = self._runtime.monotonic() + seconds
         if self._try_acquire(size, first=False):
             return True
         try:
             if not await self._head_lock.take(seconds):
                 return False
             try:
-                remaining = deadline - self._world.monotonic()
-                await self._world.answered(partial(self._register_head, size), remaining)
+                remaining = deadline - self._runtime.monotonic()
+                await self._runtime.answered(partial(self._register_head, size), remaining)
                 # A caller that is cancelled before this line holds no slots.
                 return self._try_acquire(size, first=True)
             finally:

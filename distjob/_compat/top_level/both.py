@@ -1,5 +1,7 @@
-"""Deprecated: implement distjob.backend.source.Source."""
+"""Deprecated: implement distjob.backend.connection.StoreConnection."""
 
 from distjob._compat.modules import forward
 
-__getattr__ = forward(__name__, "distjob._compat.both", "implement distjob.backend.source.Source")
+__getattr__ = forward(
+    __name__, "distjob._compat.both", "implement distjob.backend.connection.StoreConnection"
+)

@@ -1,7 +1,7 @@
-"""Deprecated: implement distjob.backend.source.Source."""
+"""Deprecated: implement distjob.backend.connection.StoreConnection."""
 
 from distjob._compat.modules import forward
 
 __getattr__ = forward(
-    __name__, "distjob._compat.offloop", "implement distjob.backend.source.Source"
+    __name__, "distjob._compat.offloop", "implement distjob.backend.connection.StoreConnection"
 )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from distjob.backend.runtime import run_sync
 from distjob.backend.threads import Threads
-from distjob.backend.world import now
 from distjob.bench.baselines import VALUE
 from distjob.config import Settings
 from distjob_etcd import rpc_pb2 as rpc
@@ -21,22 +21,22 @@ class EtcdBaseline:
     library = "hpack"
 
     def __init__(self, settings: Settings) -> None:
-        self._world = Threads()
-        self._cluster = Cluster.from_settings(settings.section, self._world)
+        self._runtime = Threads()
+        self._cluster = Cluster.from_settings(settings.section, self._runtime)
         self._namespace = settings.namespace
-        now(self._cluster.log_in(self._cluster.deadline()))
+        run_sync(self._cluster.log_in(self._cluster.deadline()))
         put = rpc.PutRequest(key=f"distjob/{self._namespace}/bare".encode(), value=VALUE)
         self._write = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)])
 
     @property
     def server(self) -> str:
         """The server's name and version, from the Status call."""
-        status = now(self._cluster.request(STATUS, rpc.StatusRequest()))
+        status = run_sync(self._cluster.request(STATUS, rpc.StatusRequest()))
         return f"etcd {status.version}"
 
     def write(self) -> object:
         """Run one transaction with one put."""
-        return now(self._cluster.request(TXN, self._write, change=True))
+        return run_sync(self._cluster.request(TXN, self._write, change=True))
 
     def clear_namespace(self) -> None:
         """Delete the namespace under every known prefix, in one transaction."""
@@ -47,10 +47,10 @@ class EtcdBaseline:
             delete = rpc.DeleteRangeRequest(key=key, range_end=range_end)
             deletes.append(rpc.RequestOp(request_delete_range=delete))
         request = rpc.TxnRequest(success=deletes)
-        deadline = self._world.monotonic() + _CLEAR_TIMEOUT
-        now(self._cluster.request(TXN, request, change=True, deadline=deadline))
+        deadline = self._runtime.monotonic() + _CLEAR_TIMEOUT
+        run_sync(self._cluster.request(TXN, request, change=True, deadline=deadline))
 
     def close(self) -> None:
         """Close the channel."""
-        now(self._cluster.close())
-        self._world.close()
+        run_sync(self._cluster.close())
+        self._runtime.close()

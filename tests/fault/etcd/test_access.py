@@ -18,14 +18,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from distjob.backend.opened import Blocking
+from distjob.backend.wrappers import Blocking
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from distjob_etcd.client import cluster
-from support.backends.etcd import commit_waking, open_async_etcd, open_etcd, received, source_of
+from support.backends.etcd import commit_waking, connection_of, open_async_etcd, open_etcd, received
 from support.servers import EtcdNode
 from support.servers.plan import skip_missing
 
@@ -162,12 +162,12 @@ def test_expired_auth_tokens_are_renewed(auth_server: EtcdNode, connected: Conne
     """Tokens expire by time and on a restart. Both requests and the watch must renew them."""
     with connected(auth_server, **USER) as store:
         session = store.open_session(TTL, "me")
-        before = source_of(store).cluster._token
+        before = connection_of(store).cluster._token
         assert before
         # Let the auth token expire.
         threading.Event().wait(2.5)
         version = commit_waking(store, session)
-        assert source_of(store).cluster._token != before
+        assert connection_of(store).cluster._token != before
         assert list(store.receive(session, 5.0)) == [Woken("vm", version, b"woken")]
         threading.Event().wait(2.5)
         other_session = store.open_session(

@@ -23,7 +23,7 @@ from distjob.testing.contract.faults.base import failed
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.members import KEEP_ALIVE
 from distjob_etcd.layout import lease_of
-from support.backends.etcd import open_etcd, received, source_of
+from support.backends.etcd import connection_of, open_etcd, received
 from support.servers import EtcdCluster, EtcdNode, wait_for
 
 TTL = 30.0
@@ -84,7 +84,7 @@ def test_store_switches_from_a_killed_member_immediately(
     down = other_nodes(etcd_cluster, leader)[0]
     store = connect([down, *other_nodes(etcd_cluster, down)])
     session = store.open_session(TTL, "me")
-    assert source_of(store).cluster.name == down.address
+    assert connection_of(store).cluster.name == down.address
     down.kill()
     failures = 0
     for number in range(5):
@@ -95,7 +95,7 @@ def test_store_switches_from_a_killed_member_immediately(
         else:
             assert isinstance(reply, Committed)
     assert failures <= 1
-    assert source_of(store).cluster.name != down.address
+    assert connection_of(store).cluster.name != down.address
     new_store = connect([down, *other_nodes(etcd_cluster, down)])
     assert isinstance(new_store.commit("vm", ABSENT, b"x", session, ()), Committed)
 
@@ -275,7 +275,7 @@ def test_renewal_is_repeated_if_the_leader_changes_meanwhile(
     """The first renewal may have been handled by a member that was no longer the leader."""
     store = connect(timeout=10.0)
     session = store.open_session(TTL, "me")
-    original_request, renewals = source_of(store).cluster.request, []
+    original_request, renewals = connection_of(store).cluster.request, []
 
     async def request_then_fail_over(method: str, request: object, **kwargs: object) -> object:
         response = await original_request(method, request, **kwargs)  # type: ignore[arg-type]
@@ -285,7 +285,7 @@ def test_renewal_is_repeated_if_the_leader_changes_meanwhile(
                 etcd_cluster.fail_over()
         return response
 
-    monkeypatch.setattr(source_of(store).cluster, "request", request_then_fail_over)
+    monkeypatch.setattr(connection_of(store).cluster, "request", request_then_fail_over)
     # The number of renewals that are followed by a leader change. 99 stands for all of them.
     changes = 1
     assert store.keep_alive(session)

@@ -22,7 +22,7 @@ from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
-from support.backends.etcd import commit_waking, received, source_of
+from support.backends.etcd import commit_waking, connection_of, received
 from support.servers import EtcdNode
 from support.wait import until
 
@@ -35,7 +35,7 @@ LONG = 60.0
 @contextlib.contextmanager
 def short_timeout(store: Store) -> Iterator[None]:
     """Shorten the timeout of the requests in the block, which are meant to time out."""
-    cluster = source_of(store).cluster
+    cluster = connection_of(store).cluster
     usual, cluster.timeout = cluster.timeout, 1.0
     try:
         yield

@@ -15,7 +15,7 @@ import pytest
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
 from distjob_etcd import EtcdSettings
-from support.backends.etcd import TTL, commit_waking, open_etcd, received, source_of
+from support.backends.etcd import TTL, commit_waking, connection_of, open_etcd, received
 from support.servers import EtcdNode, wait_for
 
 Connect = Callable[..., Store]
@@ -127,7 +127,7 @@ def scan_between_changes(
 
     for vm in history:
         change(vm)
-    cluster = source_of(store).cluster
+    cluster = connection_of(store).cluster
     original_request = cluster.request
 
     async def request_then_change(*args: Any, **kwargs: Any) -> Any:
@@ -137,5 +137,5 @@ def scan_between_changes(
         return response
 
     monkeypatch.setattr(cluster, "request", request_then_change)
-    monkeypatch.setattr(source_of(store), "_page_size", page)
+    monkeypatch.setattr(connection_of(store), "_page_size", page)
     return list(store.scan()), history

@@ -26,8 +26,8 @@ from typing import Any
 import pytest
 
 from distjob import Client, Job, Lease, OutcomeUnknown
-from distjob.backend.opened import Blocking
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
+from distjob.backend.wrappers import Blocking
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Reply, Stale, Store, Versioned
 from distjob.testing.contract import try_until
@@ -37,9 +37,9 @@ from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import parse_version
-from distjob_etcd.faults import Code, EtcdFault, Failure
-from distjob_etcd.source import resolve_commit
-from support.backends.etcd import open_async_etcd, open_etcd, source_of
+from distjob_etcd.faults import Code, EtcdError, Failure
+from distjob_etcd.store_connection import resolve_commit
+from support.backends.etcd import connection_of, open_async_etcd, open_etcd
 from support.servers import EtcdNode
 from support.wait import until
 
@@ -251,19 +251,19 @@ OWN_VALUE, OTHER_VALUE, REMOVED = b"mine", b"others", None
 
 def resolve(store: Store, expected: int) -> Reply:
     """Resolve a commit of `OWN_VALUE` as if etcd had rejected it with NOSPACE; return its reply."""
-    source = source_of(store)
+    source = connection_of(store)
     refusal = Failure(Code.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
     commit = Commit(source._layout, "vm", expected, OWN_VALUE, "me", ())
-    # `now` runs a coroutine synchronously.
-    return now(resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
+    # `run_sync` runs a coroutine synchronously.
+    return run_sync(resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
 
 
 def unresolved_outcome(store: Store, expected: int) -> str:
     """Assert that resolving raises the rejection again, and return whether the write was made."""
-    with pytest.raises(EtcdFault, match="NOSPACE") as caught:
+    with pytest.raises(EtcdError, match="NOSPACE") as caught:
         resolve(store, expected)
     # "no" or "unknown". A commit that is known to be applied raises no error.
-    return caught.value.made
+    return caught.value.applied
 
 
 Write = Callable[..., list[int]]
@@ -337,5 +337,5 @@ def test_outcome_is_unknown_after_compaction(
 ) -> None:
     first, *_, last = write(OTHER_VALUE, OWN_VALUE, OTHER_VALUE)
     # A version is etcd's revision plus the namespace's base.
-    etcd_server.cli("compact", str(last - source_of(normal_store)._layout.base))
+    etcd_server.cli("compact", str(last - connection_of(normal_store)._layout.base))
     assert unresolved_outcome(normal_store, first) == "unknown"

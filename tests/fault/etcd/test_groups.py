@@ -43,7 +43,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
 from distjob_etcd.client.group import MAX_MEMBER_BYTES, MAX_MEMBERS
 from distjob_etcd.connecting import parse_version
-from support.backends.etcd import open_async_etcd, source_of
+from support.backends.etcd import connection_of, open_async_etcd
 from support.servers import EtcdNode
 from support.servers.etcd_fixtures import grpc_proxy
 from support.servers.plan import process_plan
@@ -63,7 +63,7 @@ class Batch:
     def __init__(self, store: Store, proxy: Proxy, pool: ThreadPoolExecutor) -> None:
         self.store, self.proxy, self._pool = store, proxy, pool
         self.author = store.open_session(LONG, "me")
-        self._channel: Any = source_of(store).cluster.members[0].channel
+        self._channel: Any = connection_of(store).cluster.members[0].channel
         self._futures: list[Future[Reply]] = []
 
     def add(
@@ -220,7 +220,7 @@ def test_settle_covers_commits_that_wait_for_their_group(batch: Batch, connect: 
     for vm in VMS:
         batch.add(vm)
     connect().settle(batch.author)
-    source_of(batch.store)._settle_numbers.learn(batch.author, 2)
+    connection_of(batch.store)._settle_numbers.learn(batch.author, 2)
     assert batch.replies() == [Settled()] * len(VMS)
     assert list(batch.store.scan()) == []
 
@@ -300,7 +300,7 @@ def test_member_that_gives_up_does_not_affect_the_others(
 ) -> None:
     async def steps() -> None:
         async with connected(proxy.address, fresh_namespace) as (store, author):
-            channel: Any = source_of(store).cluster.members[0].channel
+            channel: Any = connection_of(store).cluster.members[0].channel
             if not sent:  # the commits have to wait for a new connection
                 channel._shared.retire()
             proxy.stall()

@@ -29,7 +29,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.layout import lease_of
-from support.backends.etcd import commit_waking, feed_of, open_etcd, ping, received
+from support.backends.etcd import commit_waking, open_etcd, ping, received, subscription_of
 from support.servers import EtcdNode
 from support.servers.etcd_fixtures import grpc_proxy
 from support.servers.plan import prepared_newer_etcd, process_plan, required
@@ -148,12 +148,12 @@ def test_idle_watch_is_pinged_and_stays_open(
     store = connect(front.address, ttl=TTL, timeout=20.0)
     session = store.open_session(TTL, "me")
     assert list(store.receive(session, 0.0)) == []
-    feed = feed_of(store)
-    stream = feed._stream
-    ping(feed)
-    until(lambda: feed._received)
+    subscription = subscription_of(store)
+    stream = subscription._stream
+    ping(subscription)
+    until(lambda: subscription._received)
     assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
-    assert feed._stream is stream
+    assert subscription._stream is stream
 
 
 @both_releases

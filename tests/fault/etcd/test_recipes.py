@@ -278,7 +278,7 @@ def test_store_shares_the_client_of_another_etcd_library(
     etcd_server: EtcdNode, fresh_namespace: str, distjob_first: bool
 ) -> None:
     """Both libraries register an rpc.proto with protobuf. The supplied client must stay open."""
-    first, second = ("distjob_etcd.source", "pyetcd")[:: 1 if distjob_first else -1]
+    first, second = ("distjob_etcd.store_connection", "pyetcd")[:: 1 if distjob_first else -1]
     script = _OTHER_LIBRARY_SCRIPT.format(first=first, second=second)
     subprocess.run(
         [sys.executable, "-c", script, etcd_server.address, fresh_namespace],

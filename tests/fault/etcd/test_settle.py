@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Gone, Settled, Store, Versioned
 from distjob.testing.contract.faults.base import failed
@@ -25,7 +25,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
 from distjob_etcd.client.members import TXN
 from distjob_etcd.commit import Commit
-from support.backends.etcd import TTL, open_async_etcd, open_etcd, source_of
+from support.backends.etcd import TTL, connection_of, open_async_etcd, open_etcd
 from support.servers import EtcdCluster, EtcdNode, wait_for
 from support.settling import commit_while_settling
 
@@ -55,7 +55,7 @@ def dual_route_store(connect: Connect, proxy: Proxy, etcd_server: EtcdNode) -> S
 
 def route_through_proxy(store: Store, proxy: Proxy) -> None:
     """Make the proxy the store's current member, so that the next request goes through it."""
-    cluster = source_of(store).cluster
+    cluster = connection_of(store).cluster
     names = [member.name for member in cluster.members]
     cluster._index = names.index(proxy.address)
     store.read("vm")  # opens the connection
@@ -64,7 +64,7 @@ def route_through_proxy(store: Store, proxy: Proxy) -> None:
 
 def commit_that_times_out(store: Store, vm: str, session: str) -> None:
     """Send a commit with a short timeout, and assert that its outcome is unknown."""
-    cluster = source_of(store).cluster
+    cluster = connection_of(store).cluster
     usual, cluster.timeout = cluster.timeout, HELD_TIMEOUT
     try:
         assert failed(lambda: store.commit(vm, ABSENT, b"late", session, ())).unanswered
@@ -197,7 +197,7 @@ def test_commit_held_by_a_paused_member_is_not_applied_after_settle(
     paused_node = leader
     if role == "follower":
         paused_node = next(node for node in etcd_cluster.nodes if node is not leader)
-    cluster = source_of(cluster_store).cluster
+    cluster = connection_of(cluster_store).cluster
     session = cluster_store.open_session(60.0, "me")
     for iteration in range(3):
         vm = f"vm-{iteration}"
@@ -232,12 +232,12 @@ def test_commit_built_before_settle_gets_a_settled_reply(
     """`Settled` takes priority over every other rejection, except that the author has ended."""
     section = EtcdSettings(endpoints=(etcd_server.address,))
     store = open_etcd(section, fresh_namespace)
-    source = source_of(store)
+    source = connection_of(store)
     session = store.open_session(TTL, "me")
     # 77 is an arbitrary wrong version, so the commit is also stale.
     old_commit = Commit(source._layout, "vm", 77, b"x", session, ())
     store.settle(session)
-    # `now` runs a coroutine synchronously.
-    response = now(source.cluster.request(TXN, old_commit.request(), change=True))
+    # `run_sync` runs a coroutine synchronously.
+    response = run_sync(source.cluster.request(TXN, old_commit.request(), change=True))
     assert old_commit.reply(response) == Settled()
     store.close()

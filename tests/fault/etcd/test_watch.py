@@ -21,7 +21,7 @@ from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd.layout import lease_of
 from support.backends.data_loss import open_after_data_loss
-from support.backends.etcd import TTL, commit_waking, feed_of, ping, received, source_of
+from support.backends.etcd import TTL, commit_waking, connection_of, ping, received, subscription_of
 from support.servers import EtcdNode, wait_for
 
 Connect = Callable[..., Store]
@@ -52,9 +52,12 @@ def test_event_buffered_before_a_disconnect_is_delivered(
     session, other = proxied_store.open_session(TTL, "me"), direct.open_session(TTL, "other")
     assert list(proxied_store.receive(session, 0.0)) == []
     version = commit_waking(direct, other, session)
-    wait_for(lambda: bool(feed_of(proxied_store)._watches._events), "the wake-up to come")
+    wait_for(lambda: bool(subscription_of(proxied_store)._watches._events), "the wake-up to come")
     proxy.refuse()
-    wait_for(lambda: feed_of(proxied_store)._stream.end_reason is not None, "the end of the stream")  # type: ignore[union-attr]
+    wait_for(
+        lambda: subscription_of(proxied_store)._stream.end_reason is not None,
+        "the end of the stream",
+    )  # type: ignore[union-attr]
     assert list(proxied_store.receive(session, 10.0)) == [Woken("vm", version, b"woken")]
     proxy.accept()
 
@@ -67,17 +70,20 @@ def test_disconnect_right_after_another_notification_is_noticed_immediately(
     store, direct = connect(proxy.address, ttl=120.0), connect()
     session, other = store.open_session(TTL, "me"), direct.open_session(TTL, "other")
     assert list(store.receive(session, 0.0)) == []
-    feed = feed_of(store)
+    subscription = subscription_of(store)
     if notification == "ping response":
-        ping(feed)
-        wait_for(lambda: feed._received, "the ping response to arrive")
+        ping(subscription)
+        wait_for(lambda: subscription._received, "the ping response to arrive")
     else:
-        with feed._lock:
-            feed._watches._events.append(("nobody", Ended("x")))
+        with subscription._lock:
+            subscription._watches._events.append(("nobody", Ended("x")))
     proxy.cut()
-    wait_for(lambda: feed._stream is not None and feed._stream.end_reason is not None, "its end")
+    wait_for(
+        lambda: subscription._stream is not None and subscription._stream.end_reason is not None,
+        "its end",
+    )
     # Discard the pending signal to the receiver, as if it had already been consumed.
-    feed._world.bell._rung.clear()  # type: ignore[attr-defined]
+    subscription._runtime.wakeup._event.clear()  # type: ignore[attr-defined]
     version = commit_waking(direct, other, session)
     assert list(store.receive(session, 20.0)) == [Woken("vm", version, b"woken")]
 
@@ -111,7 +117,7 @@ def test_compacted_history_is_reported_as_missed(
     last = commit_waking(direct, session, direct.open_session(TTL, "x"), value=b"last")
     assert last > version
     # A version is etcd's revision plus the namespace's base.
-    etcd_server.cli("compact", str(last - source_of(direct)._layout.base))
+    etcd_server.cli("compact", str(last - connection_of(direct)._layout.base))
     proxy.accept()
     events = received(proxied_store, session, Ended(other))
     if Missed() not in events:  # wake-ups and session ends use separate, unordered watches
@@ -135,7 +141,7 @@ def test_failure_to_start_the_watch_thread_is_reported(
 
     with monkeypatch.context() as patch:
         patch.setattr("distjob_etcd.client.streams.threading.Thread", NoThread)
-        feed_of(store)._stream.cancel()  # type: ignore[union-attr]
+        subscription_of(store)._stream.cancel()  # type: ignore[union-attr]
         assert "cannot start the watch thread" in str(failed(lambda: store.receive(session, 10.0)))
     version = commit_waking(store, session)
     assert received(store, session, Woken("vm", version, b"woken"))
@@ -151,7 +157,7 @@ def test_crashed_watch_reader_is_reported_and_replaced(
     crashes: list[object] = []
     monkeypatch.setattr(threading, "excepthook", crashes.append)
     with monkeypatch.context() as patch:
-        patch.setattr(feed_of(store)._watches, "handle_response", lambda _: 1 / 0)
+        patch.setattr(subscription_of(store)._watches, "handle_response", lambda _: 1 / 0)
         commit_waking(store, session)
         wait_for(lambda: bool(crashes), "the reader to die")
     assert received(store, session, Woken("vm", store.read("vm").version, b"woken"))
@@ -165,7 +171,7 @@ def test_ended_sessions_are_no_longer_watched(connect: Connect) -> None:
         assert store.remaining([other_session, "no such"])[other_session] > 0
         other.close_session(other_session)
         assert list(store.receive(session, 5.0)) == [Ended(other_session)]
-    watches = feed_of(store)._watches
+    watches = subscription_of(store)._watches
     assert watches._watched == set()
     # The two permanent watches: one for wake-ups, and one for the end of any session.
     assert len(watches._watches) == 2
@@ -234,7 +240,7 @@ def test_session_that_expires_during_a_disconnect_is_reported(
 def test_session_with_a_deleted_key_is_not_renewed(connect: Connect, etcd_server: EtcdNode) -> None:
     store = connect()
     session = store.open_session(TTL, "me")
-    etcd_server.cli("del", source_of(store)._layout.session_key(session).decode())
+    etcd_server.cli("del", connection_of(store)._layout.session_key(session).decode())
     assert list(store.receive(session, 5.0)) == [Ended(session)]
     assert not store.keep_alive(session)
     assert store.remaining([session]) == {session: 0.0}

@@ -19,7 +19,7 @@ from distjob.errors import BackendUnavailable, LeaseLost, OutcomeUnknown
 from distjob.rules.jobs import Job
 from distjob.store import ABSENT, Committed, Missed, Store, Woken
 from distjob.testing.contract import committed, try_until
-from support.backends.redis import TTL, Connect, raw_client, source_of, wait_for_replication
+from support.backends.redis import TTL, Connect, connection_of, raw_client, wait_for_replication
 from support.backends.redis_cluster import (
     VMS,
     WAIT_TIMEOUT,
@@ -191,7 +191,7 @@ def test_scan_finds_a_vm_that_migrates_during_the_scan(
 ) -> None:
     """The VM moves to the first node of the slot map, which must not be scanned first."""
     stores = [connect(shard) for shard in shards_on_different_nodes(connect, redis_cluster)]
-    router: Any = source_of(stores[0]).router
+    router: Any = connection_of(stores[0]).router
     first = next(
         node
         for node in redis_cluster.primaries()
@@ -199,7 +199,7 @@ def test_scan_finds_a_vm_that_migrates_during_the_scan(
     )
     store = next(store for store in stores if redis_cluster.owner(slot_of(store)) is not first)
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
-    slot, source, moved = slot_of(store), source_of(store), threading.Event()
+    slot, source, moved = slot_of(store), connection_of(store), threading.Event()
     read_entries = source._read_entries
 
     async def read_then_migrate(keys: Any) -> Any:

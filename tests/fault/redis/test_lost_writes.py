@@ -27,11 +27,11 @@ from distjob.testing.sync_adapter import ProxyClient
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.layout import Layout
 from support.backends.redis import (
+    connection_of,
     open_async_store,
     open_blocking_store,
     open_store,
     raw_client,
-    source_of,
     wait_for_replication,
 )
 from support.leases import keep
@@ -403,7 +403,7 @@ def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sen
     hosts = tuple(node.address for node in redis_sentinel.watchers)
     opened = store(RedisSettings(sentinel=SentinelSettings(hosts=hosts)))
     session = opened.open_session(LONG_TTL, "me")
-    router = source_of(opened).router
+    router = connection_of(opened).router
     state = router.state
 
     async def first_is_ahead(sentinel):
@@ -427,7 +427,7 @@ def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fres
     session = opened.open_session(LONG_TTL, "me")
     old = redis_cluster.owner(key_slot(Layout(fresh_namespace).prefix))
     wait_for_replication(old)
-    stale = source_of(opened).router._current
+    stale = connection_of(opened).router._current
     exchange, sent_commands = stale.exchange, []
 
     async def recorded(commands, **options):

@@ -48,8 +48,8 @@ def test_host_name_is_not_mistaken_for_an_error_reply() -> None:
     # The host name contains "OOM" and "MISCONF", which are also Redis error codes.
     lost = redis.ConnectionError("Error while reading from ROOM-MISCONF:6379")
     fault = to_fault(lost, "here", is_write=True)
-    # `why` is the kind of fault, and `made` says whether the write was applied.
-    assert (fault.why, fault.made) == (FaultKind.LOST, "unknown")
+    # `why` is the kind of fault, and `applied` says whether the write was applied.
+    assert (fault.why, fault.applied) == (FaultKind.LOST, "unknown")
 
 
 def test_commit_is_in_doubt_after_an_error_reply_from_a_proxy(

@@ -26,10 +26,10 @@ from support.backends.redis import (
     SECRET,
     TTL,
     Connect,
+    connection_of,
     open_blocking_store,
     open_store,
     raw_client,
-    source_of,
     wait_for_replication,
 )
 from support.servers import DEPLOY, RedisSentinel, RedisServer, wait_for
@@ -105,7 +105,7 @@ def test_a_late_announcement_of_the_current_primary_is_ignored(
     store = connect()
     session = store.open_session(30.0, "me")
     primary = redis_sentinel.primary()
-    router: Any = source_of(store).router
+    router: Any = connection_of(store).router
     # A +switch-master message is "name old-host old-port new-host new-port".
     router._on_switch(f"{redis_sentinel.name} 127.0.0.1 1 {primary.host} {primary.port}".encode())
     router._on_switch(b"another 127.0.0.1 1 127.0.0.1 2")
@@ -230,7 +230,7 @@ def test_switch_message_during_discovery_triggers_another_discovery(
     session = store.open_session(30.0, "me")
     committed(store, "vm", b"x", session)
     wait_for_replication(redis_sentinel.primary())
-    router: Any = source_of(store).router
+    router: Any = connection_of(store).router
     get_primary, new = router._majority_address, list[RedisServer]()
 
     def fail_over_and_wait() -> None:
@@ -240,8 +240,8 @@ def test_switch_message_during_discovery_triggers_another_discovery(
     async def discover_then_fail_over() -> Any:
         found = await get_primary()
         if not new:
-            # `aside` runs a blocking function without blocking the event loop.
-            await router._world.aside(fail_over_and_wait)
+            # `run_blocking` runs a blocking function without blocking the event loop.
+            await router._runtime.run_blocking(fail_over_and_wait)
         return found
 
     with ThreadPoolExecutor(1) as pool:

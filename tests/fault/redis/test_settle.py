@@ -14,13 +14,19 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.store import ABSENT, Committed, Gone, Settled, Store, Versioned
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
 from distjob_redis.layout import COMMIT, SETTLE
-from support.backends.redis import TTL, Connect, open_async_store, open_blocking_store, source_of
+from support.backends.redis import (
+    TTL,
+    Connect,
+    connection_of,
+    open_async_store,
+    open_blocking_store,
+)
 from support.servers import RedisServer, wait_for
 from support.settling import commit_while_settling
 
@@ -184,14 +190,14 @@ def test_script_rejects_a_late_commit_with_the_current_number(
 ) -> None:
     """`Settled` takes precedence over every other refusal, unless the author's session ended."""
     store = open_blocking_store(RedisSettings(url=redis_server.url), fresh_namespace)
-    source = source_of(store)
+    source = connection_of(store)
     session = store.open_session(TTL, "me")
     # The commit also has a wrong version (77), and wakes a session that does not exist.
     early = source._layout.commit_args("vm", 77, b"x", (session, "no such session"))
     store.settle(session)
-    # `now` runs a coroutine synchronously. [-1, 2] means "settled; the number is now 2".
-    assert now(source.router.run_script(COMMIT, *early)) == [-1, 2]
+    # `run_sync` runs a coroutine synchronously. [-1, 2] means "settled; the number is now 2".
+    assert run_sync(source.router.run_script(COMMIT, *early)) == [-1, 2]
     store.close_session(session)
     # [0] means that the author's session has ended.
-    assert now(source.router.run_script(COMMIT, *early)) == [0]
+    assert run_sync(source.router.run_script(COMMIT, *early)) == [0]
     store.close()

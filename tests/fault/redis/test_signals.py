@@ -9,7 +9,7 @@ import pytest
 
 PROGRAM = """if True:
     import os, random, signal, sys
-    from distjob.backend.world import now
+    from distjob.backend.runtime import now
     from distjob.config import load, open_backend
 
     store = open_backend(load({"redis": {"url": sys.argv[1]}, "namespace": sys.argv[2]}))

@@ -20,7 +20,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
 from distjob_redis.client import aio as aio_client
 from distjob_redis.client.aio import AsyncServer
-from support.backends.redis import TTL, StreamingProvider, open_async_store, source_of
+from support.backends.redis import TTL, StreamingProvider, connection_of, open_async_store
 from support.backends.redis_aio import (
     TASK_COUNT,
     async_store,
@@ -62,7 +62,7 @@ def test_unsent_command_is_sent_on_the_next_connection(proxy: Proxy, fresh_names
                 result_or_error(store.commit("sent", ABSENT, b"x", session, ()))
             )
             await asyncio.sleep(0.05)
-            (server,) = await source_of(store).router.servers()
+            (server,) = await connection_of(store).router.servers()
             server._wire._writer.transport.abort()
             proxy.flow()
             assert isinstance(await store.commit("not yet", ABSENT, b"x", session, ()), Committed)

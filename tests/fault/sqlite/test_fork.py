@@ -43,7 +43,7 @@ def connect(path: Path, busy_timeout: float = 5.0) -> Store:
 
 def database_of(store: Any) -> Database:
     """Return the connection that the store uses for its operations."""
-    database: Database = store.verbs.source.database
+    database: Database = store.operations.connection.database
     return database
 
 

@@ -25,7 +25,7 @@ from support.servers import SUPERUSER, ZookeeperNode, wait_for
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
-    from distjob.backend.opened import Blocking
+    from distjob.backend.wrappers import Blocking
 
 SECRET = "s3cret:with@all/of#it"
 Spawn = Callable[..., ZookeeperNode]
@@ -91,9 +91,9 @@ def test_read_only_permission_is_rejected_at_connect(
     """Each parent node is checked at connect, not later while a job is held."""
     open_zookeeper(hosts)
     for path in (layout.vms, layout.sessions, layout.heartbeats, layout.wakes):
-        admin.set_acls(path, [make_acl("world", "anyone", read=True, admin=True)])
+        admin.set_acls(path, [make_acl("runtime", "anyone", read=True, admin=True)])
         assert_rejected(ConfigError, "permission denied", lambda: open_zookeeper(hosts))
-        admin.set_acls(path, [make_acl("world", "anyone", all=True)])
+        admin.set_acls(path, [make_acl("runtime", "anyone", all=True)])
     open_zookeeper(hosts)
 
 

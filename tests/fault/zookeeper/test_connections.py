@@ -25,11 +25,11 @@ from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import (
     TTL,
     Open,
+    connection_of,
     count_requests,
     kazoo_of,
     nodes,
     renew_for,
-    source_of,
 )
 from support.servers import wait_for
 
@@ -97,7 +97,7 @@ def test_reconnect_with_a_different_zookeeper_session_ends_the_session(
     client = kazoo_of(store)
     client._reset_session()  # the next connection requests a new session
     receiving = Receiving(store, session, EVENT_TIMEOUT)
-    source_of(store).connection.reconnect()
+    connection_of(store).connection.reconnect()
     assert Ended(session=session) in receiving.result()
     assert not store.keep_alive(session)
     new_session = try_until(lambda: store.open_session(TTL, "again"))
@@ -115,7 +115,7 @@ def test_kazoo_client_that_the_servers_keep_rejecting_is_replaced(
     before = kazoo_of(store)
     # Higher than any zxid of the servers.
     before.last_zxid = 2**62
-    source_of(store).connection.reconnect()
+    connection_of(store).connection.reconnect()
     with pytest.raises(BackendUnavailable):
         receiving.result()
     assert kazoo_of(store) is before, "not replaced yet: the session may still be alive"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from distjob.backend.opened import Blocking
+from distjob.backend.wrappers import Blocking
 from distjob.testing.contract import try_until
 from distjob_zookeeper import backend
 from distjob_zookeeper.client import connection

@@ -16,13 +16,13 @@ import pytest
 
 from distjob._util import clock
 from distjob._util.deadline import suspended, wait_until
-from distjob.backend.opened import OpenStore
+from distjob.backend.wrappers import OpenStore
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper.client.requests import MAX_IN_FLIGHT
 from distjob_zookeeper.group import MAX_MEMBER_BYTES, MAX_MEMBERS
-from support.backends.zookeeper import source_of
+from support.backends.zookeeper import connection_of
 from support.backends.zookeeper_aio import connected, run_scenario, try_until
 from support.servers import ZookeeperNode
 
@@ -116,7 +116,7 @@ def test_commits_form_a_group_while_requests_wait_for_the_limit(
     async def steps() -> None:
         async with batch_through(proxy, fresh_namespace) as batch:
             await batch.replies()
-            limiter = source_of(batch.store).connection.limiter
+            limiter = connection_of(batch.store).connection.limiter
             assert await limiter.acquire(MAX_IN_FLIGHT, LONG)
             read = asyncio.create_task(batch.store.read("other"))
             await asyncio.sleep(0)
@@ -191,7 +191,7 @@ def test_lost_reply_leaves_the_outcome_of_every_member_unknown(
             proxy.swallow_replies(to=VMS[-1].encode())
             tasks = [batch.add(vm) for vm in VMS]
             replies = asyncio.create_task(batch.replies())
-            while not admin.get_children(source_of(batch.store).layout.vms):
+            while not admin.get_children(connection_of(batch.store).layout.vms):
                 await asyncio.sleep(0.01)
             proxy.cut()
             await replies
@@ -209,7 +209,7 @@ def test_commits_that_wait_for_their_group_fail_with_their_author(
     async def steps() -> None:
         async with batch_through(proxy, fresh_namespace) as batch:
             await batch.replies()
-            store, limiter = batch.store, source_of(batch.store).connection.limiter
+            store, limiter = batch.store, connection_of(batch.store).connection.limiter
             assert await limiter.acquire(MAX_IN_FLIGHT, LONG)
             tasks = [batch.add(vm) for vm in VMS]
             await asyncio.sleep(0)
@@ -229,7 +229,7 @@ def test_first_member_can_give_up_without_affecting_the_others(
 ) -> None:
     async def steps() -> None:
         async with batch_through(proxy, fresh_namespace) as batch:
-            limiter = source_of(batch.store).connection.limiter
+            limiter = connection_of(batch.store).connection.limiter
             taken = 0 if sent else MAX_IN_FLIGHT - 2  # the read in flight is two requests
             assert await limiter.acquire(taken, LONG)
             with suspended():  # a task inherits the deadline
@@ -255,7 +255,7 @@ def test_close_fails_the_members_and_leaves_no_task(proxy: Proxy, fresh_namespac
     async def steps() -> None:
         async with batch_through(proxy, fresh_namespace) as batch:
             await batch.replies()
-            assert await source_of(batch.store).connection.limiter.acquire(MAX_IN_FLIGHT, LONG)
+            assert await connection_of(batch.store).connection.limiter.acquire(MAX_IN_FLIGHT, LONG)
             tasks = [batch.add(vm) for vm in VMS]
             await asyncio.sleep(0)
         await asyncio.wait(tasks)
@@ -275,7 +275,7 @@ def test_member_that_exceeds_a_quota_does_not_fail_the_others(
             batch.add("held")
             [version] = versions(await batch.replies())
             # A hard limit of bytes, which one more large record exceeds.
-            node.cli("setquota", "-B", "1000", source_of(batch.store).layout.vms)
+            node.cli("setquota", "-B", "1000", connection_of(batch.store).layout.vms)
             await try_until(lambda: batch.store.keep_alive(batch.author))
             batch.start()
             too_large = batch.add("new", value=bytes(2000))

@@ -19,7 +19,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper import backend
 from distjob_zookeeper.layout import Layout
 from support.backends.data_loss import open_after_data_loss
-from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
+from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
 from support.servers import ZookeeperNode
 from support.wait import until
 
@@ -116,7 +116,7 @@ def test_exceeded_quota_and_connection_limit_are_named_in_errors(
     store = open_zookeeper(node.hosts)
     session = store.open_session(TTL, "me")
     # A hard limit of three nodes, which the ten records exceed.
-    node.cli("setquota", "-N", "3", source_of(store).layout.vms)
+    node.cli("setquota", "-N", "3", connection_of(store).layout.vms)
     with pytest.raises(BackendUnavailable, match=r"a quota is exceeded: run listquota") as caught:
         commit_ten_records(store, session)
     # The commit is known not to have been applied.

@@ -21,7 +21,7 @@ from distjob.store import Store
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob_zookeeper import ZookeeperRecipe
 from distjob_zookeeper.layout import Layout
-from support.backends.zookeeper import TTL, kazoo_of, source_of
+from support.backends.zookeeper import TTL, connection_of, kazoo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -100,7 +100,7 @@ def test_factory_is_called_again_when_the_client_is_replaced(
     made = len(recipe.clients)  # two if the first connection was half a TTL old by then
     # The servers reject a client that has seen a later zxid than theirs.
     recipe.clients[-1].last_zxid = 2**62  # as if the servers had been restored
-    source_of(store).connection.reconnect()
+    connection_of(store).connection.reconnect()
     new_session = try_until(lambda: store.open_session(1.0, "again"))
     assert len(recipe.clients) > made
     assert store.keep_alive(new_session)

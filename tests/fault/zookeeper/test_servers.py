@@ -24,7 +24,7 @@ from distjob.store import Committed, Versioned
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
-from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
+from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
 from support.servers import ZookeeperCluster, ZookeeperNode, wait_for
 
 HOLDER_SCRIPT = """
@@ -41,7 +41,7 @@ sys.stdin.read()
 
 def address(store: Any) -> str:
     """Return the address of the server that the store is connected to."""
-    host, port = source_of(store).connection.sockets.transport.getpeername()[:2]
+    host, port = connection_of(store).connection.sockets.transport.getpeername()[:2]
     return f"{host}:{port}"
 
 
@@ -179,7 +179,7 @@ def test_kazoo_client_that_stopped_reconnecting_is_replaced(
         raise AuthFailedError
 
     client.handler.create_connection = refuse
-    source_of(store).connection.reconnect()
+    connection_of(store).connection.reconnect()
     wait_for(lambda: client.client_state == KeeperState.CLOSED, "kazoo gave up")
     assert not store.keep_alive(session)
     new_session = try_until(lambda: store.open_session(TTL, "me"))

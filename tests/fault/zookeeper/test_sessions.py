@@ -18,7 +18,7 @@ from distjob.store import ABSENT, Ended, Gone
 from distjob.testing.contract import committed
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, wait_until_ended
 from distjob_zookeeper.layout import Layout
-from support.backends.zookeeper import TTL, Open, nodes, renew_for, source_of
+from support.backends.zookeeper import TTL, Open, connection_of, nodes, renew_for
 from support.servers import wait_for
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ def test_version_check_saves_a_session_renewed_just_before_it_is_ended(
     """
     store, other = open_zookeeper(hosts), open_zookeeper(hosts)
     session = store.open_session(TTL, "me")
-    observer = source_of(other)._expirer
+    observer = connection_of(other)._expirer
     assert other.remaining([session])[session] > 0
     observation = observer._heartbeats._observations[session]
     # Make the last heartbeat look two TTLs old.
@@ -151,7 +151,7 @@ def test_session_missing_on_a_lagging_server_is_not_ended(
 ) -> None:
     """The observer's server does not have the session's node yet, but the quorum does."""
     store, other = open_zookeeper(hosts), open_zookeeper(hosts)
-    observer = source_of(other)._expirer
+    observer = connection_of(other)._expirer
     read_sessions = observer._read_sessions
 
     async def read_no_sessions(sessions: Sequence[str], *, follow: bool) -> dict[str, Any]:
@@ -176,7 +176,9 @@ def test_deleting_the_session_node_ends_the_session(
     assert receiving.result() == [Ended(session=own_session)]
     assert other.receive(other_session, EVENT_TIMEOUT) == [Ended(session=own_session)]
     assert other.remaining([own_session]) == {own_session: 0.0}
-    source_of(store)._sessions.own[own_session].lost = False  # as if the owner had missed the event
+    connection_of(store)._sessions.own[
+        own_session
+    ].lost = False  # as if the owner had missed the event
     assert not store.keep_alive(own_session)
     assert store.commit("vm", version, b"y", own_session, ()) == Gone(
         sessions=frozenset({own_session})

@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from distjob.backend.world import now
+from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Settled
 from distjob.testing.contract import committed, try_until
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
-from support.backends.zookeeper import TTL, Open, kazoo_of, source_of
+from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
 from support.servers import ZookeeperCluster, wait_for
 
 if TYPE_CHECKING:
-    from distjob.backend.opened import Blocking
+    from distjob.backend.wrappers import Blocking
 
 
 @contextmanager
@@ -129,7 +129,7 @@ def test_delayed_commit_of_a_replaced_client_is_blocked_by_a_settle_or_a_new_ses
     with Proxy((first.host, first.port)) as proxy:
         store = open_zookeeper(f"127.0.0.1:{proxy.port}", ttl, timeout=0.5)
         session = store.open_session(ttl, "me")
-        connection = source_of(store).connection
+        connection = connection_of(store).connection
         make_client = connection._make_client
 
         def make_client_for_other_hosts() -> Any:
@@ -140,8 +140,8 @@ def test_delayed_commit_of_a_replaced_client_is_blocked_by_a_settle_or_a_new_ses
         with delayed_commit(store, proxy, session):
             wait_for(lambda: not connection.connected, "disconnected from the stalled server")
             connection._make_client = make_client_for_other_hosts
-            # `now` runs a coroutine synchronously.
-            now(connection.replace())
+            # `run_sync` runs a coroutine synchronously.
+            run_sync(connection.replace())
             assert observer.remaining([session])[session] > 0, (
                 "the servers must still have the old session"
             )

@@ -16,7 +16,7 @@ from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper.group import MAX_MEMBER_BYTES
 from distjob_zookeeper.layout import Layout
-from support.backends.zookeeper import TTL, kazoo_of, source_of
+from support.backends.zookeeper import TTL, connection_of, kazoo_of
 from support.backends.zookeeper_aio import (
     EVENT_TIMEOUT,
     committed,
@@ -148,7 +148,7 @@ def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
                 await store.open_session(TTL, "me"),
                 await other.open_session(TTL, "you"),
             )
-            client, feed = kazoo_of(store), source_of(store)._sessions.feed
+            client, subscription = kazoo_of(store), connection_of(store)._sessions.subscription
             proxy.cut()
             await try_until(lambda: store.read("vm"))
             proxy.stall()
@@ -159,7 +159,7 @@ def test_missed_is_reported_even_if_the_first_receive_was_cancelled(
             await asyncio.wait([receiving])
             proxy.flow()
             version = await committed(other, "vm", other_session, session)
-            while not feed._events:
+            while not subscription._events:
                 await asyncio.sleep(0.01)
             events = [
                 *await store.receive(session, EVENT_TIMEOUT),

@@ -22,7 +22,7 @@ from distjob.testing.contract import committed, receive_woken
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
 from distjob_zookeeper.layout import MAX_VALUE_BYTES, Layout, Version
 from support.backends.data_loss import open_after_data_loss
-from support.backends.zookeeper import TTL, Open, count_requests, kazoo_of, nodes, source_of
+from support.backends.zookeeper import TTL, Open, connection_of, count_requests, kazoo_of, nodes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -78,14 +78,14 @@ def test_version_cache_eviction_is_thread_safe(
     hosts: str, open_zookeeper: Open, layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The threads decode one prefetched response, so that no I/O keeps them from racing."""
-    monkeypatch.setattr("distjob_zookeeper.source.VERSION_CACHE_SIZE", 2)
+    monkeypatch.setattr("distjob_zookeeper.store_connection.VERSION_CACHE_SIZE", 2)
     store = open_zookeeper(hosts)
     committed(store, "vm", b"x", store.open_session(TTL, "me"))
     response = kazoo_of(store).get(layout.vm("vm"))
 
     def read(number: int) -> None:
         for iteration in range(3000):
-            source_of(store)._decode(f"vm-{(number + iteration) % 7}", *response)
+            connection_of(store)._decode(f"vm-{(number + iteration) % 7}", *response)
 
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -149,7 +149,7 @@ def interleave(
     store: Any, monkeypatch: pytest.MonkeyPatch, actions: Iterator[Callable[[], object]]
 ) -> None:
     """Make the store send batches one request at a time, and run the next action between two."""
-    connection = source_of(store).connection
+    connection = connection_of(store).connection
     send = connection.request
 
     async def send_separately(*requests: Any, **kwargs: Any) -> list[Any]:
@@ -204,7 +204,7 @@ def test_append_is_in_doubt_if_only_its_read_is_denied(
     committed(other, "vm", b"value", other_session)
     assert store.read("vm").value == b"value"
     everything_but_reading = make_acl(
-        "world", "anyone", write=True, create=True, delete=True, admin=True
+        "runtime", "anyone", write=True, create=True, delete=True, admin=True
     )
     admin.set_acls(layout.vm("vm"), [everything_but_reading])
     with pytest.raises(BackendUnavailable, match="NoAuth") as caught:

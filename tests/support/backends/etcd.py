@@ -6,15 +6,15 @@ import asyncio
 from typing import Any, cast
 
 from distjob._util import clock
-from distjob.backend.opened import Blocking
+from distjob.backend.runtime import run_sync
 from distjob.backend.tasks import Tasks
-from distjob.backend.world import now
+from distjob.backend.wrappers import Blocking
 from distjob.config import backends
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Committed, Event, Store
 from distjob_etcd import EtcdSettings
-from distjob_etcd.feed import EtcdFeed
-from distjob_etcd.source import EtcdSource
+from distjob_etcd.store_connection import EtcdStoreConnection
+from distjob_etcd.subscription import EtcdSubscription
 from support.wait import until
 
 TTL = 10.0
@@ -30,25 +30,25 @@ async def open_async_etcd(section: EtcdSettings, namespace: str, ttl: float = TT
     return await backends.connect_async("etcd", section, namespace, ttl)
 
 
-def source_of(store: Any) -> EtcdSource:
-    """Return the `EtcdSource` that a blocking or asyncio store wraps."""
-    inner = getattr(store, "verbs", None) or getattr(store, "store", store)
-    source = inner.source
-    assert isinstance(source, EtcdSource)
-    return source
+def connection_of(store: Any) -> EtcdStoreConnection:
+    """Return the `EtcdStoreConnection` that a blocking or asyncio store wraps."""
+    inner = getattr(store, "operations", None) or getattr(store, "store", store)
+    store_connection = inner.connection
+    assert isinstance(store_connection, EtcdStoreConnection)
+    return store_connection
 
 
-def feed_of(store: Any) -> EtcdFeed:
-    """Return the store's `EtcdFeed`, which owns the watch stream."""
-    return source_of(store)._feed
+def subscription_of(store: Any) -> EtcdSubscription:
+    """Return the store's `EtcdSubscription`, which owns the watch stream."""
+    return connection_of(store)._subscription
 
 
-def ping(feed: EtcdFeed) -> None:
+def ping(subscription: EtcdSubscription) -> None:
     """Send a ping on the watch stream of a blocking or asyncio store."""
-    if isinstance(feed._world, Tasks):
-        asyncio.run_coroutine_threadsafe(feed.prod(), feed._world._loop).result()
+    if isinstance(subscription._runtime, Tasks):
+        asyncio.run_coroutine_threadsafe(subscription.prod(), subscription._runtime._loop).result()
     else:
-        now(feed.prod())
+        run_sync(subscription.prod())
 
 
 def commit_waking(store: Store, author: str, *wake: str, value: bytes = b"woken") -> int:

@@ -10,12 +10,12 @@ from typing import Any, cast
 import redis
 from redis.credentials import StreamingCredentialProvider
 
-from distjob.backend.opened import Blocking
+from distjob.backend.wrappers import Blocking
 from distjob.config import backends
 from distjob.store import AsyncStore, Committed, Store
 from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import RedisSettings
-from distjob_redis.source import RedisSource
+from distjob_redis.store_connection import RedisStoreConnection
 from support.servers import RedisServer, wait_for
 
 TTL = 10.0
@@ -51,12 +51,12 @@ def open_shard(
     return backends.connect("redis", section, namespace, ttl, shard)
 
 
-def source_of(store: Any) -> RedisSource:
-    """Return the `RedisSource` behind a blocking or asyncio store."""
-    inner = getattr(store, "verbs", None) or getattr(store, "store", store)
-    source = inner.source
-    assert isinstance(source, RedisSource)
-    return source
+def connection_of(store: Any) -> RedisStoreConnection:
+    """Return the `RedisStoreConnection` behind a blocking or asyncio store."""
+    inner = getattr(store, "operations", None) or getattr(store, "store", store)
+    store_connection = inner.connection
+    assert isinstance(store_connection, RedisStoreConnection)
+    return store_connection
 
 
 def commit_and_wake(store: Store, session: str, value: bytes = b"woken") -> int:

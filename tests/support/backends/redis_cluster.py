@@ -10,7 +10,7 @@ from distjob.store import Store
 from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import SHARDS
-from support.backends.redis import TTL, Connect, open_shard, source_of
+from support.backends.redis import TTL, Connect, connection_of, open_shard
 from support.servers import RedisCluster, RedisServer
 
 WAIT_TIMEOUT = 30.0
@@ -37,7 +37,7 @@ def shard_opener(cluster: RedisCluster, namespace: str, api: str) -> Iterator[Co
 
 def slot_of(store: Store) -> int:
     """Return the hash slot of a shard's store."""
-    router = source_of(store).router
+    router = connection_of(store).router
     assert isinstance(router, ClusterRouter)
     return router.slot
 

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from distjob.backend.opened import Blocking
+from distjob.backend.wrappers import Blocking
 from distjob.config import backends
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_zookeeper import ZookeeperRecipe
 from distjob_zookeeper.layout import Layout
-from distjob_zookeeper.source import ZookeeperSource
+from distjob_zookeeper.store_connection import ZookeeperStoreConnection
 from support.servers import ZookeeperNode, wait_for
 
 TTL = 10.0
@@ -90,16 +90,16 @@ def no_thread_left(zookeeper_server: ZookeeperNode) -> Iterator[None]:
     wait_for(lambda: set(threading.enumerate()) <= before, "all threads ended", 5.0)
 
 
-def source_of(store: Any) -> ZookeeperSource:
-    """Return the `ZookeeperSource` of a blocking or asyncio store."""
-    source = getattr(store, "verbs", store).source
-    assert isinstance(source, ZookeeperSource)
-    return source
+def connection_of(store: Any) -> ZookeeperStoreConnection:
+    """Return the `ZookeeperStoreConnection` of a blocking or asyncio store."""
+    store_connection = getattr(store, "operations", store).connection
+    assert isinstance(store_connection, ZookeeperStoreConnection)
+    return store_connection
 
 
 def kazoo_of(store: Any) -> KazooClient:
     """Return the store's current kazoo client."""
-    return source_of(store).connection.client
+    return connection_of(store).connection.client
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-from distjob.backend.opened import OpenStore
+from distjob.backend.wrappers import OpenStore
 from distjob.config import backends
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed

@@ -1,7 +1,7 @@
-"""The thread and asyncio runtimes (`World`): wake-up events (`Bell`), locks and blocking calls.
+"""The thread and asyncio runtimes (`Runtime`): wake-up events (`Bell`), locks and blocking calls.
 
-``world.aside`` runs a blocking call, on asyncio in a worker thread. Calls in the same lane share a
-thread.
+``runtime.run_blocking`` runs a blocking call, on asyncio in a worker thread. Calls in the same lane
+share a thread.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 import pytest
 
+from distjob.backend.runtime import Runtime
 from distjob.backend.tasks import Tasks
-from distjob.backend.world import World
 from distjob.errors import BackendUnavailable
 from support.fixtures.concurrency import RunScenario
 
@@ -23,21 +23,21 @@ LONG_TIMEOUT = 30.0
 
 
 def test_ring_before_wait_ends_the_next_wait(run_scenario: RunScenario) -> None:
-    async def scenario(world: World) -> None:
-        world.bell.ring()
-        await world.bell.wait(LONG_TIMEOUT)
+    async def scenario(runtime: Runtime) -> None:
+        runtime.wakeup.set()
+        await runtime.wakeup.wait(LONG_TIMEOUT)
 
     run_scenario(scenario)
 
 
 @pytest.mark.parametrize("with_file", [False, True])
 def test_ring_from_another_thread_ends_the_wait(run_scenario: RunScenario, with_file: bool) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(runtime: Runtime) -> None:
         read, write = os.pipe()
-        timer = threading.Timer(0.05, world.bell.ring)
+        timer = threading.Timer(0.05, runtime.wakeup.set)
         timer.start()
-        await world.bell.wait(LONG_TIMEOUT, [read] if with_file else [])
-        await world.aside(timer.join)
+        await runtime.wakeup.wait(LONG_TIMEOUT, [read] if with_file else [])
+        await runtime.run_blocking(timer.join)
         os.close(read)
         os.close(write)
 
@@ -47,11 +47,11 @@ def test_ring_from_another_thread_ends_the_wait(run_scenario: RunScenario, with_
 def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(
     run_scenario: RunScenario,
 ) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(runtime: Runtime) -> None:
         for _ in range(3):
             read, write = os.pipe()
             os.write(write, b"!")
-            await world.bell.wait(LONG_TIMEOUT, [read])
+            await runtime.wakeup.wait(LONG_TIMEOUT, [read])
             os.close(read)
             os.close(write)
 
@@ -59,16 +59,16 @@ def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(
 
 
 def test_wait_returns_at_its_timeout(run_scenario: RunScenario) -> None:
-    async def scenario(world: World) -> None:
-        await world.bell.wait(0.01)
-        await world.bell.wait(0.0)
+    async def scenario(runtime: Runtime) -> None:
+        await runtime.wakeup.wait(0.01)
+        await runtime.wakeup.wait(0.0)
 
     run_scenario(scenario)
 
 
 def test_lock_cannot_be_acquired_while_held(run_scenario: RunScenario) -> None:
-    async def scenario(world: World) -> None:
-        lock = world.lock()
+    async def scenario(runtime: Runtime) -> None:
+        lock = runtime.lock()
         async with lock:
             assert not await lock.take(0.0)
             assert not await lock.take(0.01)
@@ -79,13 +79,13 @@ def test_lock_cannot_be_acquired_while_held(run_scenario: RunScenario) -> None:
 
 
 def test_answered_returns_whether_the_callback_ran_in_time(run_scenario: RunScenario) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(runtime: Runtime) -> None:
         def later(done: Callable[[], None]) -> None:
             threading.Timer(0.02, done).start()
 
-        assert await world.answered(later, LONG_TIMEOUT)
-        assert await world.answered(lambda done: done(), LONG_TIMEOUT)
-        assert not await world.answered(lambda _: None, 0.01)
+        assert await runtime.answered(later, LONG_TIMEOUT)
+        assert await runtime.answered(lambda done: done(), LONG_TIMEOUT)
+        assert not await runtime.answered(lambda _: None, 0.01)
 
     run_scenario(scenario)
 
@@ -93,33 +93,33 @@ def test_answered_returns_whether_the_callback_ran_in_time(run_scenario: RunScen
 def test_aside_propagates_result_or_error_and_uses_one_thread_per_lane(
     run_scenario: RunScenario,
 ) -> None:
-    async def scenario(world: World) -> None:
-        assert await world.aside(lambda: 3) == 3
-        assert await world.aside(threading.get_ident, lane="x") == await world.aside(
+    async def scenario(runtime: Runtime) -> None:
+        assert await runtime.run_blocking(lambda: 3) == 3
+        assert await runtime.run_blocking(
             threading.get_ident, lane="x"
-        )
+        ) == await runtime.run_blocking(threading.get_ident, lane="x")
         with pytest.raises(KeyError):
-            await world.aside(lambda: {}[1])
+            await runtime.run_blocking(lambda: {}[1])
 
     run_scenario(scenario)
 
 
 def test_calls_in_a_lane_run_in_order_even_if_a_caller_is_cancelled() -> None:
     async def main() -> list[int]:
-        world, order, proceed = Tasks(), list[int](), threading.Event()
+        runtime, order, proceed = Tasks(), list[int](), threading.Event()
 
         def first() -> None:
             proceed.wait(LONG_TIMEOUT)
             order.append(1)
 
-        cancelled = asyncio.create_task(world.aside(first, lane="x"))
+        cancelled = asyncio.create_task(runtime.run_blocking(first, lane="x"))
         await asyncio.sleep(0)
-        second = asyncio.create_task(world.aside(lambda: order.append(2), lane="x"))
+        second = asyncio.create_task(runtime.run_blocking(lambda: order.append(2), lane="x"))
         await asyncio.sleep(0)
         cancelled.cancel()
         proceed.set()
         await second
-        world.close()
+        runtime.close()
         return order
 
     assert asyncio.run(main()) == [1, 2]
@@ -137,7 +137,7 @@ def test_asyncio_call_without_a_lane_runs_if_cancelled_before_its_thread_starts(
         run(thread)
 
     async def main() -> None:
-        task = asyncio.create_task(Tasks().aside(called.set))
+        task = asyncio.create_task(Tasks().run_blocking(called.set))
         await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -153,16 +153,18 @@ def test_asyncio_call_that_is_queued_in_a_lane_is_dropped_if_cancelled() -> None
     """Otherwise abandoned commits would delay all others while an SQLite file is locked."""
 
     async def main() -> list[int]:
-        world, calls, proceed = Tasks(), list[int](), threading.Event()
-        first = asyncio.create_task(world.aside(lambda: proceed.wait(LONG_TIMEOUT), lane="x"))
-        queued = asyncio.create_task(world.aside(lambda: calls.append(1), lane="x"))
+        runtime, calls, proceed = Tasks(), list[int](), threading.Event()
+        first = asyncio.create_task(
+            runtime.run_blocking(lambda: proceed.wait(LONG_TIMEOUT), lane="x")
+        )
+        queued = asyncio.create_task(runtime.run_blocking(lambda: calls.append(1), lane="x"))
         await asyncio.sleep(0)
         queued.cancel()
         await asyncio.wait([queued])
         proceed.set()
         await first
-        await world.aside(lambda: calls.append(2), lane="x")
-        world.close()
+        await runtime.run_blocking(lambda: calls.append(2), lane="x")
+        runtime.close()
         return calls
 
     assert asyncio.run(main()) == [2]
@@ -170,13 +172,13 @@ def test_asyncio_call_that_is_queued_in_a_lane_is_dropped_if_cancelled() -> None
 
 def test_cancelled_wait_does_not_consume_a_ring() -> None:
     async def main() -> None:
-        world = Tasks()
-        waiting = asyncio.create_task(world.bell.wait(LONG_TIMEOUT))
+        runtime = Tasks()
+        waiting = asyncio.create_task(runtime.wakeup.wait(LONG_TIMEOUT))
         await asyncio.sleep(0)
-        world.bell.ring()
+        runtime.wakeup.set()
         waiting.cancel()
         await asyncio.wait([waiting])
-        await world.bell.wait(LONG_TIMEOUT)
+        await runtime.wakeup.wait(LONG_TIMEOUT)
 
     asyncio.run(main())
 
@@ -185,11 +187,11 @@ def test_asyncio_runtime_rejects_another_event_loop() -> None:
     async def make() -> Tasks:
         return Tasks()
 
-    world = asyncio.run(make())
+    runtime = asyncio.run(make())
 
     async def use() -> None:
         with pytest.raises(BackendUnavailable, match="another event loop"):
-            world.check()
+            runtime.check()
 
     asyncio.run(use())
 

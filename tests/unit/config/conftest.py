@@ -14,7 +14,7 @@ from support.config import (
     Point,
     Section,
     Strict,
-    open_recording_source,
+    open_recording_connection,
     open_without_library,
 )
 
@@ -24,7 +24,7 @@ def more_backends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Register fake backends next to the real ones, and set two environment variables."""
     real = backends.entry_points()
     fakes = [
-        Point("test", Backend(settings=Section, source=open_recording_source)),
+        Point("test", Backend(settings=Section, source=open_recording_connection)),
         Point("bare", Backend(settings=Strict, source=open_without_library, extra="bare")),
         Point("broken", ImportError("no module named x")),
         Point("wrong", object()),

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from distjob.backend.source import Source
+from distjob.backend.connection import StoreConnection
 from distjob.config import (
     SessionSettings,
     Settings,
@@ -29,9 +29,9 @@ def test_open_backend_passes_valid_settings_to_the_source() -> None:
     settings = load({"backend": "test", "namespace": "n", "session": {"ttl": 3}})
     opened: Any = open_backend(settings)
     # The fake backend records the URL, namespace and TTL that it was opened with.
-    assert opened.verbs.source.asked == ("test://localhost", "n", 3.0)
+    assert opened.operations.connection.asked == ("test://localhost", "n", 3.0)
     opened = open_backend(Settings(backend="test"))
-    assert opened.verbs.source.asked == ("test://localhost", "default", 10.0)
+    assert opened.operations.connection.asked == ("test://localhost", "default", 10.0)
     with pytest.raises(ConfigError, match=r"backend: no backend .* did you mean 'test'"):
         open_backend(Settings(backend="tset", section=Section()))
     with pytest.raises(ConfigError, match="test: must be Section, got dict"):
@@ -78,7 +78,7 @@ def test_missing_client_library_error_names_the_extra_to_install() -> None:
 def test_missing_module_of_the_backend_itself_is_not_a_config_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def source(*_: object) -> Source:
+    async def source(*_: object) -> StoreConnection:
         raise ModuleNotFoundError("No module named 'test_pkg.gone'", name="test_pkg.gone")
 
     point = Point("own", Backend(settings=Section, source=source, extra="own"))

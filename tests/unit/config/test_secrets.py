@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distjob._util.redact import redacted
-from distjob.backend.sections import Mistake
+from distjob.backend.sections import InvalidSetting
 from distjob.config import backends, load
 from distjob.store import Backend
-from support.config import SECRET, Point, Section, Write, error_of, open_recording_source
+from support.config import SECRET, Point, Section, Write, error_of, open_recording_connection
 
 
 @pytest.mark.parametrize(
@@ -107,9 +107,9 @@ def test_redacted_keeps_text_without_a_password(text: str) -> None:
 
 def test_error_from_a_backend_check_hides_the_password(monkeypatch: pytest.MonkeyPatch) -> None:
     def check(section: Section, ttl: float) -> None:
-        raise Mistake("nodes", f"must not be {section.password} for {ttl:g} s")
+        raise InvalidSetting("nodes", f"must not be {section.password} for {ttl:g} s")
 
-    point = Point("own", Backend(settings=Section, source=open_recording_source, check=check))
+    point = Point("own", Backend(settings=Section, source=open_recording_connection, check=check))
     monkeypatch.setattr(backends, "entry_points", lambda: [point])
     message = error_of({"backend": "own", "own": {"password": SECRET}})
     assert message == "settings: own.nodes: must not be *** for 10 s"

@@ -29,8 +29,8 @@ def classes() -> Iterator[tuple[str, str, set[str]]]:
 def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
     """A private subclass that one place handles specially looks like its parent elsewhere.
 
-    Backends use `distjob.backend.source.Fault` for a client library's error until it is converted
-    to a public error.
+    Backends use `distjob.backend.connection.StoreError` for a client library's error until it is
+    converted to a public error.
     """
     error_names = set(PUBLIC)
     all_classes = list(classes())

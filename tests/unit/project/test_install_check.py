@@ -53,7 +53,7 @@ ENTRY_SCRIPTS = [
     "import distjob.config",
     "import distjob.fencing",
     "import distjob_sqlite",
-    "import distjob_redis.source",
+    "import distjob_redis.store_connection",
     COMMAND,
 ]
 

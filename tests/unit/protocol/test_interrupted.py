@@ -348,8 +348,8 @@ def test_interrupted_receive_reports_missed_events(
     store = MemoryStore(server)
     session = store.open_session(60.0, "me")
     assert list(store.receive(session, 0.0)) == []
-    feed = store.verbs.listening._subscriptions[0].feed
-    original_take = feed.take
+    subscription = store.operations.listening._subscriptions[0].subscription
+    original_take = subscription.take
 
     async def take() -> None:
         assert await original_take()
@@ -357,7 +357,7 @@ def test_interrupted_receive_reports_missed_events(
 
     store.commit("vm", ABSENT, b"x", session, (session,))
     with monkeypatch.context() as patch:
-        patch.setattr(feed, "take", take)
+        patch.setattr(subscription, "take", take)
         with pytest.raises(Interrupted):
             store.receive(session, 5.0)
     assert list(store.receive(session, 1.0)) == [Missed()]

@@ -62,15 +62,15 @@ async def time_out(channel: Http2Channel) -> str:
     return str(failure.text)
 
 
-@pytest.mark.parametrize("world", [Threads, Tasks], ids=["threads", "asyncio"])
+@pytest.mark.parametrize("runtime", [Threads, Tasks], ids=["threads", "asyncio"])
 @pytest.mark.parametrize(
     "greeting", [stream_limit(0), stream_limit(100)[:9]], ids=["no streams", "cut settings"]
 )
 def test_silent_connection_that_can_send_no_request_is_replaced(
-    greeting: bytes, world: type[Threads | Tasks]
+    greeting: bytes, runtime: type[Threads | Tasks]
 ) -> None:
     async def steps(address: str, accepted: list[socket.socket]) -> None:
-        channel = Http2Channel(address, SETTINGS, world())
+        channel = Http2Channel(address, SETTINGS, runtime())
         try:
             async with asyncio.timeout(LONG):
                 while len(accepted) < 2:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from distjob_etcd.faults import Code, EtcdFault, Failure, channel_closed, watch_refused
+from distjob_etcd.faults import Code, EtcdError, Failure, channel_closed, watch_refused
 
 MAYBE_APPLIED = (
     (Code.DEADLINE_EXCEEDED, "Deadline Exceeded"),
@@ -34,31 +34,31 @@ NOT_APPLIED = (
 )
 
 
-def fault(code: Code, text: str, *, change: bool = True) -> EtcdFault:
+def fault(code: Code, text: str, *, change: bool = True) -> EtcdError:
     return Failure(code, text).fault("here:1", change=change)
 
 
 @pytest.mark.parametrize(("code", "text"), MAYBE_APPLIED)
 def test_ambiguous_errors_leave_the_outcome_of_a_write_unknown(code: Code, text: str) -> None:
     error = fault(code, text)
-    assert error.made == "unknown"
+    assert error.applied == "unknown"
     assert "here:1" in str(error)
     assert text in str(error)
-    assert fault(code, text, change=False).made == "no"
+    assert fault(code, text, change=False).applied == "no"
 
 
 @pytest.mark.parametrize(("code", "text"), NOT_APPLIED)
 def test_definite_errors_mean_the_write_was_not_applied(code: Code, text: str) -> None:
     error = fault(code, text)
-    assert error.made == "no"
+    assert error.applied == "no"
     assert text in str(error)
 
 
 def test_write_rejected_for_lack_of_space_may_have_been_applied() -> None:
     """Trying another member does not help, because the alarm applies to the whole cluster."""
     full = Failure(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-    assert full.fault("here:1", change=True).made == "unknown"
-    assert full.fault("here:1", change=False).made == "no"
+    assert full.fault("here:1", change=True).applied == "unknown"
+    assert full.fault("here:1", change=False).applied == "no"
     assert "NOSPACE" in str(full.fault("here:1", change=True))
     assert not full.unchanged
     assert not full.try_next_member
@@ -106,7 +106,7 @@ def test_errors_are_classified_by_kind_and_as_permanent_or_not(
 ) -> None:
     failure = Failure(code, text)
     assert [name for name in KINDS if getattr(failure, name)] == [kind][: bool(kind)]
-    assert failure.fault("here:1", change=True).unfit == permanent
+    assert failure.fault("here:1", change=True).permanent == permanent
     assert failure.fault("here:1", change=True).failure is failure
 
 
@@ -126,9 +126,11 @@ def test_permission_error_names_the_missing_grant() -> None:
     assert advice in str(denied.fault("here:1", change=True, prefix="distjob/prod/"))
     refused = watch_refused("here:1", "etcdserver: permission denied", "distjob/prod/")
     assert advice in str(refused)
-    assert refused.unfit
+    assert refused.permanent
     assert "prefix distjob/<namespace>/ " in str(denied.fault("here:1", change=True))
 
 
 def test_closed_channel_means_the_write_was_not_applied() -> None:
-    assert channel_closed("here:1", ValueError("Cannot invoke RPC on closed channel!")).made == "no"
+    assert (
+        channel_closed("here:1", ValueError("Cannot invoke RPC on closed channel!")).applied == "no"
+    )

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from distjob.backend.source import EVERYBODY
+from distjob.backend.connection import EVERYBODY
 from distjob.store import Ended, Event, Missed, Woken
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.layout import Layout

@@ -140,7 +140,7 @@ def test_http_error_of_a_proxy_leaves_the_outcome_unknown(status: str, permanent
     [failure] = peer.results["call"]
     assert isinstance(failure, Failure)
     fault = failure.fault("here:1", change=True)
-    assert (fault.made, fault.unfit, status in str(fault)) == ("unknown", permanent, True)
+    assert (fault.applied, fault.permanent, status in str(fault)) == ("unknown", permanent, True)
 
 
 def test_protocol_violation_ends_all_calls_with_an_unknown_outcome() -> None:

@@ -37,8 +37,8 @@ def test_unreachable_server_gets_advice_about_the_address(error_text: str) -> No
 def test_exception_that_the_application_is_handling_is_not_taken_for_the_cause() -> None:
     error = RedisConnectionError("Connection closed by server.")
     error.__context__ = FileNotFoundError()
-    # `unfit` marks a permanent error.
-    assert not to_fault(error, "h:1", tls=True).unfit
+    # `permanent` marks a permanent error.
+    assert not to_fault(error, "h:1", tls=True).permanent
 
 
 @pytest.mark.parametrize("kind", ["MOVED", "ASK"])

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
 from distjob_redis.client.aio import FEW_SENDS, AsyncServer
 
 WAIT_TIMEOUT = 20.0
@@ -65,10 +65,10 @@ def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
         assert server._task is not None
         server._task.cancel()
         wires[1].replies.put_nowait(b"to the second")
-        with pytest.raises(Fault) as caught:
+        with pytest.raises(StoreError) as caught:
             await asyncio.wait_for(first, WAIT_TIMEOUT)
-        # `made` says whether the write was applied.
-        assert caught.value.made == "unknown"
+        # `applied` says whether the write was applied.
+        assert caught.value.applied == "unknown"
         assert await asyncio.wait_for(second_requests[0], WAIT_TIMEOUT) == [b"to the second"]
         await server.close()
 

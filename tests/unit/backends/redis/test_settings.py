@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from distjob._util.redact import redacted
-from distjob.backend.sections import Mistake
+from distjob.backend.sections import InvalidSetting
 from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_redis import backend
@@ -151,9 +151,9 @@ def test_tls_files_need_tls() -> None:
         {"cluster": ClusterSettings(hosts=HOSTS)},
     ):
         for file in ("ca_file", "cert_file"):
-            with pytest.raises(Mistake, match=rf"{file}: requires TLS: .* redis\.tls"):
+            with pytest.raises(InvalidSetting, match=rf"{file}: requires TLS: .* redis\.tls"):
                 RedisSettings(**{file: "/a.pem"}, **topology)
-    with pytest.raises(Mistake, match=r"key_file: .*redis\.cert_file"):
+    with pytest.raises(InvalidSetting, match=r"key_file: .*redis\.cert_file"):
         RedisSettings(url="rediss://r1", key_file="/a.key")
 
 

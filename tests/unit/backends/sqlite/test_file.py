@@ -286,7 +286,7 @@ def test_failed_commit_is_unanswered_only_if_it_was_applied(
         def close(self) -> None:
             self._sql.close()
 
-    file: Any = store.verbs.source.database
+    file: Any = store.operations.connection.database
     file._conn = FailingConnection(file._conn)
     with pytest.raises(BackendUnavailable, match="disk I/O error") as caught:
         store.commit("vm", ABSENT, b"x", session, ())

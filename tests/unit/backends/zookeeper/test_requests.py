@@ -1,7 +1,7 @@
 """Requests through kazoo: results, timeouts, the in-flight limit, and the kazoo API in use.
 
-``change=True`` marks a write. A fault's ``made`` says whether the write was applied ("unknown"
-means in doubt), and ``unfit`` that the error is permanent.
+``change=True`` marks a write. A fault's ``applied`` says whether the write was applied ("unknown"
+means in doubt), and ``permanent`` that the error is permanent.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from kazoo.handlers.threading import (
 )
 from kazoo.protocol.states import KeeperState
 
-from distjob.backend.source import Fault
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import Runtime, run_sync
 from distjob.backend.threads import Threads
-from distjob.backend.world import World, now
 from distjob.errors import ConfigError
 from distjob_zookeeper import ZookeeperRecipe, ZookeeperSettings
 from distjob_zookeeper.client import requests
@@ -123,8 +123,8 @@ def test_request_waits_for_all_results_in_any_order(
     before: int,
     order: tuple[int, ...],
 ) -> None:
-    async def steps(world: World) -> None:
-        requester = Requester(client(), world, TIMEOUT)
+    async def steps(runtime: Runtime) -> None:
+        requester = Requester(client(), runtime, TIMEOUT)
         results = [new_result() for _ in order]
         for index in order[:before]:
             results[index].set(index)
@@ -147,11 +147,11 @@ def test_request_waits_for_all_results_in_any_order(
 def test_timeout_raises_a_fault_and_leaves_only_a_write_in_doubt(
     run_scenario: RunScenario, new_result: Callable[[], RequestResult], change: bool
 ) -> None:
-    async def steps(world: World) -> None:
-        requester = Requester(client(), world, 0.05)
-        with pytest.raises(Fault, match=r"there:2181 did not answer within 0\.05 s") as caught:
+    async def steps(runtime: Runtime) -> None:
+        requester = Requester(client(), runtime, 0.05)
+        with pytest.raises(StoreError, match=r"there:2181 did not answer within 0\.05 s") as caught:
             await requester.request(lambda _: new_result(), change=change)
-        assert caught.value.made == ("unknown" if change else "no")
+        assert caught.value.applied == ("unknown" if change else "no")
 
     run_scenario(steps)
 
@@ -159,8 +159,8 @@ def test_timeout_raises_a_fault_and_leaves_only_a_write_in_doubt(
 def test_failed_multi_reports_the_failing_operation_or_raises(
     new_result: Callable[[], RequestResult],
 ) -> None:
-    async def steps(world: World) -> None:
-        requester = Requester(client(), world, TIMEOUT)
+    async def steps(runtime: Runtime) -> None:
+        requester = Requester(client(), runtime, TIMEOUT)
 
         async def outcome(*results: object) -> object:
             done = new_result()
@@ -173,11 +173,11 @@ def test_failed_multi_reports_the_failing_operation_or_raises(
         assert refused == MultiFailure(1, bad)
         assert await outcome("/path", 1) == ["/path", 1]
         assert await outcome() == []
-        with pytest.raises(Fault, match="NoAuthError") as caught:
+        with pytest.raises(StoreError, match="NoAuthError") as caught:
             await outcome(RolledBackError(), NoAuthError(), RuntimeInconsistency())
-        assert caught.value.made == "no"
-        assert caught.value.unfit
-        with pytest.raises(Fault):
+        assert caught.value.applied == "no"
+        assert caught.value.permanent
+        with pytest.raises(StoreError):
             await outcome(RolledBackError(), RuntimeInconsistency())
 
     in_threads(steps)
@@ -186,18 +186,18 @@ def test_failed_multi_reports_the_failing_operation_or_raises(
 def test_errors_leave_only_writes_in_doubt_and_no_node_is_returned(
     new_result: Callable[[], RequestResult],
 ) -> None:
-    async def steps(world: World) -> None:
-        requester = Requester(client(), world, TIMEOUT)
+    async def steps(runtime: Runtime) -> None:
+        requester = Requester(client(), runtime, TIMEOUT)
         for error, applied in ((ConnectionLoss(), "unknown"), (RuntimeError("xids"), "unknown")):
             done = new_result()
             done.set_exception(error)
-            with pytest.raises(Fault) as caught:
+            with pytest.raises(StoreError) as caught:
                 await requester.request(lambda _, done=done: done, change=True)
-            assert caught.value.made == applied
+            assert caught.value.applied == applied
             assert caught.value.__cause__ is error
-            with pytest.raises(Fault) as caught:
+            with pytest.raises(StoreError) as caught:
                 await requester.request(lambda _, done=done: done)
-            assert caught.value.made == "no"
+            assert caught.value.applied == "no"
         gone = new_result()
         gone.set_exception(NoNodeError())
         (response,) = await requester.request(lambda _: gone)
@@ -212,13 +212,13 @@ def test_timeout_aborts_the_socket_only_if_nothing_was_received(
     aborted: list[bool] = []
     silent_client = client(last_read_at=0.0, abort=lambda: aborted.append(True))
 
-    async def steps(world: World) -> None:
-        requester = Requester(silent_client, world, 0.02)
-        with pytest.raises(Fault):
+    async def steps(runtime: Runtime) -> None:
+        requester = Requester(silent_client, runtime, 0.02)
+        with pytest.raises(StoreError):
             await requester.request(lambda _: new_result())
         assert len(aborted) == 1
         silent_client.handler.transport.last_read_at = float("inf")  # other data has arrived since
-        with pytest.raises(Fault):
+        with pytest.raises(StoreError):
             await requester.request(lambda _: new_result())
         assert len(aborted) == 1
 
@@ -229,8 +229,8 @@ def test_timeout_aborts_the_socket_only_if_nothing_was_received(
 
 
 def test_full_limiter_admits_waiters_in_order() -> None:
-    async def steps(world: World) -> None:
-        limiter = InflightLimiter(world, 10)
+    async def steps(runtime: Runtime) -> None:
+        limiter = InflightLimiter(runtime, 10)
         assert await limiter.acquire(10, 0.0)
         admitted: list[int] = []
 
@@ -255,8 +255,8 @@ def test_full_limiter_admits_waiters_in_order() -> None:
 
 
 def test_waiter_cancelled_as_it_is_admitted_releases_its_capacity() -> None:
-    async def steps(world: World) -> None:
-        limiter = InflightLimiter(world, 1)
+    async def steps(runtime: Runtime) -> None:
+        limiter = InflightLimiter(runtime, 1)
         assert await limiter.acquire(1, 0.0)
         task = asyncio.create_task(limiter.acquire(1, TIMEOUT))
         await asyncio.sleep(0)
@@ -270,13 +270,13 @@ def test_waiter_cancelled_as_it_is_admitted_releases_its_capacity() -> None:
 
 
 def test_limit_holds_across_threads() -> None:
-    """`now` runs a coroutine to completion without an event loop."""
-    world = Threads()
-    limiter, in_flight, counts = InflightLimiter(world, 3), [], []
+    """`run_sync` runs a coroutine to completion without an event loop."""
+    runtime = Threads()
+    limiter, in_flight, counts = InflightLimiter(runtime, 3), [], []
 
     def work() -> None:
         for _ in range(200):
-            assert now(limiter.acquire(1, TIMEOUT))
+            assert run_sync(limiter.acquire(1, TIMEOUT))
             in_flight.append(1)
             counts.append(len(in_flight))
             in_flight.pop()
@@ -289,8 +289,8 @@ def test_limit_holds_across_threads() -> None:
         thread.join(TIMEOUT)
     assert len(counts) == 1600
     assert max(counts) <= 3
-    assert now(limiter.acquire(3, 0.0))
-    world.close()
+    assert run_sync(limiter.acquire(3, 0.0))
+    runtime.close()
 
 
 # -- kazoo's API ----------------------------------------------------------------------------------

@@ -1,7 +1,8 @@
 """Pub/sub subscriptions, which deliver wake-ups: notices that a VM's record has changed.
 
-A feed is one subscription on one connection. `distjob.backend.listening` decides when to open,
-ping and close it. Redis does not replay messages that were published while a feed was closed.
+Each subscription has its own connection. `distjob.backend.subscriptions` decides when
+to open, ping and close it. Redis does not replay messages that were published while a subscription
+was closed.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from distjob.backend.source import Fault, Feed
-from distjob.backend.world import World
+from distjob.backend.connection import StoreError, Subscription
+from distjob.backend.runtime import Runtime
 from distjob.store import Event
 from distjob_redis.faults import FaultKind
 
@@ -35,9 +36,9 @@ class Subscriber:
         self._parser = parser
 
     def check(self) -> None:
-        """Raise `Fault` if the subscription's server is no longer the shard's primary."""
+        """Raise `StoreError` if the subscription's server is no longer the shard's primary."""
         if not self._router.is_current(self.server):
-            raise Fault(f"Redis at {self.server.name} is no longer the primary")
+            raise StoreError(f"Redis at {self.server.name} is no longer the primary")
 
     def opened(self) -> None:
         """Handle the confirmation of the subscription."""
@@ -46,20 +47,20 @@ class Subscriber:
         """Return the session and the event of each valid message."""
         return [event for event in map(self._parser.parse, messages) if event is not None]
 
-    def failed(self, fault: Fault) -> None:  # noqa: ARG002
+    def failed(self, fault: StoreError) -> None:  # noqa: ARG002
         """Handle a subscription that could not be opened or was disconnected."""
         self._router.invalidate(self.server)
 
 
-class Channel(Feed):
+class Channel(Subscription):
     """A subscription to one channel. Subclasses implement blocking or asyncio I/O."""
 
-    def __init__(self, subscriber: Subscriber, world: World, command: Command) -> None:
+    def __init__(self, subscriber: Subscriber, runtime: Runtime, command: Command) -> None:
         """Prepare a subscription. ``command`` is the SUBSCRIBE or SSUBSCRIBE command."""
         self.subscriber = subscriber
         self.vital = subscriber.vital
         self._server: Any = subscriber.server
-        self._world = world
+        self._runtime = runtime
         self._command = command
         self._messages: list[bytes] = []
         """Messages not yet returned by `take`, including any that came with the confirmation."""
@@ -71,37 +72,37 @@ class Channel(Feed):
         self._reset_count = self._server.reset_count
         try:
             await self._connect()
-            deadline = self._world.monotonic() + SUBSCRIBE_TIMEOUT
+            deadline = self._runtime.monotonic() + SUBSCRIBE_TIMEOUT
             while not any(
                 _reply_type(reply) in (b"subscribe", b"ssubscribe") for reply in self._receive()
             ):
-                if (remaining := deadline - self._world.monotonic()) <= 0:
+                if (remaining := deadline - self._runtime.monotonic()) <= 0:
                     msg = f"Redis at {self._server.name} did not confirm a subscription in time"
-                    raise Fault(msg)
-                # This may consume a signal meant for another feed. That is safe, because feeds are
-                # polled before each wait.
+                    raise StoreError(msg)
+                # This may consume a signal meant for another subscription. That is safe, because
+                # subscriptions are polled before each wait.
                 file = self.when_readable()
                 files = () if file is None else (file,)
-                await self._world.bell.wait(min(remaining, self.pause()), files)
-        except Fault as fault:
+                await self._runtime.wakeup.wait(min(remaining, self.pause()), files)
+        except StoreError as fault:
             self.subscriber.failed(fault)
             raise
         self.subscriber.opened()
         return True
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
-        """Return the new events, or None if no reply has arrived. Raises `Fault` if disconnected.
+        """Return the new events, or None without a reply. Raises `StoreError` if disconnected.
 
         An empty result, as after the reply to a ping, shows that the connection works.
         """
         self.subscriber.check()
         if self._reset_count != self._server.reset_count:
-            raise Fault(
+            raise StoreError(
                 f"Redis at {self.subscriber.server.name} may have been replaced by another server"
             )
         try:
             replies = self._receive()
-        except Fault as fault:
+        except StoreError as fault:
             self.subscriber.failed(fault)
             raise
         messages, self._messages = self._messages, []
@@ -109,11 +110,11 @@ class Channel(Feed):
 
     @abstractmethod
     async def _connect(self) -> None:
-        """Connect and send the subscribe command. Raises `Fault`."""
+        """Connect and send the subscribe command. Raises `StoreError`."""
 
     @abstractmethod
     def _read(self) -> list[Any]:
-        """Return the replies received so far, without waiting. Raises `Fault` if disconnected."""
+        """Return the replies so far, without waiting. Raises `StoreError` if disconnected."""
 
     def _receive(self) -> list[Any]:
         """Return the replies received so far, and keep the messages among them for `take`."""
@@ -124,7 +125,7 @@ class Channel(Feed):
                 self._messages.append(reply[-1])
             elif kind == b"sunsubscribe":
                 msg = f"Redis at {self._server.name} ended a subscription: its slot has moved"
-                raise Fault(msg, why=FaultKind.LOST)
+                raise StoreError(msg, why=FaultKind.LOST)
         return replies
 
 

@@ -1,9 +1,9 @@
 """The watch stream that delivers wake-ups and session ends to one store.
 
 A wake-up tells a session that a VM's record has changed. The stream's reader queues events and
-signals ``world.bell``, on which the receiving caller waits. That caller collects them with
-`EtcdFeed.take`. `distjob_etcd.watches` decides what is watched and decodes the responses.
-`distjob.backend.listening` decides when to open, ping and close the feed.
+signals ``runtime.wakeup``, on which the receiving caller waits. That caller collects them with
+`EtcdSubscription.take`. `distjob_etcd.watches` decides what is watched and decodes the responses.
+`distjob.backend.subscriptions` decides when to open, ping and close the subscription.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Sequence
 
-from distjob.backend.source import Fault, Feed
+from distjob.backend.connection import StoreError, Subscription
 from distjob.store import Event
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
@@ -22,7 +22,7 @@ from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Requests, Watches, WatchRejected
 
 
-class EtcdFeed(Feed):
+class EtcdSubscription(Subscription):
     """Watches wake-ups and session ends, and resumes after a disconnect at the last event seen.
 
     ``client`` is the prefix of this client's session ids.
@@ -31,7 +31,7 @@ class EtcdFeed(Feed):
     def __init__(self, cluster: Cluster, layout: Layout, client: str) -> None:
         self._cluster = cluster
         self._layout = layout
-        self._world = cluster.world
+        self._runtime = cluster.runtime
         self._lock = threading.Lock()
         """Guards the attributes below. It is held briefly and never across an await."""
         self._watches = Watches(layout, client, cluster.revision)
@@ -40,13 +40,14 @@ class EtcdFeed(Feed):
         """Whether any response, even one without events, has arrived since the last `take`."""
         cluster.on_failover = self._on_failover
 
-    # -- Called by the source, from any thread or task ------------------------------------------
+    # -- Called by the store connection, from any thread or task
+    # ------------------------------------------
 
     def add_events(self, events: Collection[tuple[str, Event]]) -> None:
         """Queue locally generated (session, event) pairs and wake the receiver."""
         with self._lock:
             self._watches.add_events(events)
-        self._world.bell.ring()
+        self._runtime.wakeup.set()
 
     def restart(self) -> None:
         """Cancel the stream, so that the receiver opens a new one."""
@@ -65,7 +66,8 @@ class EtcdFeed(Feed):
         with self._lock:
             self._watches.unwatch(sessions)
 
-    # -- The `Feed` interface, called by the receiver --------------------------------------------
+    # -- The `Subscription` interface, called by the receiver
+    # --------------------------------------------
 
     async def open(self) -> bool:
         """Open a stream and wait for etcd to confirm it. Return whether events were lost."""
@@ -76,7 +78,7 @@ class EtcdFeed(Feed):
             await self._cluster.request(RANGE, self._layout.revision_request())
         ).header.revision
         member, metadata = self._cluster.current()
-        stream_class = TaskStream if self._world.kind == "tasks" else ThreadStream
+        stream_class = TaskStream if self._runtime.kind == "tasks" else ThreadStream
         with self._lock:
             stream = self._stream = stream_class(member, metadata, self._on_response)
             lost, requests = self._watches.begin(positions, revision)
@@ -85,12 +87,12 @@ class EtcdFeed(Feed):
         stream.start()
         deadline = self._cluster.deadline()
         while stream.end_reason is None and not self._watches.confirmed:
-            if (remaining := deadline - self._world.monotonic()) <= 0:
+            if (remaining := deadline - self._runtime.monotonic()) <= 0:
                 self._cluster.fail_over(member)
-                raise Fault(f"etcd at {member.name}: timed out waiting for the watch to start")
+                raise StoreError(f"etcd at {member.name}: timed out waiting for the watch to start")
             # This may consume a signal meant for other callers. That is safe, because they check
             # for events before they wait.
-            await self._world.bell.wait(remaining)
+            await self._runtime.wakeup.wait(remaining)
         if stream.end_reason is not None:
             raise self._fault(stream, stream.end_reason)
         return lost
@@ -98,7 +100,7 @@ class EtcdFeed(Feed):
     async def take(self) -> Sequence[tuple[str, Event]] | None:
         """Return the queued events, or None if no response has arrived since the last call.
 
-        An empty result shows that the stream works. Raises `Fault` after a disconnect.
+        An empty result shows that the stream works. Raises `StoreError` after a disconnect.
         """
         with self._lock:
             events = self._watches.take()
@@ -108,7 +110,7 @@ class EtcdFeed(Feed):
             if not events:
                 raise self._fault(stream, stream.end_reason)
             # Deliver the events first, and wake the receiver again so that its next call raises.
-            self._world.bell.ring()
+            self._runtime.wakeup.set()
         return events if events or received else None
 
     async def prod(self) -> None:
@@ -123,11 +125,11 @@ class EtcdFeed(Feed):
         if stream is None:
             return
         stream.cancel()
-        await self._world.answered(stream.on_finished, self._cluster.timeout)
+        await self._runtime.answered(stream.on_finished, self._cluster.timeout)
 
-    def _fault(self, stream: Stream, reason: Failure | Fault) -> Fault:
+    def _fault(self, stream: Stream, reason: Failure | StoreError) -> StoreError:
         """Return the fault for an ended stream, and fail over if its member may be the cause."""
-        if isinstance(reason, Fault):
+        if isinstance(reason, StoreError):
             return reason
         if reason.try_next_member and reason is not CANCELLED:
             self._cluster.fail_over(stream.member)
@@ -161,4 +163,4 @@ class EtcdFeed(Feed):
                     prefix = self._cluster.prefix
                     stream.end_reason = watch_refused(stream.member.name, str(refused), prefix)
                     stream.cancel()
-        self._world.bell.ring()
+        self._runtime.wakeup.set()

@@ -1,4 +1,4 @@
-"""The store operations on ZooKeeper; implements `distjob.backend.source.Source`.
+"""The store operations on ZooKeeper; implements `distjob.backend.connection.StoreConnection`.
 
 This module reads and writes records. `sessions` manages this client's sessions, `expiry` ends those
 of other clients, `commit` builds the transactions (multis), `group` combines those of concurrent
@@ -21,11 +21,11 @@ from typing import Any
 
 from kazoo.exceptions import NoNodeError
 
+from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
-from distjob.backend.source import Fault, Feed
+from distjob.backend.runtime import Runtime
 from distjob.backend.transport import READABLE
-from distjob.backend.world import World
 from distjob.errors import RecordError
 from distjob.store import ABSENT, Entry, Gone, Reply, Settled, Stale, Unreadable, Versioned
 from distjob_zookeeper.client.connection import Connection
@@ -59,36 +59,38 @@ async def connected(
     settings: ZookeeperSettings,
     namespace: str,
     ttl: float,
-    world: World,
+    runtime: Runtime,
     _shard: int,
     *,
     identity: Identity | None = None,
-) -> ZookeeperSource:
-    """Connect to the servers, check them, and return their source.
+) -> ZookeeperStoreConnection:
+    """Connect to the servers, check them, and return their store connection.
 
     See `distjob.store.Backend.source`. After an error, the connection is closed.
     """
     identity = identity or Identity(namespace, ttl)
     make_client, chroot = client_factory(settings, full_timeout(ttl), shortest_timeout(ttl))
-    connection = Connection(make_client, world, settings.timeout)
-    source = ZookeeperSource(settings, connection, Layout(namespace, chroot), identity, ttl)
+    connection = Connection(make_client, runtime, settings.timeout)
+    store_connection = ZookeeperStoreConnection(
+        settings, connection, Layout(namespace, chroot), identity, ttl
+    )
     try:
         await connection.start()
-        await source.prepare()
+        await store_connection.prepare()
         if await is_ensemble(connection):
-            source.guarantees = PROMISES["ensemble"]
+            store_connection.guarantees = PROMISES["ensemble"]
         else:
-            await check_same_data(connection, source.layout)
+            await check_same_data(connection, store_connection.layout)
         await check_request_size(connection)
     except BaseException:
         await connection.stop(end_session=True)
         raise
     if settings.user and settings.auth == "digest" and not (settings.tls or connection.is_local):
         log.warning(READABLE, connection.where, "set zookeeper.tls")
-    return source
+    return store_connection
 
 
-class ZookeeperSource:
+class ZookeeperStoreConnection:
     """One client's store operations on a ZooKeeper server or ensemble."""
 
     def __init__(
@@ -115,7 +117,7 @@ class ZookeeperSource:
         """
         self._sessions = Sessions(connection, layout, identity, ttl, self._name)
         self.connection.on_session_lost = self._sessions.on_zookeeper_session_lost
-        self._groups = Groups(connection) if connection.world.kind == "tasks" else None
+        self._groups = Groups(connection) if connection.runtime.kind == "tasks" else None
         self._expirer = SessionExpirer(self._sessions)
         self.open, self.renew = self._sessions.open, self._sessions.renew
         self.end, self.settle = self._sessions.end, self._sessions.settle
@@ -132,10 +134,10 @@ class ZookeeperSource:
             await migrate(self.connection, self.layout)
         await end_restored_sessions(self.connection, self.layout, self._expirer, now)
 
-    async def feeds(self) -> Collection[Feed]:
-        """Return the feed, after replacing a kazoo client that cannot reconnect."""
+    async def feeds(self) -> Collection[Subscription]:
+        """Return the subscription, after replacing a kazoo client that cannot reconnect."""
         await self._sessions.reconnect_if_idle()
-        return (self._sessions.feed,)
+        return (self._sessions.subscription,)
 
     async def let_go(self) -> None:
         """Close the connection. Sessions that are still alive are left to expire."""
@@ -229,8 +231,8 @@ class ZookeeperSource:
                     if results[1].version % COMPACT_EVERY:  # this data version counts the appends
                         return value
                     return await self._compact(vm, value)
-                except Fault as fault:  # a later request failed, but the entry was written
-                    fault.made = "unknown"  # report that the write may have been applied
+                except StoreError as fault:  # a later request failed, but the entry was written
+                    fault.applied = "unknown"
                     raise
             if results.op_index == 0:  # the author's check
                 return await self._author_failure(author)
@@ -276,7 +278,7 @@ class ZookeeperSource:
         (stat,) = await self.connection.request(exists(self.layout.session(author)))
         if stat is not None and self._sessions.update_settle_number(author, stat.version):
             return Settled()
-        self._sessions.feed.mark_lost(author)
+        self._sessions.subscription.mark_lost(author)
         return Gone(frozenset({author}))
 
     async def _wakeup_failure(self, commit: Commit, failure: MultiFailure) -> Gone:

@@ -1,4 +1,4 @@
-"""The store operations on etcd; implements `distjob.backend.source.Source`.
+"""The store operations on etcd; implements `distjob.backend.connection.StoreConnection`.
 
 Most operations are one request. Opening a session takes two (grant a lease, create its keys), and
 so does renewing it (keep-alive, confirm with a quorum). `distjob_etcd.layout` and
@@ -44,10 +44,10 @@ from contextlib import contextmanager, suppress
 
 from distjob._util.clock import wall
 from distjob._util.keys import describe_key
+from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.migration import OldLayout
 from distjob.backend.settling import Numbers
-from distjob.backend.source import Fault, Feed
 from distjob.errors import RecordError
 from distjob.store import (
     Committed,
@@ -72,8 +72,7 @@ from distjob_etcd.commit import (
     number_after_settle,
     settle_request,
 )
-from distjob_etcd.faults import EtcdFault
-from distjob_etcd.feed import EtcdFeed
+from distjob_etcd.faults import EtcdError
 from distjob_etcd.layout import (
     FORMAT,
     LAYOUT_1,
@@ -87,6 +86,7 @@ from distjob_etcd.layout import (
     ttl_of,
 )
 from distjob_etcd.migration import infer_format, move_record
+from distjob_etcd.subscription import EtcdSubscription
 
 _RENEW_ATTEMPTS = 3
 """Attempts to renew a session while the leader changes."""
@@ -94,7 +94,7 @@ _PAGE_SIZE = 500
 """Keys per request of a scan."""
 
 
-class EtcdSource:
+class EtcdStoreConnection:
     """The store operations of one client. `let_go` closes ``cluster``.
 
     ``proxied`` says whether the endpoints are instances of ``etcd grpc-proxy``.
@@ -115,7 +115,7 @@ class EtcdSource:
         self.guarantees = guarantees
         self._layout = layout
         self._client_id = secrets.token_hex(8)
-        self._feed = EtcdFeed(cluster, layout, self._client_id)
+        self._subscription = EtcdSubscription(cluster, layout, self._client_id)
         self._settle_numbers = Numbers()
         self._page_size = _PAGE_SIZE
         self._own_sessions: set[str] = set()
@@ -151,7 +151,7 @@ class EtcdSource:
                 with self._wrong_store_cancels_rebase():
                     _check_identity(self.cluster, self._identity, created)
         except WrongStore:
-            with suppress(Fault):  # otherwise the lease expires
+            with suppress(StoreError):  # otherwise the lease expires
                 await self.end(session)
             raise
         _load_format(self.cluster, self._layout, created)
@@ -159,7 +159,7 @@ class EtcdSource:
         # The revision went back during this call. The next attempt sets a new version base.
         if self._outdated_base:
             await self.end(session)
-            raise Fault(f"etcd at {self.cluster.name}: the revision went back; try again")
+            raise StoreError(f"etcd at {self.cluster.name}: the revision went back; try again")
         return session
 
     async def renew(self, session: str) -> bool | Void:
@@ -197,8 +197,7 @@ class EtcdSource:
                 return True
         cause = "the leader keeps changing" if extended else "the keep-alive had no effect"
         msg = f"etcd at {self.cluster.name}: {cause}"
-        # made="unknown": the request may have been applied.
-        raise Fault(msg, "the session may not have been renewed", made="unknown")
+        raise StoreError(msg, "the session may not have been renewed", applied="unknown")
 
     async def end(self, session: str) -> None:
         """Revoke the session's lease, which deletes its keys."""
@@ -234,7 +233,7 @@ class EtcdSource:
             response = await self.cluster.request(
                 TXN, commit.request(), change=True, deadline=deadline, group_key=commit.group_key
             )
-        except EtcdFault as fault:
+        except EtcdError as fault:
             if fault.full:
                 return await resolve_commit(self.cluster, commit, fault, deadline)
             if not fault.failure.request_too_large:
@@ -267,9 +266,9 @@ class EtcdSource:
         return reply
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        """Return each session's full TTL, or 0 if it has ended. The feed reports later ends."""
+        """Return each session's full TTL, or 0 if it has ended. Later ends arrive as events."""
         # Watch first, so that a session that ends right after the read is still reported.
-        self._feed.watch(sessions)
+        self._subscription.watch(sessions)
         remaining: dict[str, float] = {}
         unique = list(dict.fromkeys(sessions))
         for start in range(0, len(unique), MAX_SESSIONS_PER_READ):
@@ -277,7 +276,9 @@ class EtcdSource:
             responses = await self._read(*map(self._layout.session_request, batch))
             for session, response in zip(batch, responses, strict=True):
                 remaining[session] = seconds_left(session, response)
-        self._feed.unwatch([session for session, seconds in remaining.items() if not seconds])
+        self._subscription.unwatch(
+            [session for session, seconds in remaining.items() if not seconds]
+        )
         return remaining
 
     async def scan(self) -> AsyncIterator[Entry]:
@@ -286,7 +287,7 @@ class EtcdSource:
         while more:
             try:
                 [response] = await self._read(self._layout.page_request(start, self._page_size))
-            except EtcdFault as fault:
+            except EtcdError as fault:
                 if not fault.failure.response_too_large or self._page_size == 1:
                     raise
                 # The user's channel limits the response size, so use smaller pages.
@@ -306,8 +307,8 @@ class EtcdSource:
                 if vm_keys[0].key == self._layout.vm_key(vm):
                     yield vm, self._layout.decode_record(vm_keys)
 
-    async def feeds(self) -> Collection[Feed]:
-        return (self._feed,)
+    async def feeds(self) -> Collection[Subscription]:
+        return (self._subscription,)
 
     async def let_go(self) -> None:
         """Close the connections. Sessions are not ended."""
@@ -326,7 +327,7 @@ class EtcdSource:
         return bool(ttl_of(session) <= response.TTL)
 
     async def _read(self, *ranges: rpc.RangeRequest) -> list[rpc.RangeResponse]:
-        """Read ``ranges`` atomically. Raises `Fault`, also if a different store responded."""
+        """Read ``ranges`` atomically. Raises `StoreError`, also if a different store responded."""
         response = await self.cluster.request(TXN, self._layout.read_with_identity(*ranges))
         with self._wrong_store_cancels_rebase():
             _check_identity(self.cluster, self._identity, response)
@@ -366,9 +367,9 @@ class EtcdSource:
         self._outdated_base = max(self._outdated_base, self._layout.base)
         lost = set(self._own_sessions)  # a copy: other threads add to the set
         self._lost_sessions |= lost
-        self._feed.add_events([(session, Ended(session)) for session in lost])
+        self._subscription.add_events([(session, Ended(session)) for session in lost])
         # A gRPC proxy keeps the stream open, with watches that wait for the old revisions.
-        self._feed.restart()
+        self._subscription.restart()
 
     def _forget(self, session: str) -> None:
         """Drop the local state of a session that has ended."""
@@ -378,7 +379,7 @@ class EtcdSource:
 
 
 async def resolve_commit(
-    cluster: Cluster, commit: Commit, rejection: EtcdFault, deadline: float
+    cluster: Cluster, commit: Commit, rejection: EtcdError, deadline: float
 ) -> Reply:
     """Reconstruct the reply to ``commit`` from the history of the VM's key.
 
@@ -391,7 +392,7 @@ async def resolve_commit(
     value that grants a job contains the unique id of the request that it grants.
 
     Raises:
-        EtcdFault: ``rejection``. Its ``made`` is set to "no" if the commit was certainly not
+        EtcdError: ``rejection``. Its ``applied`` is set to "no" if the commit was certainly not
             applied.
     """
     request = commit.layout.vm_request(commit.vm)
@@ -403,7 +404,7 @@ async def resolve_commit(
                 continue
             request.revision = response.kvs[0].mod_revision - 1
             response = await cluster.request(RANGE, request, deadline=deadline)
-    except EtcdFault as error:  # for example, the history has been compacted
+    except EtcdError as error:  # for example, the history has been compacted
         raise rejection from error
     # The revision at which the walk stopped; 0 if the key did not exist there.
     reached = response.kvs[0].mod_revision if response.kvs else 0
@@ -413,8 +414,8 @@ async def resolve_commit(
         raise rejection
     current = commit.layout.decode_record(latest.kvs)
     if current.version == commit.expected:
-        # The version is unchanged, so mark the write as not applied (`made` is "no").
-        rejection.made = "no"
+        # The version is unchanged, so mark the write as not applied.
+        rejection.applied = "no"
         raise rejection
     return Stale(version=current.version, value=current.value)
 
@@ -430,11 +431,11 @@ def new_base() -> int:
 
 
 async def revoke(cluster: Cluster, lease: int, deadline: float) -> None:
-    """Revoke a lease, ignoring one that has already expired. Raises `Fault`."""
+    """Revoke a lease, ignoring one that has already expired. Raises `StoreError`."""
     request = rpc.LeaseRevokeRequest(ID=lease)
     try:
         await cluster.request(REVOKE, request, change=True, idempotent=True, deadline=deadline)
-    except EtcdFault as fault:
+    except EtcdError as fault:
         if not fault.failure.lease_ended:
             raise
 
@@ -442,7 +443,7 @@ async def revoke(cluster: Cluster, lease: int, deadline: float) -> None:
 async def ensure_identity(
     cluster: Cluster, layout: Layout, identity: Identity, deadline: float
 ) -> None:
-    """Check the namespace's identity. Raises `Fault`.
+    """Check the namespace's identity. Raises `StoreError`.
 
     If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
     ``identity.overwrites``.
@@ -463,7 +464,7 @@ def _check_identity(cluster: Cluster, identity: Identity, response: rpc.TxnRespo
 
 
 async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) -> None:
-    """Create the namespace if it is missing, and load its version base. Raises `Fault`."""
+    """Create the namespace if it is missing, and load its version base. Raises `StoreError`."""
     # Read first, because a full etcd rejects a transaction that contains a put, even an unused one.
     request = layout.read_with_identity(layout.format_request())
     response = await cluster.request(TXN, request, deadline=deadline)
@@ -479,7 +480,7 @@ async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) ->
 
 
 async def check_same_cluster(cluster: Cluster, layout: Layout, deadline: float) -> None:
-    """Raise `Fault` if the endpoints belong to different clusters.
+    """Raise `StoreError` if the endpoints belong to different clusters.
 
     Clients that used different clusters would all be granted the same job. The check compares
     version bases, because independent servers with equal configuration even have equal cluster ids.
@@ -489,15 +490,14 @@ async def check_same_cluster(cluster: Cluster, layout: Layout, deadline: float) 
         if not layout.same_namespace(response):
             msg = f"etcd at {name} and at {other} are not members of the same cluster"
             advice = "list the members of one cluster in etcd.endpoints, or join these servers"
-            # `unfit` marks a permanent error, which a retry cannot fix.
-            raise Fault(msg, advice, unfit=True)
+            raise StoreError(msg, advice, permanent=True)
 
 
 def _load_format(cluster: Cluster, layout: Layout, response: rpc.TxnResponse) -> None:
-    """Load the version base from ``response``. Raise `Fault` if the layout is not supported."""
+    """Load the version base from ``response``. Raise `StoreError` for an unsupported layout."""
     if not response.responses:
         key = layout.format_key.decode()
-        raise Fault(f"etcd at {cluster.name}: another client keeps deleting the key {key}")
+        raise StoreError(f"etcd at {cluster.name}: another client keeps deleting the key {key}")
     if other := layout.load_format(response):
         if other.encode() in (LAYOUT_1, MIGRATING):
             raise OldLayout(f"etcd at {cluster.name}")
@@ -505,4 +505,4 @@ def _load_format(cluster: Cluster, layout: Layout, response: rpc.TxnResponse) ->
             f"etcd at {cluster.name}: the namespace is stored in format {other}, but this version "
             f"of distjob reads format {FORMAT}"
         )
-        raise Fault(msg, "run the same version on every controller", unfit=True)
+        raise StoreError(msg, "run the same version on every controller", permanent=True)

@@ -26,9 +26,9 @@ from typing import Any, NamedTuple
 
 from distjob._util import clock
 from distjob.backend.appending import appended
+from distjob.backend.connection import Subscription
+from distjob.backend.runtime import Runtime
 from distjob.backend.settling import Settling
-from distjob.backend.source import Feed
-from distjob.backend.world import World
 from distjob.errors import RecordError
 from distjob.store import (
     ABSENT,
@@ -45,11 +45,11 @@ from distjob_sqlite import notify
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
-from distjob_sqlite.feed import SqliteFeed, decode_vm_name
 from distjob_sqlite.settings import FILE
+from distjob_sqlite.subscription import SqliteSubscription, decode_vm_name
 
 _VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
-"""Separate lanes (worker queues of `World.aside`), so that commits cannot delay a renewal."""
+"""Separate lanes of `Runtime.run_blocking`, so that commits cannot delay a renewal."""
 _PAGE_SIZE = 200
 
 _SELECT_EXPIRED_OR_FOREIGN = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
@@ -82,18 +82,23 @@ class _WriteState(NamedTuple):
     now: float
 
 
-class SqliteSource:
-    """One client's access to the SQLite file. Implements `distjob.backend.source.Source`."""
+class SqliteStoreConnection:
+    """One client's access to the SQLite file. Implements `StoreConnection`."""
 
     guarantees = FILE
 
     def __init__(
-        self, database: Database, feed: SqliteFeed, namespace: str, world: World, clock_name: str
+        self,
+        database: Database,
+        subscription: SqliteSubscription,
+        namespace: str,
+        runtime: Runtime,
+        clock_name: str,
     ) -> None:
         self.database = database
-        self._feed = feed
+        self._subscription = subscription
         self._namespace = namespace
-        self._world = world
+        self._runtime = runtime
         self._clock_name = clock_name
         self._foreign_sessions = ForeignSessions(clock_name)
         self._settling = Settling()
@@ -112,8 +117,8 @@ class SqliteSource:
                     (session, self._namespace, owner, self._clock_name, ttl, now + ttl),
                 )
 
-        await self._world.aside(insert, lane=_SESSIONS_LANE)
-        self._feed.add_session(session)
+        await self._runtime.run_blocking(insert, lane=_SESSIONS_LANE)
+        self._subscription.add_session(session)
         return session
 
     async def renew(self, session: str) -> bool:
@@ -125,11 +130,11 @@ class SqliteSource:
                 ).rowcount
                 conn.execute(
                     "DELETE FROM mail WHERE session = ? AND version <= ?",
-                    (session, self._feed.delivered(session)),
+                    (session, self._subscription.delivered(session)),
                 )
             return bool(renewed)
 
-        alive = await self._world.aside(update, lane=_SESSIONS_LANE)
+        alive = await self._runtime.run_blocking(update, lane=_SESSIONS_LANE)
         if not alive:
             self._forget(session)
         return alive
@@ -139,13 +144,15 @@ class SqliteSource:
             with self.database.transaction() as conn:
                 conn.execute("DELETE FROM session WHERE id = ?", (session,))
 
-        await self._world.aside(delete, lane=_SESSIONS_LANE)
+        await self._runtime.run_blocking(delete, lane=_SESSIONS_LANE)
         self._forget(session)
 
     async def settle(self, session: str) -> None:
         self._settling.settle(session)
         # This query needs the connection, so it waits for a commit that is running.
-        await self._world.aside(lambda: self.database.query("SELECT 1"), lane=_SESSIONS_LANE)
+        await self._runtime.run_blocking(
+            lambda: self.database.query("SELECT 1"), lane=_SESSIONS_LANE
+        )
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
         def query_one(session: str) -> tuple[bool, float]:
@@ -170,7 +177,7 @@ class SqliteSource:
             notify.signal(self.database.real_path, ended)
             return remaining
 
-        return await self._world.aside(query_all, lane=_SESSIONS_LANE)
+        return await self._runtime.run_blocking(query_all, lane=_SESSIONS_LANE)
 
     @contextmanager
     def _transaction_with_purge(self) -> Iterator[tuple[sqlite3.Connection, float]]:
@@ -189,7 +196,7 @@ class SqliteSource:
         notify.remove_fifos(self.database.real_path, expired)
 
     def _forget(self, session: str) -> None:
-        self._feed.remove_session(session)
+        self._subscription.remove_session(session)
         self._settling.end(session)
 
     # Values
@@ -231,7 +238,7 @@ class SqliteSource:
             notify.signal(self.database.real_path, wake)
             return Committed(version=state.next_version)
 
-        return await self._world.aside(commit, lane=_VALUES_LANE)
+        return await self._runtime.run_blocking(commit, lane=_VALUES_LANE)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         mark, name = self._settling.mark(author), vm.encode()
@@ -248,7 +255,7 @@ class SqliteSource:
                 conn.execute("UPDATE meta SET version = ?", (state.next_version,))
             return Versioned(version=state.next_version, value=value)
 
-        return await self._world.aside(append, lane=_VALUES_LANE)
+        return await self._runtime.run_blocking(append, lane=_VALUES_LANE)
 
     def _read_write_state(
         self, conn: sqlite3.Connection, name: bytes, expected: int, author: str, mark: object
@@ -293,15 +300,15 @@ class SqliteSource:
 
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of a SELECT whose first parameter is the namespace."""
-        return await self._world.aside(
+        return await self._runtime.run_blocking(
             lambda: self.database.query(statement, (self._namespace, *values)), lane=_VALUES_LANE
         )
 
-    async def feeds(self) -> Collection[Feed]:
-        return (self._feed,)
+    async def feeds(self) -> Collection[Subscription]:
+        return (self._subscription,)
 
     async def let_go(self) -> None:
         try:
-            await self._feed.shut_down()
+            await self._subscription.shut_down()
         finally:
-            await self._world.aside(self.database.close)
+            await self._runtime.run_blocking(self.database.close)

@@ -1,4 +1,4 @@
-"""The store operations (`distjob.backend.source.Source`) for one Redis shard.
+"""The store operations (`distjob.backend.connection.StoreConnection`) for one Redis shard.
 
 Each operation takes one round trip, with two exceptions. Before a session is opened or renewed,
 the sentinels or other cluster nodes confirm the primary. A commit whose value must outlive its
@@ -20,9 +20,9 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Any
 
 from distjob._util.keys import describe_key
+from distjob.backend.connection import StoreError, Subscription
+from distjob.backend.runtime import Runtime
 from distjob.backend.settling import Numbers
-from distjob.backend.source import Fault, Feed
-from distjob.backend.world import World
 from distjob.errors import RecordError
 from distjob.store import (
     Committed,
@@ -48,7 +48,6 @@ from distjob_redis.client.server import (
 )
 from distjob_redis.epoch import Epoch
 from distjob_redis.faults import FaultKind
-from distjob_redis.feed import Channel, Subscriber
 from distjob_redis.layout import (
     APPEND,
     COMMIT,
@@ -75,6 +74,7 @@ from distjob_redis.safety import (
     eviction_problem,
     max_remaining,
 )
+from distjob_redis.subscription import Channel, Subscriber
 
 log = logging.getLogger("distjob.redis")
 _NO_KEY, _NO_TTL = -2, -1  # the special replies of PTTL
@@ -84,19 +84,19 @@ _MAX_NOTIFIED = 1000
 """How many ended sessions are remembered, so that repeated queries notify each only once."""
 
 
-class RedisSource:
+class RedisStoreConnection:
     """One client's access to one shard.
 
     Args:
         router: Sends the commands. `let_go` closes it.
         layout: The shard's keys.
         guarantees: The guarantees to report; ``pauses`` also enables the fail-over protection.
-        world: The I/O runtime.
-        ttl: The TTL in seconds for renewing sessions that this source did not open.
+        runtime: The I/O runtime.
+        ttl: The TTL in seconds for renewing sessions that this store connection did not open.
     """
 
     def __init__(
-        self, router: Router, layout: Layout, guarantees: Guarantees, world: World, ttl: float
+        self, router: Router, layout: Layout, guarantees: Guarantees, runtime: Runtime, ttl: float
     ) -> None:
         self.router = router
         self.guarantees = guarantees
@@ -104,11 +104,11 @@ class RedisSource:
         """The client's name: the prefix of its session ids, and the name of its channel."""
         self._secret = secrets.token_hex(16)  # authenticates messages on this client's channel
         self._layout = layout
-        self._world = world
+        self._runtime = runtime
         self._session_counter = itertools.count(1)
         self.ttl = ttl
         self._ttls: dict[str, float] = {}
-        self._epoch = Epoch(router, layout.epoch, world, enforced=guarantees.pauses)
+        self._epoch = Epoch(router, layout.epoch, runtime, enforced=guarantees.pauses)
         self._opened_in: dict[str, int] = {}
         """The epoch in which each session was opened."""
         self._settle_numbers = Numbers()
@@ -116,8 +116,8 @@ class RedisSource:
         self._overdue = OverdueSessions()
         self._notified: dict[str, None] = {}
         """Sessions whose clients were recently notified of their end."""
-        self._feed: Channel | None = None
-        self._router_feeds = router.feeds()
+        self._subscription: Channel | None = None
+        self._router_subscriptions = router.feeds()
 
     async def register(self) -> None:
         """Write the epoch, so that no snapshot holds the namespace's identity without it."""
@@ -150,7 +150,7 @@ class RedisSource:
         )
         if clock_step:
             log.error("%s: ending the session; all its jobs are lost", clock_step)
-            with contextlib.suppress(Fault):  # otherwise it expires
+            with contextlib.suppress(StoreError):  # otherwise it expires
                 await self.end(session)
         if clock_step or not alive:
             self._forget(session)
@@ -161,7 +161,7 @@ class RedisSource:
         return True
 
     async def _confirm_primary(self) -> None:
-        """Raise `Fault` if the server may have been replaced: a lease must not be extended there.
+        """Raise `StoreError` if the server may have been replaced: no lease may be extended.
 
         A new primary refuses grants for the longest TTL in use, so that forgotten leases expire.
         That pause covers only the leases that were extended before it began.
@@ -173,18 +173,18 @@ class RedisSource:
         """Confirm the primary. Then send ``command``, check the server and register ``ttl``.
 
         Returns the reply, a description of a step of the server's clock ("" if there was none), and
-        the reply for `Epoch.handle_register_reply`. Raises `Fault` if the server's policy now
+        the reply for `Epoch.handle_register_reply`. Raises `StoreError` if the server's policy now
         evicts keys.
         """
         commands = (("TIME",), ("INFO", "memory"), command, self._epoch.register_command(ttl))
         with renewing():
             await self._confirm_primary()
-            sent = self._world.monotonic()
+            sent = self._runtime.monotonic()
             *replies, registered = await self.router.exchange(commands, is_write=True)
         time, memory, reply = raise_on_fault(replies)
         if policy := eviction_problem(parse_info(memory, "maxmemory")):
-            raise Fault(f"Redis at {self.router.name} {policy}", NO_EVICTION_ADVICE)
-        step = self._clock_monitor.measure_step(time, sent, self._world.monotonic())
+            raise StoreError(f"Redis at {self.router.name} {policy}", NO_EVICTION_ADVICE)
+        step = self._clock_monitor.measure_step(time, sent, self._runtime.monotonic())
         text = f"the clock of Redis at {self.router.name} jumped by {step:+.1f} s"
         return reply, text if abs(step) > ttl / STEP_DIVISOR else "", registered
 
@@ -239,7 +239,7 @@ class RedisSource:
         """Return a script's result, given the reply to EVALSHA. Remember a newer settle number."""
         try:
             script_reply = await self.router.finish_script(script, args, reply)
-        except Fault as fault:
+        except StoreError as fault:
             if fault.why is FaultKind.DAMAGED:
                 raise RecordError(f"{describe_key(vm)}: {fault}") from fault.__cause__
             raise
@@ -265,7 +265,7 @@ class RedisSource:
         End the session if only a backward step of the server's clock has kept it alive; see
         `OverdueSessions`.
         """
-        now = self._world.monotonic()
+        now = self._runtime.monotonic()
         seconds = self._overdue.remaining(session, _seconds_left(pttl), ttl, now)
         if seconds or pttl == _NO_KEY:
             return seconds
@@ -286,7 +286,7 @@ class RedisSource:
             for command in map(self._layout.ended_notification, not_notified)
             if command is not None
         ]:
-            with contextlib.suppress(Fault):  # the notification is only a hint
+            with contextlib.suppress(StoreError):  # the notification is only a hint
                 await self.router.exchange(commands)
 
     async def scan(self) -> AsyncIterator[Entry]:
@@ -299,7 +299,7 @@ class RedisSource:
                 commands = ("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)
                 try:
                     replies = await self._read_from_primary([commands], server)
-                except Fault:
+                except StoreError:
                     self.router.invalidate(server)
                     raise
                 [(cursor, keys)] = raise_on_fault(replies)
@@ -310,16 +310,16 @@ class RedisSource:
                 if cursor == b"0":
                     break
 
-    async def feeds(self) -> Collection[Feed]:
+    async def feeds(self) -> Collection[Subscription]:
         server = await self.router.server()
-        if self._feed is None or self._feed.subscriber.server is not server:
+        if self._subscription is None or self._subscription.subscriber.server is not server:
             subscriber = Subscriber(
                 server, self.router, MessageParser(self._layout, self.name, self._secret)
             )
             subscribe = "SSUBSCRIBE" if self._layout.publish else "SUBSCRIBE"
             command = (subscribe, self._layout.session(self.name))
-            self._feed = server.channel(subscriber, self._world, command)
-        return (*self._router_feeds, self._feed)
+            self._subscription = server.channel(subscriber, self._runtime, command)
+        return (*self._router_subscriptions, self._subscription)
 
     async def let_go(self) -> None:
         await self.router.close()
@@ -373,9 +373,9 @@ def _seconds_left(ttl_ms: Any) -> float:
     return math.inf if ttl_ms == _NO_TTL else max(1, ttl_ms) / 1000
 
 
-def _parse_get_reply(stored: bytes | Fault | None, vm: str) -> Versioned:
-    """Parse the reply to a GET of a VM's key. Raises `Fault` or `RecordError`."""
-    if isinstance(stored, Fault):
+def _parse_get_reply(stored: bytes | StoreError | None, vm: str) -> Versioned:
+    """Parse the reply to a GET of a VM's key. Raises `StoreError` or `RecordError`."""
+    if isinstance(stored, StoreError):
         if stored.why is FaultKind.DAMAGED:
             raise foreign_data_error(vm, "a value of another type") from stored
         raise stored

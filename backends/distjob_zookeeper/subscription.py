@@ -9,8 +9,8 @@ the wake-up node changes, one request reads it and sets the watch again. If its 
 more than one, wake-ups were overwritten and `Missed` is reported.
 
 Another client's session is watched for its end once it has been queried, and its heartbeat is
-watched while a caller waits for it. A lost connection drops all watches, and the feed must then be
-opened again.
+watched while a caller waits for it. A lost connection drops all watches, and the subscription must
+then be opened again.
 
 kazoo calls the watch callbacks in its own threads, so they must not block.
 """
@@ -27,7 +27,7 @@ from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from distjob._util.clock import monotonic
-from distjob.backend.source import EVERYBODY, Fault, Feed
+from distjob.backend.connection import EVERYBODY, StoreError, Subscription
 from distjob.store import Ended, Event, Missed
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.connection import Connection
@@ -45,7 +45,7 @@ class OwnSession(msgspec.Struct):
     renewed_at          `Sessions.renew`     renewing a session that others may have ended
     heartbeat_version   `Sessions.renew`     using the session after a restore from backup
     settle_number       `Sessions.settle`    applying a commit that was sent before a settle
-    wakeup_version      the feed             reporting a wake-up twice or not at all
+    wakeup_version      the subscription             reporting a wake-up twice or not at all
     lost                any caller           using the session after its node is gone
     ==================  ===================  ===============================================
 
@@ -71,8 +71,8 @@ class OwnSession(msgspec.Struct):
         return self.lost or now >= self.renewed_at + self.ttl
 
 
-class ZookeeperFeed(Feed):
-    """Collects the events of one source. ``own`` maps the ids of its sessions to their state."""
+class ZookeeperSubscription(Subscription):
+    """Collects the events of one connection. ``own`` maps its session ids to their state."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class ZookeeperFeed(Feed):
         self._layout = layout
         self._own = own
         self._heartbeats = heartbeats
-        self._wake_receiver = connection.world.bell.ring
+        self._wake_receiver = connection.runtime.wakeup.set
         self._lock = threading.Lock()
         """Guards the event queue. It is held briefly and never across an await."""
         self._events: list[tuple[str, Event]] = []
@@ -99,7 +99,8 @@ class ZookeeperFeed(Feed):
         self._pinged_at = 0.0
         """The time of the last `prod`."""
 
-    # -- The `Feed` interface --------------------------------------------------------------------
+    # -- The `Subscription` interface
+    # --------------------------------------------------------------------
 
     async def open(self) -> bool:
         """Set the watches of all live sessions. Return whether events may have been missed."""
@@ -128,7 +129,7 @@ class ZookeeperFeed(Feed):
         if events:
             return events
         if not self._is_watching():
-            raise Fault(f"{self._connection.where}: the connection was lost")
+            raise StoreError(f"{self._connection.where}: the connection was lost")
         previous, self._last_read_at = self._last_read_at, self._connection.last_read_at
         return () if self._last_read_at > previous else None
 
@@ -143,7 +144,8 @@ class ZookeeperFeed(Feed):
             self._connection.reconnect()  # kazoo would take longer to give up on a silent server
         self._generation = -1
 
-    # -- Called by the source --------------------------------------------------------------------
+    # -- Called by the store connection
+    # --------------------------------------------------------------------
 
     def watch_own(self, session: str) -> tuple[Request, Request]:
         """Return the requests that watch one of this client's sessions.

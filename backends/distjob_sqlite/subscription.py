@@ -1,15 +1,15 @@
-"""Receive wake-ups from the table ``mail``. SQLite has no notifications, so the feed polls.
+"""Receive wake-ups from the table ``mail``. SQLite has no notifications, so the subscription polls.
 
 A wake-up tells a session that a VM's record has changed. A sender writes a row, and then signals
 the receiver's FIFO (see `distjob_sqlite.notify`). The receiver sleeps on the FIFO, and polls every
 two seconds as a fallback.
 
-If the FIFO could not be created, or wake-ups keep arriving without a signal, the feed polls with
-``PRAGMA data_version``, which takes microseconds. The interval is 1/20 of the time since the last
-change, between 1 ms and 25 ms.
+If the FIFO could not be created, or wake-ups keep arriving without a signal, the subscription polls
+with ``PRAGMA data_version``, which takes microseconds. The interval is 1/20 of the time since the
+last change, between 1 ms and 25 ms.
 
 Rows are deleted by the session's next renewal after they were delivered. So polling never writes,
-an error loses nothing, and this feed never has to report lost wake-ups (`Missed`).
+an error loses nothing, and this subscription never has to report lost wake-ups (`Missed`).
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
-from distjob.backend.source import Feed
-from distjob.backend.world import World
+from distjob.backend.connection import Subscription
+from distjob.backend.runtime import Runtime
 from distjob.store import ABSENT, Ended, Event, Woken
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
@@ -30,7 +30,7 @@ _FALLBACK_POLL_INTERVAL = 2.0
 """The poll interval, in seconds, with a working FIFO."""
 _MAX_UNSIGNALED = 3
 """After this many wake-ups without a signal, assume that some sender cannot use the FIFO."""
-_LANE = "mail"  # the worker queue in which `World.aside` runs this feed's blocking calls
+_LANE = "mail"  # the lane of this subscription's blocking calls
 
 _SELECT_WAKEUPS = """
     SELECT mail.vm, mail.version, record.value
@@ -39,17 +39,17 @@ _SELECT_WAKEUPS = """
     WHERE mail.session = ? AND mail.version > ? ORDER BY mail.version"""
 
 
-class SqliteFeed(Feed):
+class SqliteSubscription(Subscription):
     """The wake-ups for this client's sessions.
 
     ``database`` must be a separate connection, because ``data_version`` does not report a
     connection's own writes.
     """
 
-    def __init__(self, database: Database, namespace: str, world: World) -> None:
+    def __init__(self, database: Database, namespace: str, runtime: Runtime) -> None:
         self._database = database
         self._namespace = namespace
-        self._world = world
+        self._runtime = runtime
         self._lock = threading.Lock()
         """Protects the FIFOs and ``_delivered``."""
         self._delivered: dict[str, int] = {}
@@ -61,9 +61,9 @@ class SqliteFeed(Feed):
         """The number of wake-ups that arrived without a signal. The signal may only be late."""
         self._change_marker: tuple[int, int] | None = None
         """The database's change marker at the last poll."""
-        self._changed_at = world.monotonic()
+        self._changed_at = runtime.monotonic()
 
-    # Called by the source, from any thread or task
+    # Called by the store connection, from any thread or task
 
     def add_session(self, session: str) -> None:
         """Start receiving wake-ups for ``session``. Call it before its id is published."""
@@ -91,17 +91,17 @@ class SqliteFeed(Feed):
     async def open(self) -> bool:
         """Check that the database can be read. Return False: no wake-ups were missed."""
         self._change_marker = None
-        await self._world.aside(self._database.change_marker, lane=_LANE)
+        await self._runtime.run_blocking(self._database.change_marker, lane=_LANE)
         return False
 
     async def take(self) -> Sequence[tuple[str, Event]]:
         with self._lock:
             signals = sum(fifo.drain() for fifo in self._fifos.values())
-        marker, events = await self._world.aside(
+        marker, events = await self._runtime.run_blocking(
             lambda: self._poll(signaled=signals > 0), lane=_LANE
         )
         if marker != self._change_marker:
-            self._change_marker, self._changed_at = marker, self._world.monotonic()
+            self._change_marker, self._changed_at = marker, self._runtime.monotonic()
         for session, event in events:
             if isinstance(event, Woken):
                 with self._lock:
@@ -132,7 +132,7 @@ class SqliteFeed(Feed):
         """Return the seconds to wait before the next poll."""
         if self.when_readable() is not None and self._unsignaled < _MAX_UNSIGNALED:
             return _FALLBACK_POLL_INTERVAL
-        idle_time = self._world.monotonic() - self._changed_at
+        idle_time = self._runtime.monotonic() - self._changed_at
         return min(max(idle_time / 20, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL)
 
     async def close(self) -> None:
@@ -144,7 +144,7 @@ class SqliteFeed(Feed):
             for fifo in filter(None, (*self._fifos.values(), self._watched_fifo)):
                 fifo.close()
             self._fifos.clear()
-        await self._world.aside(self._database.close)
+        await self._runtime.run_blocking(self._database.close)
 
     def _poll(self, *, signaled: bool) -> tuple[tuple[int, int], list[tuple[str, Event]]]:
         """Return the database's change marker and the new events. Blocks."""
