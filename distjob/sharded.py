@@ -34,11 +34,11 @@ if not TYPE_CHECKING:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def check_placement(guarantees: Guarantees, expected: str) -> None:
+def check_sharding(guarantees: Guarantees, expected: str) -> None:
     """Raise `BackendUnavailable` if a shard assigns VMs differently than the first one opened."""
     if guarantees.placement != expected:
         raise BackendUnavailable(
-            f"the namespace was recreated with the placement {guarantees.placement!r} instead of"
+            f"the namespace was recreated with the sharding {guarantees.placement!r} instead of"
             f" {expected!r}: connect again"
         )
 
@@ -97,10 +97,10 @@ class ShardRouter:
 
     def route(self, vm: str) -> Connection:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
-        # The placement names the hash function that assigns VMs to shards.
-        placement = self.first.store.guarantees.placement
-        connection = self._connection(shard_of(check_vm(vm), len(self._openers), placement))
-        check_placement(connection.store.guarantees, placement)
+        # The sharding is the hash function that assigns VMs to shards.
+        sharding = self.first.store.guarantees.placement
+        connection = self._connection(shard_of(check_vm(vm), len(self._openers), sharding))
+        check_sharding(connection.store.guarantees, sharding)
         return connection
 
     def open_all(self) -> list[Connection]:

@@ -24,7 +24,7 @@ from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Execute, Router, Server, raise_on_fault
 from distjob_redis.faults import Address, as_redirect
 from distjob_redis.layout import FORMAT, Layout
-from distjob_redis.migration import CRC32_PLACEMENT, has_lost_old_format, migrated_format
+from distjob_redis.migration import CRC32_SHARDING, has_lost_old_format, migrated_format
 from distjob_redis.settings import MAX_SHARDS, RedisSettings
 
 SPUBLISH_VERSION = (7, 0)
@@ -45,7 +45,7 @@ class Agreement:
         self.layout = Layout(namespace, shard if self._shards > 1 else None)
         self.has_spublish = False
         """Whether all nodes have SPUBLISH. Set it before `establish`."""
-        self.crc32_placement: bool | None = None
+        self.crc32_sharding: bool | None = None
         """Whether VMs are assigned to shards as in 0.1.0; None until a format is accepted."""
 
     async def check_connection(self, address: Address, execute: Execute) -> None:
@@ -77,7 +77,7 @@ class Agreement:
         identity, stored_format = raise_on_fault(await router.exchange(reads))
         if identity and stored_format:
             self._identity.check(identity, f"Redis at {router.name}")
-            self._check_placement(stored_format, router)
+            self._check_sharding(stored_format, router)
         else:
             await router.servers()  # slots may have moved since the client connected
             await self.establish(router, {})
@@ -176,7 +176,7 @@ class Agreement:
         Data of 0.1.0 gets its old format back, so that it is migrated as usual. A client that has
         accepted a format before knows that no migration is due.
         """
-        is_old = self.crc32_placement is None and await has_lost_old_format(
+        is_old = self.crc32_sharding is None and await has_lost_old_format(
             router, self._namespace, self._shards, down
         )
         return self._format(1 if is_old else FORMAT)
@@ -186,8 +186,8 @@ class Agreement:
         if not self._cluster:
             return b"%d" % number
         wake = b"SPUBLISH" if self.has_spublish else b"PUBLISH"
-        placement = CRC32_PLACEMENT if self.crc32_placement else b""
-        return b"%d shards=%d wake=%s%s" % (number, self._shards, wake, placement)
+        sharding = CRC32_SHARDING if self.crc32_sharding else b""
+        return b"%d shards=%d wake=%s%s" % (number, self._shards, wake, sharding)
 
     def _check_format(self, found: bytes | None, router: Router) -> None:
         """Raise `StoreError` if this client cannot share a namespace of that format.
@@ -198,20 +198,20 @@ class Agreement:
         self._check_settings(found, router)
         if migrated_format(found):
             raise OldLayout(f"Redis at {router.name}")
-        self._check_placement(found, router)
+        self._check_sharding(found, router)
 
-    def _check_placement(self, found: bytes, router: Router) -> None:
+    def _check_sharding(self, found: bytes, router: Router) -> None:
         """Adopt the VM-to-shard hash of the first format seen; raise `StoreError` if it changes."""
-        crc32 = found.endswith(CRC32_PLACEMENT)
-        if self.crc32_placement not in (None, crc32):
+        crc32 = found.endswith(CRC32_SHARDING)
+        if self.crc32_sharding not in (None, crc32):
             text = f"Redis at {router.name}: this namespace now assigns VMs to other shards"
             raise StoreError(text, "it was recreated; restart this controller", permanent=True)
-        self.crc32_placement = crc32
+        self.crc32_sharding = crc32
 
     def _check_settings(self, found: bytes, router: Router) -> None:
         """Raise `StoreError` if the format, once migrated, does not match the settings."""
-        expected = self._format().removesuffix(CRC32_PLACEMENT)
-        current = (migrated_format(found) or found).removesuffix(CRC32_PLACEMENT)
+        expected = self._format().removesuffix(CRC32_SHARDING)
+        current = (migrated_format(found) or found).removesuffix(CRC32_SHARDING)
         if current == expected:
             return
         local, remote = _CLUSTER_FORMAT.fullmatch(expected), _CLUSTER_FORMAT.fullmatch(current)

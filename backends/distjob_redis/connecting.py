@@ -96,7 +96,7 @@ async def open_connection(
                 GUARANTEES[router.kind],
                 durable=all(map(_syncs_every_write, infos)),
                 pauses=settings.failover_pause,
-                placement="crc32" if agreement.crc32_placement else "rendezvous",
+                placement="crc32" if agreement.crc32_sharding else "rendezvous",
             )
             store_connection = VerifiedStoreConnection(router, layout, guarantees, runtime, ttl)
             store_connection.agreement = agreement

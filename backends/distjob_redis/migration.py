@@ -2,7 +2,7 @@
 
 Records and the version counter have the same keys in both layouts, so the migration is one write.
 In a cluster, 0.1.0 chose a VM's shard (its hash slot) by CRC-32. A migrated namespace keeps that
-*placement*, so that no record has to move, and says so in its format.
+*sharding*, so that no record has to move, and says so in its format.
 
 0.1.0 is then refused at connect, but a controller that is already connected can still open a
 session. It cannot hold a job together with a newer controller: both compare and set the same key,
@@ -24,7 +24,7 @@ from distjob_redis.client.server import Command, Router, Server, raise_on_fault
 from distjob_redis.layout import FORMAT, Layout, ttl_of
 from distjob_redis.settings import MAX_SHARDS
 
-CRC32_PLACEMENT = b" placement=crc32"
+CRC32_SHARDING = b" placement=crc32"
 """The suffix of the format of a migrated namespace that has several shards."""
 _SCAN_COUNT = 1000
 _RECORD, _OLD_RECORD = b"distjob/", b"distjob/1 "
@@ -37,7 +37,7 @@ def migrated_format(stored: bytes | None) -> bytes | None:
     if number != b"1":
         return None
     sharded = options and not options.startswith(b"shards=1 ")
-    return b"%d%b%b%b" % (FORMAT, space, options, CRC32_PLACEMENT if sharded else b"")
+    return b"%d%b%b%b" % (FORMAT, space, options, CRC32_SHARDING if sharded else b"")
 
 
 async def has_lost_old_format(
@@ -106,7 +106,7 @@ async def find_pending(router: Router, namespace: str, shards: int) -> PendingMi
     lost = await has_lost_old_format(router, namespace, shards, {})
     new_format = migrated_format(await router.execute("GET", Layout(namespace).format))
     if new_format:
-        return await _inspect(router, namespace, sharded=new_format.endswith(CRC32_PLACEMENT))
+        return await _inspect(router, namespace, sharded=new_format.endswith(CRC32_SHARDING))
     return await _inspect(router, namespace, sharded=shards > 1) if lost else None
 
 
@@ -137,7 +137,7 @@ async def migrate(router: Router, namespace: str) -> None:
     key = Layout(namespace).format
     new_format = migrated_format(await router.execute("GET", key))
     if new_format:
-        pending = await _inspect(router, namespace, sharded=new_format.endswith(CRC32_PLACEMENT))
+        pending = await _inspect(router, namespace, sharded=new_format.endswith(CRC32_SHARDING))
         pending.check()
         # Concurrent migrations write the same value, so no comparison is needed.
         await router.execute("SET", key, new_format, "XX", is_write=True)

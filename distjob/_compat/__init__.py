@@ -11,6 +11,8 @@ program that uses none never loads it.
     both.py         ``distjob.both``
     handover.py     ``open_store`` and the store classes, with redis.py, etcd.py and zookeeper.py
     bench.py        ``python -m distjob.testing.bench``
+    campaign.py     ``Ground`` and ``Blow``
+    renamed.py      other former names in campaigns; `distjob.testing.campaign` always imports it
     guard.py        ``Guard.admit(vm, slot, token)``
     settings.py     a session TTL below the store's minimum
     cli.py          ``distjob run`` and ``adopt`` without ``--``; ``distjob abort --wait``

@@ -20,7 +20,7 @@ from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.protocol.effects import Op
 from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
-from distjob.sharded import check_placement
+from distjob.sharded import check_sharding
 from distjob.store import AsyncStore
 
 
@@ -96,10 +96,10 @@ class AsyncShardRouter:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
         if self._closed:
             raise ClientClosed(CLOSED)
-        # The placement names the hash function that assigns VMs to shards.
-        placement = self.first.store.guarantees.placement
-        connection = await self._connection(shard_of(check_vm(vm), len(self._openers), placement))
-        check_placement(connection.store.guarantees, placement)
+        # The sharding is the hash function that assigns VMs to shards.
+        sharding = self.first.store.guarantees.placement
+        connection = await self._connection(shard_of(check_vm(vm), len(self._openers), sharding))
+        check_sharding(connection.store.guarantees, sharding)
         return connection
 
     async def open_all(self) -> list[AsyncConnection]:

@@ -6,18 +6,18 @@ import zlib
 from hashlib import blake2b
 
 
-def shard_of(vm: str, shards: int, placement: str = "rendezvous") -> int:
+def shard_of(vm: str, shards: int, sharding: str = "rendezvous") -> int:
     """Return the index of the shard that stores ``vm``. All releases must agree on the result.
 
     This is rendezvous hashing: each shard has a weight for each VM, and the highest weight wins.
     Adding a shard moves VMs only to the new shard. Source: Thaler and Ravishankar, "Using
     name-based mappings to increase hit rates", 1998.
 
-    ``shards`` is the number of shards. ``placement`` selects the hash: "crc32" is that of distjob
+    ``shards`` is the number of shards. ``sharding`` selects the hash: "crc32" is that of distjob
     0.1.0, which a namespace that was created by that release keeps.
     """
     name = vm.encode()
-    if placement == "crc32":
+    if sharding == "crc32":
         return zlib.crc32(name) % shards
 
     def weight(shard: int) -> bytes:

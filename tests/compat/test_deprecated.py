@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import importlib
 import json
@@ -59,6 +60,32 @@ def test_moved_name_is_the_new_object_and_warns_in_the_importing_file(old, new, 
 def test_modules_that_backends_used_keep_their_old_names(name):
     old, new = (importlib.import_module(f"{base}.{name}") for base in ("distjob", "distjob._util"))
     assert old is new
+
+
+def test_campaign_accepts_its_former_names(tmp_path):
+    from distjob.testing.campaign.outcome import judged
+    from distjob.testing.campaign.run import Campaign, Played
+
+    with pytest.warns(DeprecationWarning, match="use distjob.testing.campaign.target"):
+        from distjob.testing.campaign.ground import Blow, Ground
+
+    class Store(Ground):
+        def reign(self):
+            return 7
+
+        def faults(self):
+            return [Blow("fault", contextlib.nullcontext)]
+
+    with pytest.warns(DeprecationWarning, match="use (target|workers|threads)=") as caught:
+        campaign = Campaign(ground=Store(), folder=tmp_path, players=5, hands=6)
+    assert len(caught) == 3
+    assert (campaign.target.term(), campaign.target.faults()[0].name) == (7, "fault")
+    assert (campaign._worker_count, campaign._threads_per_worker) == (5, 6)
+    with pytest.warns(DeprecationWarning, match="use target"):
+        assert campaign.ground is campaign.target
+    played = Played(ttl=1.0, began=0.0, ended=1.0, faults=[], gaps=[], left=[], complaints=[])
+    with pytest.warns(DeprecationWarning, match=r"outcome\.check|use linearizability"):
+        assert judged(tmp_path, played).judged == {}
 
 
 def test_current_program_does_not_load_the_forwards(settings):

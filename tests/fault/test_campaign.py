@@ -1,6 +1,6 @@
 """Run a short fault-injection campaign on each kind of store.
 
-Worker processes contend for jobs while faults (`Blow`) hit the store (`Ground`). `judged` then
+Worker processes contend for jobs while faults (`Injection`) hit the store (`Target`). `check` then
 checks the workers' journals; its verdict "held" means that no guarantee was violated.
 
 `make campaign STORE=etcd-cluster SECONDS=600` runs the same test for longer. It passes its options
@@ -22,11 +22,11 @@ from typing import Any
 import pytest
 
 from compat.releases import RELEASES
-from distjob.testing.campaign.ground import Blow, Ground
-from distjob.testing.campaign.limits import HISTORY, LimitsCampaign, judged_limits
-from distjob.testing.campaign.outcome import judged
+from distjob.testing.campaign.limits import HISTORY, LimitsCampaign, check_limits
+from distjob.testing.campaign.outcome import check
 from distjob.testing.campaign.run import Campaign
-from support.backends.campaigns import open_ground
+from distjob.testing.campaign.target import Injection, Target
+from support.backends.campaigns import open_target
 from support.campaign_report import render_report, write_report
 from support.fixtures.stores import REAL
 
@@ -42,22 +42,22 @@ RELEASE_WORKER = MUTANT_WORKER.with_name("release_worker.py")
 
 
 @pytest.fixture
-def ground(
+def target(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
-) -> Iterator[Ground]:
+) -> Iterator[Target]:
     folder = tmp_path / "store"
     folder.mkdir()
-    with open_ground(kind, request, folder, fresh_namespace) as opened:
+    with open_target(kind, request, folder, fresh_namespace) as opened:
         yield opened
 
 
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize("kind", REAL)
-def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path) -> None:
+def test_guarantees_hold_under_faults(kind: str, target: Target, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
-    campaign = Campaign(ground, folder, seed=SEED, ttl=TTL, hands=2 if SEED % 2 else MANY_THREADS)
-    outcome = judged(folder, campaign.run(SECONDS))
+    campaign = Campaign(target, folder, seed=SEED, ttl=TTL, threads=2 if SEED % 2 else MANY_THREADS)
+    outcome = check(folder, campaign.run(SECONDS))
     command = f"make campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
     text = render_report(f"{kind}, {SECONDS:.0f} s, seed {SEED}", outcome, command, folder)
     file = write_report(folder, text, outcome.played)
@@ -69,11 +69,11 @@ def test_guarantees_hold_under_faults(kind: str, ground: Ground, tmp_path: Path)
 
 @pytest.mark.timeout(SECONDS * 4 + 1800)
 @pytest.mark.parametrize("kind", REAL)
-def test_limits_hold_under_faults(kind: str, ground: Ground, tmp_path: Path) -> None:
+def test_limits_hold_under_faults(kind: str, target: Target, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-limits-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
-    campaign = LimitsCampaign(ground, folder, seed=SEED, ttl=TTL, hands=3)
-    outcome = judged_limits(folder, campaign.run(SECONDS))
+    campaign = LimitsCampaign(target, folder, seed=SEED, ttl=TTL, threads=3)
+    outcome = check_limits(folder, campaign.run(SECONDS))
     command = f"make limits-campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
     text = outcome.report(f"limits on {kind}, {SECONDS:.0f} s, seed {SEED}", command)
     file = write_report(folder, text, outcome.played)
@@ -116,7 +116,7 @@ class LimitsBesideRelease(BesideRelease, LimitsCampaign):
 @pytest.mark.parametrize("workload", ["jobs", "limits"])
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
 def test_guarantees_hold_beside_the_last_release(
-    kind: str, workload: str, ground: Ground, tmp_path: Path
+    kind: str, workload: str, target: Target, tmp_path: Path
 ) -> None:
     release = RELEASES[-1]
     if not release.is_in_clone():
@@ -125,7 +125,7 @@ def test_guarantees_hold_beside_the_last_release(
     folder = Path(FOLDER).resolve() / name if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
     campaign_class = BesideRelease if workload == "jobs" else LimitsBesideRelease
-    campaign = campaign_class(ground, folder, seed=SEED, ttl=TTL, hands=3)
+    campaign = campaign_class(target, folder, seed=SEED, ttl=TTL, threads=3)
     campaign.release = tmp_path / "release"
     campaign.release.mkdir()
     release.check_out(campaign.release)
@@ -136,10 +136,10 @@ def test_guarantees_hold_beside_the_last_release(
         f" tests/fault/test_campaign.py -k 'beside_the_last_release and {kind}-{workload}'"
     )
     if workload == "jobs":
-        outcome = judged(folder, played)
+        outcome = check(folder, played)
         held, text = outcome.verdict == "held", render_report(title, outcome, command, folder)
     else:
-        limits = judged_limits(folder, played)
+        limits = check_limits(folder, played)
         held, text = not limits.violations, limits.report(title, command)
     file = write_report(folder, text, played)
     print(f"\n{text}\n{file}")
@@ -151,17 +151,17 @@ def test_guarantees_hold_beside_the_last_release(
 @pytest.mark.long
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize("kind", ["redis-sentinel", "redis-cluster"])
-def test_no_leases_overlap_at_forced_failovers(kind: str, ground: Ground, tmp_path: Path) -> None:
+def test_no_leases_overlap_at_forced_failovers(kind: str, target: Target, tmp_path: Path) -> None:
     """After a failover, the store pauses grants until the old leases have expired.
 
     With ``PAUSE=false`` in DISTJOB_CAMPAIGN, a longer run shows that this test can fail.
     """
-    ground.settings["redis"]["failover_pause"] = OPTIONS.get("PAUSE") != "false"
+    target.settings["redis"]["failover_pause"] = OPTIONS.get("PAUSE") != "false"
     name = f"{kind}-failovers-{SEED}"
     folder = Path(FOLDER).resolve() / name if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
-    campaign = Campaign(ground, folder, seed=SEED, ttl=TTL, vms=6, failovers=True)
-    outcome = judged(folder, campaign.run(SECONDS))
+    campaign = Campaign(target, folder, seed=SEED, ttl=TTL, vms=6, failovers=True)
+    outcome = check(folder, campaign.run(SECONDS))
     command = (
         f'DISTJOB_CAMPAIGN="SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}" python -m pytest -n 0 -s'
         f" tests/fault/test_campaign.py -k 'forced_failovers and {kind}'"
@@ -190,12 +190,12 @@ def test_limits_campaign_reports_a_bug_in_the_workers(
     for seed in range(10):
         folder = tmp_path / str(seed)
         folder.mkdir()
-        ground = Ground()
-        ground.settings = {"sqlite": {"path": str(folder / "jobs.db")}}
-        campaign = LimitsCampaign(ground, folder, seed=seed, players=3, hands=4)
+        target = Target()
+        target.settings = {"sqlite": {"path": str(folder / "jobs.db")}}
+        campaign = LimitsCampaign(target, folder, seed=seed, workers=3, threads=4)
         campaign.worker_args = (str(MUTANT_WORKER), mutant)
         campaign.patience = 4.0  # A leaked place blocks requests for ever.
-        violations = judged_limits(folder, campaign.run(SECONDS)).violations
+        violations = check_limits(folder, campaign.run(SECONDS)).violations
         if found := [v for v in violations if v.invariant == invariant]:
             print(f"\nseed {seed}: {found[0]}")
             return
@@ -203,21 +203,21 @@ def test_limits_campaign_reports_a_bug_in_the_workers(
 
 
 def test_campaign_raises_if_a_worker_fails_to_start(tmp_path: Path) -> None:
-    campaign = Campaign(Ground(), tmp_path, players=1)
+    campaign = Campaign(Target(), tmp_path, workers=1)
     campaign.worker_args = ("-c", "raise SystemExit(1)")
     with pytest.raises(RuntimeError, match=r"failed to start; see .*p1\.err"):
         campaign.run(SECONDS)
 
 
-class RecordLosingStore(Ground):
+class RecordLosingStore(Target):
     """A deliberately broken store whose records are deleted repeatedly."""
 
     def __init__(self, database: Path) -> None:
         self.settings = {"sqlite": {"path": str(database)}}
         self._database = database
 
-    def faults(self) -> Sequence[Blow]:
-        return [Blow("records vanish", self._delete_records, 3.0, 3.0)]  # lasts three TTLs
+    def faults(self) -> Sequence[Injection]:
+        return [Injection("records vanish", self._delete_records, 3.0, 3.0)]  # lasts three TTLs
 
     @contextmanager
     def _delete_records(self, _: Random) -> Iterator[str]:
@@ -241,9 +241,9 @@ def test_campaign_reports_violation_when_store_loses_records(tmp_path: Path) -> 
     """A job is granted twice, but the guard at the resource still prevents lost updates."""
     (tmp_path / "campaign").mkdir()
     campaign = Campaign(RecordLosingStore(tmp_path / "jobs.db"), tmp_path / "campaign", vms=1)
-    outcome = judged(tmp_path / "campaign", campaign.run(SECONDS))
+    outcome = check(tmp_path / "campaign", campaign.run(SECONDS))
     assert outcome.verdict == "violated"
-    assert any(result.violations for result in outcome.judged.values())
+    assert any(result.violations for result in outcome.linearizability.values())
     text = render_report("record loss", outcome, "", tmp_path)
     assert "## Violation 1 on vm-0" in text
     assert "records vanish" in text

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from distjob.testing.campaign.ground import Blow, Ground
-from distjob.testing.campaign.outcome import judged
+from distjob.testing.campaign.outcome import check
 from distjob.testing.campaign.run import Campaign
+from distjob.testing.campaign.target import Injection, Target
 from distjob.testing.contract.faults.proxy import Proxy
 from support.campaign_report import render_report
 
@@ -57,15 +57,15 @@ class GroupProxy(Proxy):
         return super()._should_drop(sock, data)
 
 
-class LosingGroups(Ground):
+class LosingGroups(Target):
     """A server behind a proxy that loses the replies to groups."""
 
     def __init__(self, proxy: GroupProxy, settings: dict[str, Any]) -> None:
         self.settings = settings
         self._proxy = proxy
 
-    def faults(self) -> Sequence[Blow]:
-        return [Blow("the reply to a group of commits is lost", self._lose_reply, 0.0, 0.5)]
+    def faults(self) -> Sequence[Injection]:
+        return [Injection("the reply to a group of commits is lost", self._lose_reply, 0.0, 0.5)]
 
     @contextmanager
     def _lose_reply(self, _: Random) -> Iterator[str]:
@@ -99,9 +99,9 @@ def test_guarantees_hold_when_replies_to_groups_are_lost(
     with GroupProxy((server.host, server.port)) as proxy:
         proxy.has_group = has_etcd_group if kind == "etcd" else has_zookeeper_group
         section = {"endpoints": [proxy.address]} if kind == "etcd" else {"hosts": proxy.address}
-        ground = LosingGroups(proxy, {"namespace": fresh_namespace, kind: section})
-        campaign = Campaign(ground, tmp_path, seed=SEED, players=2, hands=8, vms=6)
-        outcome = judged(tmp_path, campaign.run(SECONDS))
+        target = LosingGroups(proxy, {"namespace": fresh_namespace, kind: section})
+        campaign = Campaign(target, tmp_path, seed=SEED, workers=2, threads=8, vms=6)
+        outcome = check(tmp_path, campaign.run(SECONDS))
     command = f'DISTJOB_CAMPAIGN="SECONDS={SECONDS:.0f} SEED={SEED}" pytest -n 0 -s {__file__}'
     report = render_report(f"{kind}, lost replies to groups", outcome, command, tmp_path)
     print(f"\n{report}")

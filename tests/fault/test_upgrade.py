@@ -26,7 +26,7 @@ from distjob import Job
 from distjob._util import clock
 from distjob.placement.host import Host
 from distjob.rules import codec
-from distjob.testing.campaign.outcome import judged
+from distjob.testing.campaign.outcome import check
 from distjob.testing.campaign.run import TROUBLE, Played
 from distjob.testing.campaign.worker import WorkerConfig
 from scripts import contender, next_version_worker
@@ -274,7 +274,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_job_and_grant_none_twice(
         left=leftovers,
         complaints=[errors] if any(word in errors for word in TROUBLE) else [],
     )
-    outcome = judged(folder, played)
+    outcome = check(folder, played)
     # "held": the workers' journals show no violated guarantee.
     assert outcome.verdict == "held", outcome
     # Counts the calls of `allow` that raised no error ("").

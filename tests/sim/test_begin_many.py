@@ -126,7 +126,7 @@ def run_workers(world: RandomSimulation, *, ordered: bool) -> Counter[str]:
     workers = []
     for _ in range(CLIENTS):
         machine = workload.start_client(world)
-        machine.name = f"player {len(workers)}"
+        machine.name = f"worker {len(workers)}"
         worker = MultiVmWorker(world, machine, ordered=ordered)
         worker.task = machine.spawn("play", worker.run(iter(range(ROUNDS))))
         workers.append(worker)

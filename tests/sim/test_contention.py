@@ -119,7 +119,7 @@ def start_contenders(
     grants: list[Grant] = []
     for number in range(client_count):
         machine = workload.start_client(world)
-        machine.name = f"player {number}"
+        machine.name = f"worker {number}"
         contender = Contender(world, machine, rounds, hold, grants, max_pause=max_pause)
         contender.task = machine.spawn("play", contender.run(iter(range(rounds))))
     return grants

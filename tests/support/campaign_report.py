@@ -42,9 +42,9 @@ def _lines(title: str, outcome: Outcome, command: str, folder: Path) -> Iterator
 def _summary(outcome: Outcome) -> Iterator[str]:
     """Yield the list items with the totals of each check."""
     played = outcome.played
-    # `judged`: the linearizability result of each VM. `outside`: calls during a fail-over.
-    checked = sum(result.checked for result in outcome.judged.values())
-    unchecked = sum(result.outside for result in outcome.judged.values())
+    # `linearizability`: the linearizability result of each VM. `outside`: calls during a fail-over.
+    checked = sum(result.checked for result in outcome.linearizability.values())
+    unchecked = sum(result.outside for result in outcome.linearizability.values())
     yield f"- {played.ended - played.began:.0f} s, {len(played.faults)} faults"
     yield f"- {checked} operations checked for linearizability"
     if played.gaps:
@@ -53,7 +53,7 @@ def _summary(outcome: Outcome) -> Iterator[str]:
     if pauses := played.pauses:
         spread = f"{min(pauses):.1f} to {max(pauses):.1f} s, median {median(pauses):.1f} s"
         yield f"- grants paused after {len(pauses)} forced fail-overs for {spread}"
-    for vm, result in outcome.judged.items():
+    for vm, result in outcome.linearizability.items():
         for op in result.unfinished:
             yield f"- NOT FINISHED: {vm}: step limit reached at {_format_op(op, played.began)}"
     yield f"- {outcome.writes} writes to registers, {len(outcome.lost)} lost updates"
@@ -88,7 +88,9 @@ def _violations(outcome: Outcome) -> Iterator[str]:
     """Yield a section for each linearizability violation and for each other failed check."""
     began = outcome.played.began
     violations = (
-        (vm, violation) for vm, result in outcome.judged.items() for violation in result.violations
+        (vm, violation)
+        for vm, result in outcome.linearizability.items()
+        for violation in result.violations
     )
     for number, (vm, violation) in enumerate(violations, 1):
         states = "; or ".join(sorted(set(map(str, violation.states))))

@@ -2,7 +2,7 @@
 
 The faults are those of `Campaign`. The workload and the checks are in `distjob.testing.limits`::
 
-    outcome = judged_limits(folder, LimitsCampaign(ground, folder, hands=3).run(600.0))
+    outcome = check_limits(folder, LimitsCampaign(target, folder, threads=3).run(600.0))
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from typing import Any
 import msgspec
 
 import distjob
+from distjob._compat.renamed import renamed_function
 from distjob._util import clock
-from distjob.testing.campaign.ground import Blow
 from distjob.testing.campaign.history import read_calls
 from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.limits_worker import IDLE, Caller
 from distjob.testing.campaign.run import RECOVERY_TIMEOUT, Campaign, Played
+from distjob.testing.campaign.target import Injection
 from distjob.testing.limits.checks import Observations, Violation, live_tickets
 from distjob.testing.limits.histories import history_violations
 from distjob.testing.limits.workload import PATIENT, User, random_settings
@@ -42,9 +43,9 @@ class LimitsCampaign(Campaign):
         history = {"history": HISTORY} if self.seed % 2 else {}
         return {**super()._worker_settings(name), "limits": limits, **history}
 
-    def _server_faults(self) -> Sequence[Blow]:
+    def _server_faults(self) -> Sequence[Injection]:
         """Spare the servers if a fail-over can undo a call, which the checks do not allow for."""
-        return () if self.ground.lossy else self.ground.faults()
+        return () if self.target.lossy else self.target.faults()
 
     def _choose_worker(self, rng: random.Random) -> int:
         """Prefer a worker that would leave an orphan, and wait a moment for one."""
@@ -57,7 +58,7 @@ class LimitsCampaign(Campaign):
 
     def _recover_and_stop(self) -> list[str]:
         """Get past the busy workers, stop them, and return the problems, such as leaked places."""
-        self.ground.heal()
+        self.target.heal()
         journal = Journal(self.folder / f"{PATIENT}.jsonl")
         user = User(PATIENT, random.Random(self.seed), {})
         with distjob.connect({**self._settings, "controller": PATIENT}) as jobs:
@@ -132,7 +133,7 @@ class LimitsOutcome(msgspec.Struct, frozen=True, kw_only=True):
             yield from ("", "```text", *map(": ".join, self.violations), "```")
 
 
-def judged_limits(folder: Path, played: Played) -> LimitsOutcome:
+def check_limits(folder: Path, played: Played) -> LimitsOutcome:
     """Check the journals of a finished `LimitsCampaign`. A violation raises no exception."""
     observed = Observations([call for file in folder.glob("*.jsonl") for call in read_calls(file)])
     violations = [
@@ -142,3 +143,6 @@ def judged_limits(folder: Path, played: Played) -> LimitsOutcome:
         *(Violation("expected error", excerpt) for excerpt in played.complaints),
     ]
     return LimitsOutcome(played=played, violations=violations, stats=observed.stats)
+
+
+judged_limits = renamed_function("judged_limits", check_limits)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from distjob._compat.renamed import renamed_attribute, renamed_function
 from distjob.testing.campaign import register
 from distjob.testing.campaign.checker import CheckResult, check_history
 from distjob.testing.campaign.history import Entry, build_histories, read_calls, read_refused_writes
@@ -30,7 +31,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """The record of the run, as returned by `Campaign.run`."""
     operations: Mapping[tuple[str, str], int]
     """The number of calls, by operation and error name. The error name is empty on success."""
-    judged: Mapping[str, CheckResult]
+    linearizability: Mapping[str, CheckResult]
     """The result of the linearizability check, by VM."""
     lost: Sequence[str]
     """A description of each lost update of a register."""
@@ -47,21 +48,25 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     all VMs together.
     """
 
+    judged = renamed_attribute("judged", "linearizability")
+
     @property
     def verdict(self) -> str:
         """The overall result: ``held`` (passed), ``violated`` or ``not finished``.
 
         ``not finished`` means that a search reached its step limit. Treat it as a failure.
         """
-        violated = any(result.violations for result in self.judged.values())
+        violated = any(result.violations for result in self.linearizability.values())
         if violated or self.lost or self.overlaps or self.played.left or self.played.complaints:
             return "violated"
         return (
-            "not finished" if any(result.unfinished for result in self.judged.values()) else "held"
+            "not finished"
+            if any(result.unfinished for result in self.linearizability.values())
+            else "held"
         )
 
 
-def judged(folder: Path, played: Played) -> Outcome:
+def check(folder: Path, played: Played) -> Outcome:
     """Check a finished campaign for linearizability, overlapping leases and lost updates.
 
     Args:
@@ -82,7 +87,7 @@ def judged(folder: Path, played: Played) -> Outcome:
     return Outcome(
         played=played,
         operations=Counter((call["what"], call["result"].get("error", "")) for call in calls),
-        judged={vm: check_history(ops, played.gaps) for vm, ops in histories.items()},
+        linearizability={vm: check_history(ops, played.gaps) for vm, ops in histories.items()},
         lost=lost,
         overlaps=list(overlaps(calls)),
         writes=register.count_writes(folder),
@@ -114,3 +119,6 @@ def _longest_without_grant(
         gaps = ((after - at, at) for at, after in pairwise(times))
         longest[name] = max(gaps, default=(0.0, played.began))
     return longest
+
+
+judged = renamed_function("judged", check)

@@ -18,12 +18,13 @@ from typing import Any
 import msgspec
 
 import distjob
+from distjob._compat.renamed import renamed_attribute, renamed_keywords
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, WrongJob
 from distjob.testing.campaign.checker import Gap
-from distjob.testing.campaign.ground import Blow, Ground, network
 from distjob.testing.campaign.history import vms_granted_since
 from distjob.testing.campaign.network import Links
+from distjob.testing.campaign.target import Injection, Target, network
 from distjob.testing.campaign.worker import WorkerConfig
 
 RECOVERY_TIMEOUT = 240.0
@@ -76,41 +77,44 @@ class Campaign:
     """A fault-injection test of one store with real worker processes.
 
     Args:
-        ground: The system under test.
+        target: The system under test.
         folder: An existing, empty directory for journals, registers and worker logs.
         seed: The seed for the workers' operations and for the faults.
         ttl: The session TTL in seconds. Fault durations are multiples of it.
-        players: The number of worker processes.
-        hands: The number of threads in each worker.
+        workers: The number of worker processes.
+        threads: The number of threads in each worker.
         vms: The number of VMs that the workers compete for.
         failovers: If true, the only server fault is a forced fail-over under stalled replication
-            (see `Ground.stalled`), and workers hold some jobs for up to 1.5 TTL.
+            (see `Target.stalled`), and workers hold some jobs for up to 1.5 TTL.
     """
 
     worker_args: Sequence[str] = ("-m", "distjob.testing.campaign.worker")
     """The arguments with which Python starts a worker. A `WorkerConfig` is appended."""
 
+    ground = renamed_attribute("ground", "target")
+
+    @renamed_keywords(ground="target", players="workers", hands="threads")
     def __init__(
         self,
-        ground: Ground,
+        target: Target,
         folder: Path,
         *,
         seed: int = 0,
         ttl: float = 3.0,
-        players: int = 4,
-        hands: int = 2,
+        workers: int = 4,
+        threads: int = 2,
         vms: int = 3,
         failovers: bool = False,
     ) -> None:
-        self.ground = ground
+        self.target = target
         self.folder = folder
         self.seed = seed
         self.ttl = ttl
         self.vms = [f"vm-{number}" for number in range(vms)]
-        self._settings = {**ground.settings, "session": {"ttl": ttl}}
+        self._settings = {**target.settings, "session": {"ttl": ttl}}
         self._links = Links()
         self._workers: list[tuple[str, subprocess.Popen[bytes]]] = []
-        self._worker_count, self._threads_per_worker = players, hands
+        self._worker_count, self._threads_per_worker = workers, threads
         self._failovers = failovers
         self._pauses: list[float] = []
         self._workers_started = 0
@@ -121,23 +125,23 @@ class Campaign:
     def run(self, seconds: float) -> Played:
         """Inject faults for ``seconds``, then heal the store and stop the workers.
 
-        An exception from a fault injector or from the `Ground` stops the campaign and is raised
+        An exception from a fault injector or from the `Target` stops the campaign and is raised
         here.
 
         Args:
             seconds: The duration of the fault phase. Startup and recovery take extra time.
 
         Returns:
-            The record of the run. Pass it to `distjob.testing.campaign.outcome.judged`.
+            The record of the run. Pass it to `distjob.testing.campaign.outcome.check`.
         """
-        reigns: list[tuple[float, Any]] = []
+        terms: list[tuple[float, Any]] = []
         loops = [
             self._inject_worker_faults,
             self._force_failovers if self._failovers else self._inject_server_faults,
         ]
         # A fail-over may outlast the fault phase, so the leader is polled until after recovery.
         recovered = threading.Event()
-        poll_leader = partial(self._poll_leader, reigns, recovered)
+        poll_leader = partial(self._poll_leader, terms, recovered)
         poller = threading.Thread(target=self._run_thread, args=(poll_leader,))
         injectors = [threading.Thread(target=self._run_thread, args=(loop,)) for loop in loops]
         self._workers = [self._start_worker(number) for number in range(self._worker_count)]
@@ -168,7 +172,7 @@ class Campaign:
             began=began,
             ended=clock.monotonic(),
             faults=sorted(self._faults, key=lambda fault: fault.began),
-            gaps=gaps_of(reigns),
+            gaps=gaps_of(terms),
             pauses=self._pauses,
             left=problems,
             complaints=list(self._worker_errors()),
@@ -188,7 +192,7 @@ class Campaign:
         """Start a worker process behind its own fault proxies. Return its name and the process."""
         self._workers_started += 1
         name = f"p{self._workers_started}"
-        proxies = self._links.add_worker(name, self.ground.servers, replaces)
+        proxies = self._links.add_worker(name, self.target.servers, replaces)
         settings = json.dumps(self._worker_settings(name))
         for server, proxy in proxies.items():
             settings = settings.replace(server, proxy)
@@ -261,14 +265,14 @@ class Campaign:
 
     # -- servers -----------------------------------------------------------------------------------
 
-    def _server_faults(self) -> Sequence[Blow]:
-        return self.ground.faults()
+    def _server_faults(self) -> Sequence[Injection]:
+        return self.target.faults()
 
     def _inject_server_faults(self) -> None:
         """Inject server and network faults, one at a time, until the fault phase ends."""
         rng = random.Random(f"{self.seed} servers")
-        faults = [*self._server_faults(), *network(self._links, self.ground.servers)]
-        remaining: list[Blow] = []
+        faults = [*self._server_faults(), *network(self._links, self.target.servers)]
+        remaining: list[Injection] = []
         while faults and not self._stop_faults.wait(self.ttl * rng.uniform(0.3, 1.2)):
             # Use every fault once before repeating any.
             remaining = remaining or rng.sample(faults, len(faults))
@@ -280,7 +284,7 @@ class Campaign:
         """Force fail-overs that lose writes, while half of the workers cannot reach any server."""
         rng = random.Random(f"{self.seed} fail-overs")
         while not self._stop_faults.wait(self.ttl * rng.uniform(0.5, 1.0)):
-            with self.ground.stalled(rng) as promote:
+            with self.target.stalled(rng) as promote:
                 self._stop_faults.wait(self.ttl * rng.uniform(0.2, 0.5))
                 workers = self._links.workers()
                 cut_off = rng.sample(workers, len(workers) // 2)
@@ -321,12 +325,12 @@ class Campaign:
         finally:
             self._faults.append(Struck(fault, target, began, clock.monotonic()))
 
-    def _poll_leader(self, reigns: list[tuple[float, Any]], recovered: threading.Event) -> None:
-        """If the store is lossy, append the time and `Ground.reign` to ``reigns`` every 0.2 s."""
-        while self.ground.lossy and not recovered.wait(0.2):
+    def _poll_leader(self, terms: list[tuple[float, Any]], recovered: threading.Event) -> None:
+        """If the store is lossy, append the time and `Target.term` to ``terms`` every 0.2 s."""
+        while self.target.lossy and not recovered.wait(0.2):
             polled_at = clock.monotonic()
-            if (reign := self.ground.reign()) is not None:
-                reigns.append((polled_at, reign))
+            if (term := self.target.term()) is not None:
+                terms.append((polled_at, term))
 
     # -- recovery and shutdown ---------------------------------------------------------------------
 
@@ -336,7 +340,7 @@ class Campaign:
         Returns:
             A description of each problem, including each job that is still in the store.
         """
-        self.ground.heal()
+        self.target.heal()
         healed_at, pause = clock.monotonic(), threading.Event()
         pending_vms = set(self.vms)
         while pending_vms and clock.monotonic() < healed_at + RECOVERY_TIMEOUT:
@@ -398,18 +402,18 @@ def _kill(worker: subprocess.Popen[bytes]) -> None:
         worker.stdin.close()
 
 
-def gaps_of(reigns: Sequence[tuple[float, Any]]) -> list[Gap]:
+def gaps_of(terms: Sequence[tuple[float, Any]]) -> list[Gap]:
     """Return the intervals in which a fail-over may have lost acknowledged writes.
 
     Args:
-        reigns: Pairs of a time and the value of `Ground.reign` at that time, in time order.
+        terms: Pairs of a time and the value of `Target.term` at that time, in time order.
 
     Returns:
         An interval from the last sample of each leader to the first sample of the next, extended by
         `AFTER` at both ends. Overlapping intervals are merged.
     """
     gaps: list[Gap] = []
-    for (before, old), (after, new) in pairwise(reigns):
+    for (before, old), (after, new) in pairwise(terms):
         if old != new:
             gap = Gap(before - AFTER, after + AFTER)
             if gaps and gap.began <= gaps[-1].ended:

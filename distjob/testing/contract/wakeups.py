@@ -94,7 +94,7 @@ class WakeUps:
     def test_no_wake_up_is_lost_when_clients_alternate(self, connect: Connect) -> None:
         """Two clients take turns to commit and wake each other. One lost wake-up blocks both."""
         stores = [connect(), connect()]
-        sessions = [store.open_session(30.0, "player") for store in stores]
+        sessions = [store.open_session(30.0, "worker") for store in stores]
 
         def take_turns(number: int) -> None:
             store, version = stores[number], ABSENT

@@ -13,8 +13,8 @@ from itertools import product
 
 import pytest
 
-from distjob.testing.campaign.ground import Ground
-from support.backends.campaigns import open_ground
+from distjob.testing.campaign.target import Target
+from support.backends.campaigns import open_target
 from support.libvirt_campaign.operations import KINDS, TOOLS
 from support.libvirt_campaign.run import Campaign
 
@@ -27,8 +27,8 @@ pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(900 + 15 *
 
 
 @pytest.fixture
-def ground(request, tmp_path, fresh_namespace) -> Iterator[Ground]:
-    with open_ground(STORE, request, tmp_path, fresh_namespace) as opened:
+def target(request, tmp_path, fresh_namespace) -> Iterator[Target]:
+    with open_target(STORE, request, tmp_path, fresh_namespace) as opened:
         yield opened
 
 
@@ -43,8 +43,8 @@ def print_report(campaign: Campaign, completed: list[str]) -> None:
     print("second copies:", "; ".join(campaign.observer.second_copies()) or "none")
 
 
-def test_with_placement_no_guest_runs_twice_and_sync_leaves_nothing(hooked_hosts, ground) -> None:
-    with closing(Campaign(hooked_hosts, ground, SEED, checked=True)) as campaign:
+def test_with_placement_no_guest_runs_twice_and_sync_leaves_nothing(hooked_hosts, target) -> None:
+    with closing(Campaign(hooked_hosts, target, SEED, checked=True)) as campaign:
         campaign.run(OPERATIONS)
         assert campaign.observer.second_copies() == []
         campaign.settle()
@@ -55,8 +55,8 @@ def test_with_placement_no_guest_runs_twice_and_sync_leaves_nothing(hooked_hosts
         print("stale claims, missing claims and orphans after sync: none")
 
 
-def test_without_placement_the_campaign_finds_a_second_copy(hooked_hosts, ground) -> None:
-    with closing(Campaign(hooked_hosts, ground, SEED, checked=False)) as campaign:
+def test_without_placement_the_campaign_finds_a_second_copy(hooked_hosts, target) -> None:
+    with closing(Campaign(hooked_hosts, target, SEED, checked=False)) as campaign:
         campaign.run(OPERATIONS)
         if not campaign.observer.second_copies():
             campaign.settle()

@@ -1,4 +1,4 @@
-"""A campaign `Ground` (system under test) for each kind of store, with its server faults."""
+"""A campaign `Target` (system under test) for each kind of store, with its server faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from redis.crc import key_slot
 
 from distjob.rules.shards import shard_of
-from distjob.testing.campaign.ground import Blow, Ground
+from distjob.testing.campaign.target import Injection, Target
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis.layout import Layout
 from distjob_redis.settings import SHARDS
@@ -35,10 +35,10 @@ DISK_SIZE = "32m"
 
 
 @contextmanager
-def open_ground(
+def open_target(
     kind: str, request: pytest.FixtureRequest, folder: Path, namespace: str
-) -> Iterator[Ground]:
-    """Start the servers for one kind of store in `stores.REAL`, and yield its `Ground`."""
+) -> Iterator[Target]:
+    """Start the servers for one kind of store in `stores.REAL`, and yield its `Target`."""
     with ExitStack() as stack:
         if kind == "sqlite":
             small_disk = stack.enter_context(_mount_small_disk(folder))
@@ -48,9 +48,9 @@ def open_ground(
             return
         settings = settings_of(kind, request, folder, namespace)
         fixture = kind.replace("-", "_") if "-" in kind else f"{kind}_server"
-        ground = _GROUND_CLASSES.get(kind, Servers)(settings, request.getfixturevalue(fixture))
-        stack.enter_context(ground.ready())
-        yield ground
+        target = _TARGET_CLASSES.get(kind, Servers)(settings, request.getfixturevalue(fixture))
+        stack.enter_context(target.ready())
+        yield target
 
 
 # -- SQLite ---------------------------------------------------------------------------------------
@@ -68,7 +68,7 @@ def _mount_small_disk(folder: Path) -> Iterator[bool]:
             subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
-class SQLiteFile(Ground):
+class SQLiteFile(Target):
     """An SQLite file. The only fault is a full disk, which needs the small file system."""
 
     def __init__(self, settings: dict[str, Any], folder: Path, *, small_disk: bool) -> None:
@@ -76,8 +76,10 @@ class SQLiteFile(Ground):
         self._folder = folder
         self._small_disk = small_disk
 
-    def faults(self) -> Sequence[Blow]:
-        return [Blow("the disk is full", self._fill_disk, 0.2, 1.5)] if self._small_disk else []
+    def faults(self) -> Sequence[Injection]:
+        return (
+            [Injection("the disk is full", self._fill_disk, 0.2, 1.5)] if self._small_disk else []
+        )
 
     @contextmanager
     def _fill_disk(self, _: Random) -> Iterator[str]:
@@ -108,7 +110,7 @@ def _send_signal(name: str, node: Node) -> None:
 # -- servers --------------------------------------------------------------------------------------
 
 
-class Servers(Ground):
+class Servers(Target):
     """A single server or a replicated group of servers."""
 
     def __init__(self, settings: dict[str, Any], deployment: Any) -> None:
@@ -131,25 +133,27 @@ class Servers(Ground):
     def started(self, node: Node) -> None:
         """Configure ``node`` after it has started. The default does nothing."""
 
-    def faults(self) -> Sequence[Blow]:
+    def faults(self) -> Sequence[Injection]:
         single = len(self.nodes) == 1
         subject = "the server" if single else "a server"
         faults = [
-            Blow(f"{subject} is killed and restarted", self._kill_one, 0.0, 1.0),
-            Blow(f"{subject} is stopped for less than a TTL", self._stop_one, 0.1, 0.8),
-            Blow(f"{subject} is stopped for more than a TTL", self._stop_one, 1.1, 2.0),
+            Injection(f"{subject} is killed and restarted", self._kill_one, 0.0, 1.0),
+            Injection(f"{subject} is stopped for less than a TTL", self._stop_one, 0.1, 0.8),
+            Injection(f"{subject} is stopped for more than a TTL", self._stop_one, 1.1, 2.0),
         ]
         if single:
             return faults
         faults += [
-            Blow("all servers are killed at once", self._kill_all, 0.0, 0.3),
-            Blow("a planned fail-over changes the leader", self._fail_over, 0.0, 0.1),
+            Injection("all servers are killed at once", self._kill_all, 0.0, 0.3),
+            Injection("a planned fail-over changes the leader", self._fail_over, 0.0, 0.1),
         ]
         if all(isinstance(node.machine, Container) for node in self.nodes):
-            faults.append(Blow("a server is cut off from the network", self._cut_off, 0.5, 2.0))
+            faults.append(
+                Injection("a server is cut off from the network", self._cut_off, 0.5, 2.0)
+            )
             if not os.geteuid() and shutil.which("nsenter") and shutil.which("ip"):
                 inject = self._cut_off_from_peers
-                faults.append(Blow("a server is cut off from its peers", inject, 0.5, 2.0))
+                faults.append(Injection("a server is cut off from its peers", inject, 0.5, 2.0))
         return faults
 
     def leaders(self) -> Sequence[Node]:
@@ -252,7 +256,7 @@ class Sentinel(Redis):
     def leaders(self) -> Sequence[Node]:
         return [self.deployment.primary()]
 
-    def reign(self) -> Hashable:
+    def term(self) -> Hashable:
         return replication_ids(self.deployment.redises, 1)
 
     @contextmanager
@@ -287,7 +291,7 @@ class Cluster(Redis):
     def leaders(self) -> Sequence[Node]:
         return self.deployment.primaries()
 
-    def reign(self) -> Hashable:
+    def term(self) -> Hashable:
         return replication_ids(self.deployment.nodes, 3)
 
     @contextmanager
@@ -359,7 +363,7 @@ def _replication(node: RedisServer) -> dict[str, str]:
     return dict(re.findall(r"(\w+):([^\r\n]*)", node.ask("INFO", "replication")))
 
 
-_GROUND_CLASSES: dict[str, type[Servers]] = {
+_TARGET_CLASSES: dict[str, type[Servers]] = {
     "redis": Redis,
     "redis-sentinel": Sentinel,
     "redis-cluster": Cluster,

@@ -27,8 +27,8 @@ from typing import Any
 
 import distjob
 from distjob._util import clock
-from distjob.testing.campaign.ground import Ground
 from distjob.testing.campaign.network import Links
+from distjob.testing.campaign.target import Target
 from distjob.testing.tcp_proxy import Proxy
 from support.fixtures.hosts import GUEST, HookedHost
 from support.libvirt_campaign.observer import Observer
@@ -72,7 +72,7 @@ class Campaign:
     """
 
     def __init__(
-        self, hosts: Sequence[HookedHost], ground: Ground, seed: int, *, checked: bool
+        self, hosts: Sequence[HookedHost], target: Target, seed: int, *, checked: bool
     ) -> None:
         self.outcomes: Counter[tuple[str, str, str]] = Counter()
         self.events: Counter[str] = Counter()
@@ -86,10 +86,10 @@ class Campaign:
             folder.chmod(0o755)
             self._links = stack.enter_context(closing(Links()))
             names = (_CONTROLLERS, *(host.name for host in hosts))
-            self._stores = {name: self._behind_proxy(name, ground) for name in names}
+            self._stores = {name: self._behind_proxy(name, target) for name in names}
             daemons = {host.name: host.daemon.folder for host in hosts}
             self.observer = stack.enter_context(closing(Observer(folder / "qmp", daemons)))
-            direct = {**ground.settings, "session": {"ttl": 40}}
+            direct = {**target.settings, "session": {"ttl": 40}}
             self.client = stack.enter_context(distjob.connect(direct))
             for host in hosts:
                 self._configure(host)
@@ -398,9 +398,9 @@ class Campaign:
 
     # -- setup -------------------------------------------------------------------------------------
 
-    def _behind_proxy(self, name: str, ground: Ground) -> Mapping[str, Any]:
-        text = json.dumps({**ground.settings, "session": {"ttl": 20}})
-        for server, proxy in self._links.add_worker(name, ground.servers).items():
+    def _behind_proxy(self, name: str, target: Target) -> Mapping[str, Any]:
+        text = json.dumps({**target.settings, "session": {"ttl": 20}})
+        for server, proxy in self._links.add_worker(name, target.servers).items():
             assert server in text
             text = text.replace(server, proxy)
         return json.loads(text)

@@ -23,12 +23,12 @@ from distjob.fencing import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.campaign import register
 from distjob.testing.campaign.checker import check_history
-from distjob.testing.campaign.ground import DELAY
 from distjob.testing.campaign.history import build_histories, read_calls
 from distjob.testing.campaign.linearizability import linearize
 from distjob.testing.campaign.model import Op
 from distjob.testing.campaign.network import Links
 from distjob.testing.campaign.run import gaps_of
+from distjob.testing.campaign.target import DELAY
 from support.backends import campaigns
 from support.wait import until
 
