@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from distjob.errors import RecordError
 from distjob.rules import codec
-from distjob.rules.async_job import adopt, amend, detach
+from distjob.rules.async_job import adopt, amend
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, mask_of
 from distjob.rules.queue import MAX_QUEUE_LENGTH
@@ -267,7 +267,7 @@ def test_extension_fields_of_a_newer_version_are_preserved():
     record = round_trip(record.end(first.id, wall=0.0), 7)
     assert record.sync.ticket == second
     assert record.queue == (third,)
-    record = round_trip(detach(record, async_job.id, wall=0.0), 8)
+    record = round_trip(record.detach(async_job.id, wall=0.0), 8)
     record = round_trip(adopt(record, ticket(5, job=Job.ASYNC, kind=AsyncJob.SAVE))[1], 9)
     assert record.async_.more == more(b"job")
     assert record.more == more(b"vm")

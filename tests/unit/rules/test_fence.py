@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distjob.errors import BadRequest
-from distjob.rules.async_job import adopt, confirm, detach
+from distjob.rules.async_job import adopt, confirm
 from distjob.rules.fence import MAX_TOKEN, Fence, fence_of
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
 from distjob.rules.record import JobRecord
@@ -125,7 +125,7 @@ def test_adoption_invalidates_the_expired_owner_and_its_step(vm: History) -> Non
 
 def test_adoption_does_not_invalidate_a_running_step(vm: History) -> None:
     owner, step = vm.begin(MIGRATION), vm.begin(step_of(MIGRATION))
-    vm.commit(detach(vm.record, MIGRATION.id, wall=0.0) or vm.record)
+    vm.commit(vm.record.detach(MIGRATION.id, wall=0.0) or vm.record)
     adopter = vm.adopt(ADOPTER)
     assert adopter == Fence((ASYNC,), 20, 40, 40)
     assert (owner.passed(adopter.floors), step.passed(adopter.floors)) == (ASYNC, None)
@@ -279,7 +279,7 @@ class RandomHistory(History):
             case "die", str(session):
                 self.commit(self.record.evict([session], wall=0.0))
             case ("detach",) if running and not running.owner_gone:
-                self.commit(detach(self.record, running.ticket.id, wall=0.0) or self.record)
+                self.commit(self.record.detach(running.ticket.id, wall=0.0) or self.record)
             case ("adopt",) if running and running.owner_gone:
                 adopter = self.new_ticket("c", job=Job.ASYNC, kind=MIGRATION_OUT)
                 self.commit(adopt(self.record, adopter)[1])

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from distjob.rules.labels import decode_labels, encode_labels
-from distjob.rules.ticket import Request
+from distjob.rules.ticket import JobFields
 
 
 def test_request_without_labels_stores_nothing_for_them() -> None:
-    assert msgspec.json.encode(Request("api", more=encode_labels({}))) == b'{"api":"api"}'
+    assert msgspec.json.encode(JobFields("api", more=encode_labels({}))) == b'{"api":"api"}'
 
 
 @pytest.mark.parametrize("more", [b"[1]", b'{"labels":{"a":1}}', b'{"other":1}'])

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distjob.rules import wakeups
-from distjob.rules.async_job import amend, detach
+from distjob.rules.async_job import amend
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, PLAIN_JOBS, AgentJob, AsyncJob, Job, Slot, mask_of
 from distjob.rules.messages import full_text
@@ -233,11 +233,11 @@ def test_step_granted_by_an_eviction_is_removed_if_the_same_commit_ends_its_asyn
     assert evicted.sync.ticket == step
     ended = evicted.end(async_job.id, wall=0.0)
     assert (ended.sync.ticket, ended.async_, ended.queue) == (modify, None, ())
-    detached = detach(evicted, async_job.id, wall=0.0)
+    detached = evicted.detach(async_job.id, wall=0.0)
     assert (detached.sync, [item.id for item in detached.queue]) == (None, [modify.id])
     committed = evicted.at(8)
     assert committed.end(async_job.id, wall=0.0).sync.ticket == step, "a running step stays"
-    assert detach(committed, async_job.id, wall=0.0).sync.ticket == step
+    assert committed.detach(async_job.id, wall=0.0).sync.ticket == step
 
 
 def test_request_is_refused_at_the_maximum_queue_length():
