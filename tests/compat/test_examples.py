@@ -19,9 +19,9 @@ import click
 import pytest
 
 from compat.releases import RELEASES, ROOT, environment_for
+from distjob._util.sqlitefile.filesystems import IN_MEMORY, filesystems
 from distjob.cli.app import cli
 from distjob.config import load
-from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
 from support.servers import require_libvirt
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
