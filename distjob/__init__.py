@@ -90,7 +90,7 @@ if TYPE_CHECKING:
     from distjob.client import Client, connect
     from distjob.history.rules import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
-    from distjob.limits.kind import PlaceStatus
+    from distjob.limits.kind import PermitStatus
     from distjob.limits.status import ResourceStatus
     from distjob.placement.rules import Claim, Placement
     from distjob.rules.delays import Delay
@@ -99,6 +99,7 @@ if TYPE_CHECKING:
     from distjob.rules.status import JobStatus, VMStatus
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
 
+    PlaceStatus = PermitStatus
     __version__: str
 
 # Modules of earlier releases, such as distjob.logs, are imported from this folder.
@@ -112,7 +113,8 @@ _LAZY_NAMES = {
     "Leases": "distjob.lease",
     "ResourceLease": "distjob.lease",
     "JobStatus": "distjob.rules.status",
-    "PlaceStatus": "distjob.limits.kind",
+    "PermitStatus": "distjob.limits.kind",
+    "PlaceStatus": "distjob._compat.permits",
     "ResourceStatus": "distjob.limits.status",
     "VMStatus": "distjob.rules.status",
     "Delay": "distjob.rules.delays",
@@ -172,6 +174,7 @@ __all__ = [
     "Outcome",
     "OutcomeUnknown",
     "Owner",
+    "PermitStatus",
     "PlaceStatus",
     "Placement",
     "Progress",

@@ -277,7 +277,7 @@ class BaseResourceLease(BaseLease):
 
     @property
     def shared(self) -> bool:
-        """Whether this is one place in the resource (True) or all of it (False)."""
+        """Whether this is one permit in the resource (True) or all of it (False)."""
         return terms_of(self._held.ticket).shared
 
     @property

@@ -30,7 +30,7 @@ from distjob.hooks import Hook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
-from distjob.limits.kind import PlaceStatus
+from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources
 from distjob.placement import protocol as placement_ops
 from distjob.placement.rules import Placement, check_powered_off
@@ -150,10 +150,10 @@ class Client(BaseClient):
                 the job's name.
             labels: Texts that describe the job, shown as `JobStatus.labels`: at most 16, with keys
                 of 1 to 63 and values of up to 255 printable characters.
-            limits: The resources in which the job needs a place; see `acquire`. For each name, give
-                a limit, None for the limit in the settings, "shared" or "exclusive". A list of
-                names means None for each. The call takes the job and all places, or nothing. It
-                holds no job while it waits for a place. The lease is lost if a place is lost.
+            limits: The resources in which the job needs a permit; see `acquire`. For each name,
+                give a limit, None for the limit in the settings, "shared" or "exclusive". A list of
+                names means None for each. The call takes the job and all permits, or nothing. It
+                holds no job while it waits for a permit. The lease is lost if a permit is lost.
             wait: The timeout for all waiting in this call, in seconds or as a timedelta. None means
                 the client's default, which is 30 s unless configured.
             hold: A time limit, in seconds or as a timedelta, after which the lease is lost even
@@ -289,7 +289,7 @@ class Client(BaseClient):
             on_error: "detach" detaches the job if any exception leaves the ``with`` block.
             api: A description of your operation, as for `begin`.
             labels: Texts that describe the job, as for `begin`.
-            limits: The resources in which the job needs a place, as for `begin`. The places stay
+            limits: The resources in which the job needs a permit, as for `begin`. The permits stay
                 taken while the job is orphaned or detached, and pass to its next owner.
             wait: The timeout, as for `begin`.
             hold: The time limit of the lease, as for `begin`.
@@ -341,8 +341,8 @@ class Client(BaseClient):
                 held.
             api: A description of your operation, as for `begin`. It applies to all of the jobs.
             labels: For each VM name, the labels of its job, as for `begin`.
-            limits: Resources, as for `begin`. The call takes one place in each, for all of the jobs
-                together, and keeps it until the last job has ended.
+            limits: Resources, as for `begin`. The call takes one permit in each, for all of the
+                jobs together, and keeps it until the last job has ended.
             wait: The timeout for all of the jobs together, as for `begin`.
             hold: The time limit of the leases, as for `begin`. It starts when all jobs are held.
             cancel: An event that cancels the wait, as for `begin`.
@@ -367,12 +367,12 @@ class Client(BaseClient):
         cancel: threading.Event | None = None,
         limits: Limits | None = None,
     ) -> dict[str, Lease]:
-        """Begin all of ``items``, which are sorted by VM name, with their places, or none."""
+        """Begin all of ``items``, which are sorted by VM name, with their permits, or none."""
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
         wanted = resource_args.permit_items(limits, self._limits, items[0].request.api)
-        places = [(self._router.route(item.name).runner, item) for item in wanted]
+        permits = [(self._router.route(item.name).runner, item) for item in wanted]
         leases: dict[str, Lease] = {}
         requests = []
         for item in items:
@@ -382,11 +382,11 @@ class Client(BaseClient):
             lease = leases[item.name] = lease_class(runner, self)
             requests.append((runner, item.with_on_granted(lease._attach)))
         cancellation = None if cancel is None else Cancellation.for_many(cancel, items)
-        if cancel is not None and places and len(items) == 1:
+        if cancel is not None and permits and len(items) == 1:
             cancellation = Cancellation.for_job(cancel, *items[0])
         try:
             run_plan(
-                limits_ops.begin_limited(places, requests, started, timeout, hold_limit),
+                limits_ops.begin_limited(permits, requests, started, timeout, hold_limit),
                 cancellation,
             )
         except BaseException:
@@ -408,9 +408,9 @@ class Client(BaseClient):
         """Take over an async job that was detached or whose owner has died.
 
         This does not wait in the queue. The job keeps its phase, progress, labels, mask and
-        ``on_owner_loss``, and gets a new, larger token. Its places in resources pass to you too. If
-        this raises, you do not hold the job. If the call is cancelled, the job remains without an
-        owner, possibly with a new ticket. The libvirt equivalent is
+        ``on_owner_loss``, and gets a new, larger token. Its permits in resources pass to you too.
+        If this raises, you do not hold the job. If the call is cancelled, the job remains without
+        an owner, possibly with a new ticket. The libvirt equivalent is
         ``qemuDomainObjStartJobPhase``.
 
         Args:
@@ -481,7 +481,7 @@ class Client(BaseClient):
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
         """End an async job that was detached or whose owner has died.
 
-        Its nested jobs are evicted with it, and its places in resources are freed.
+        Its nested jobs are evicted with it, and its permits in resources are freed.
 
         Args:
             vm: The VM's name.
@@ -640,22 +640,22 @@ class Client(BaseClient):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> ResourceLease:
-        """Take one place in a resource, or all of it, waiting until the request is granted.
+        """Take one permit in a resource, or all of it, waiting until the request is granted.
 
         Without ``limit`` and ``shared``, the request is exclusive: there is no other holder.
         Requests are granted in the order of their arrival. Resources need not be created, and their
         names are separate from those of VMs.
 
-        A shared request is granted if fewer places are taken than the smallest of these limits:
+        A shared request is granted if fewer permits are taken than the smallest of these limits:
         ``limit``, the client's ``limits`` that match the name, and the limits of the holders.
 
-        If this raises, you hold no place. After OutcomeUnknown or Ctrl-C, the client withdraws the
+        If this raises, you hold no permit. After OutcomeUnknown or Ctrl-C, the client withdraws the
         request in the background.
 
         Args:
             name: The resource's name, 1 to 255 bytes of UTF-8.
-            limit: Take one of this many places, from 1 to 1,000. It implies ``shared``.
-            shared: Take one place. Without any limit, a resource has 1,000 places.
+            limit: Take one of this many permits, from 1 to 1,000. It implies ``shared``.
+            shared: Take one permit. Without any limit, a resource has 1,000 permits.
             api: A description of your operation, as for `begin`.
             labels: Texts that describe the request, as for `begin`.
             wait: The timeout, as for `begin`.
@@ -681,7 +681,7 @@ class Client(BaseClient):
         )
 
     def resource(self, name: str) -> ResourceStatus:
-        """Read the holders and waiters of one resource. This needs no place.
+        """Read the holders and waiters of one resource. This needs no permit.
 
         Args:
             name: The resource's name.
@@ -712,7 +712,7 @@ class Client(BaseClient):
 
     def evict_resource(
         self, name: str, tickets: Iterable[str], *, reason: str = ""
-    ) -> Sequence[PlaceStatus]:
+    ) -> Sequence[PermitStatus]:
         """Remove holders or waiters of a resource by force. This is meant for operators.
 
         Holders lose their leases and are notified immediately, but may still be working. Waiters
@@ -720,7 +720,7 @@ class Client(BaseClient):
 
         Args:
             name: The resource's name.
-            tickets: The ``ticket`` of each `PlaceStatus` to remove.
+            tickets: The ``ticket`` of each `PermitStatus` to remove.
             reason: An explanation that waiters receive, at most 255 printable characters.
 
         Returns:

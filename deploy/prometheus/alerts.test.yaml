@@ -54,8 +54,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: ctl-a, type: resource shared}
             exp_annotations:
-              summary: ctl-a has held a place in a resource for more than a day
-              what_to_do: Find the place with distjob ls --resources --sort age.
+              summary: ctl-a has held a permit in a resource for more than a day
+              what_to_do: Find the permit with distjob ls --resources --sort age.
       - {eval_time: 60m, alertname: DistjobHeldVeryLong, exp_alerts: []}
       - eval_time: 62m
         alertname: DistjobHeldVeryLong

@@ -39,8 +39,8 @@ groups:
         expr: max by (type, instance) (distjob_longest_held_seconds{type=~"resource.*"}) > 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has held a place in a resource for more than a day"
-          what_to_do: Find the place with distjob ls --resources --sort age.
+          summary: "{{ $labels.instance }} has held a permit in a resource for more than a day"
+          what_to_do: Find the permit with distjob ls --resources --sort age.
       - alert: DistjobGone
         expr: absent(distjob_session_up)
         for: 5m

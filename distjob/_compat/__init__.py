@@ -13,6 +13,7 @@ program that uses none never loads it.
     bench.py        ``python -m distjob.testing.bench``
     campaign.py     ``Ground`` and ``Blow``
     renamed.py      other former names in campaigns; `distjob.testing.campaign` always imports it
+    permits.py      ``distjob.PlaceStatus``
     guard.py        ``Guard.admit(vm, slot, token)``
     settings.py     a session TTL below the store's minimum
     cli.py          ``distjob run`` and ``adopt`` without ``--``; ``distjob abort --wait``

@@ -72,13 +72,13 @@ class VMData(msgspec.Struct, frozen=True, kw_only=True):
     ]
 
 
-class PlaceData(JobData, frozen=True, kw_only=True):
+class PermitData(JobData, frozen=True, kw_only=True):
     """A holder of a resource, or a request that waits for it. Its job is shared or exclusive."""
 
-    shared: Annotated[bool, msgspec.Meta(description="One place, or else the whole resource.")]
+    shared: Annotated[bool, msgspec.Meta(description="One permit, or else the whole resource.")]
     limit: Annotated[int | None, msgspec.Meta(description="The limit of this request.")]
     vms: Annotated[
-        tuple[str, ...], msgspec.Meta(description="The VMs whose async jobs keep the place taken.")
+        tuple[str, ...], msgspec.Meta(description="The VMs whose async jobs keep the permit taken.")
     ]
 
 
@@ -89,8 +89,8 @@ class ResourceData(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     limit: Annotated[int | None, msgspec.Meta(description="The limit in effect.")]
     exclusive: Annotated[bool, msgspec.Meta(description="Whether one holder has all of it.")]
-    holders: Annotated[list[PlaceData], msgspec.Meta(description="Oldest first.")]
-    waiters: Annotated[list[PlaceData], msgspec.Meta(description="Oldest first.")]
+    holders: Annotated[list[PermitData], msgspec.Meta(description="Oldest first.")]
+    waiters: Annotated[list[PermitData], msgspec.Meta(description="Oldest first.")]
     unreadable: Annotated[
         str | None, msgspec.Meta(description="The error, if the record cannot be read.")
     ]
@@ -115,8 +115,8 @@ def resource_data(status: ResourceStatus) -> ResourceData:
         version=status.version,
         limit=status.limit,
         exclusive=status.exclusive,
-        holders=[PlaceData(**_fields(job, None)) for job in status.holders],
-        waiters=[PlaceData(**_fields(job, place)) for place, job in enumerate(status.waiters, 1)],
+        holders=[PermitData(**_fields(job, None)) for job in status.holders],
+        waiters=[PermitData(**_fields(job, place)) for place, job in enumerate(status.waiters, 1)],
         unreadable=status.unreadable or None,
     )
 

@@ -31,7 +31,7 @@ from distjob.history.times import TimeLike, parse_period
 from distjob.hooks import Hook
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
-from distjob.limits.kind import PlaceStatus
+from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources
 from distjob.placement import protocol as placement_ops
 from distjob.placement.rules import Placement, check_powered_off
@@ -233,12 +233,12 @@ class AsyncClient(BaseClient):
         hold: Seconds | None,
         limits: Limits | None,
     ) -> dict[str, Lease]:
-        """Begin all of ``items``, which are sorted by VM name, with their places, or none."""
+        """Begin all of ``items``, which are sorted by VM name, with their permits, or none."""
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
         wanted = resource_args.permit_items(limits, self._limits, items[0].request.api)
-        places = [((await self._router.route(item.name)).runner, item) for item in wanted]
+        permits = [((await self._router.route(item.name)).runner, item) for item in wanted]
         leases: dict[str, Lease] = {}
         requests = []
         for item in items:
@@ -248,7 +248,9 @@ class AsyncClient(BaseClient):
             lease = leases[item.name] = lease_class(runner, self)
             requests.append((runner, item.with_on_granted(lease._attach)))
         try:
-            await run_plan(limits_ops.begin_limited(places, requests, started, timeout, hold_limit))
+            await run_plan(
+                limits_ops.begin_limited(permits, requests, started, timeout, hold_limit)
+            )
         except BaseException:
             drop_unreturned(leases.values())
             raise
@@ -366,7 +368,7 @@ class AsyncClient(BaseClient):
         wait: Seconds | None = None,
         hold: Seconds | None = None,
     ) -> ResourceLease:
-        """Take one place in a resource, or all of it, waiting until the request is granted."""
+        """Take one permit in a resource, or all of it, waiting until the request is granted."""
         request = resource_args.permit_request(
             name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
         )
@@ -377,7 +379,7 @@ class AsyncClient(BaseClient):
 
     @copy_doc(blocking.Client.resource)
     async def resource(self, name: str) -> ResourceStatus:
-        """Read the holders and waiters of one resource. This needs no place."""
+        """Read the holders and waiters of one resource. This needs no permit."""
         connection = await self._router.route(resource_args.check_resource(name))
         return await connection.runner.run(resource(connection.state, name))
 
@@ -393,7 +395,7 @@ class AsyncClient(BaseClient):
     @copy_doc(blocking.Client.evict_resource)
     async def evict_resource(
         self, name: str, tickets: Iterable[str], *, reason: str = ""
-    ) -> Sequence[PlaceStatus]:
+    ) -> Sequence[PermitStatus]:
         """Remove holders or waiters of a resource by force. This is meant for operators."""
         connection = await self._router.route(resource_args.check_resource(name))
         operation = resource_args.evict(connection.state, name, tickets, reason)

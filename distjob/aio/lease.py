@@ -129,7 +129,7 @@ class Lease(BaseLease):
 
 
 class ResourceLease(Lease, BaseResourceLease):
-    """A place in a resource, or the whole resource. `AsyncClient.acquire` returns it.
+    """A permit in a resource, or the whole resource. `AsyncClient.acquire` returns it.
 
     It is checked, lost and ended like the lease of a job. Its ``job`` is ``shared`` or
     ``exclusive``, and its ``token`` is larger than that of every earlier holder of the resource.

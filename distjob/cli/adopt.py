@@ -64,7 +64,7 @@ def adopt(
     DISTJOB_ABORT, the reason of a pending abort request.
 
     If COMMAND exits with 0, the job ends. Otherwise the job is detached again, and keeps its phase.
-    The job's places in resources pass to COMMAND, and stay taken until the job ends.
+    The job's permits in resources pass to COMMAND, and stay taken until the job ends.
 
     Exit codes: as for "distjob run"; 1 if there is no such job, --ticket names another job, or
     the job still has an owner.

@@ -61,8 +61,8 @@ def evict(
     evicts its steps. An evicted waiter gets an error that says who evicted it and why. A job whose
     session has ended needs no eviction: the next request removes it.
 
-    With --resource, VM is the name of a resource. The holder of an evicted place loses its lease,
-    and with it the job that it began together with that place.
+    With --resource, VM is the name of a resource. The holder of an evicted permit loses its lease,
+    and with it the job that it began together with that permit.
 
     Lists the jobs and asks for confirmation, unless you give --yes. Without a terminal, --yes is
     required.
@@ -89,7 +89,7 @@ def evict(
             if granted := _granted_since(selected, read(name)):
                 fail(
                     f"{subject}: nothing was evicted: {granted.job} of {granted.controller} was"
-                    f" waiting and holds {'a place' if resource else 'the VM'} now. Repeat the"
+                    f" waiting and holds {'a permit' if resource else 'the VM'} now. Repeat the"
                     " command to evict it",
                     1,
                 )

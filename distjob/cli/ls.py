@@ -128,7 +128,7 @@ def _empty_message(*, resource: bool, orphans: bool, sort: str, **other_filters:
     if any(other_filters.values()):
         return "no job matches"
     if orphans:
-        return f"every {'place' if resource else 'async job'} has an owner"
+        return f"every {'permit' if resource else 'async job'} has an owner"
     return f"all {'resources' if resource else 'VMs'} are idle"
 
 

@@ -21,7 +21,7 @@ from distjob.rules.messages import owner_name
 @click.command()
 @store_options
 def sweep(source: Source) -> None:
-    """Remove the jobs of dead controllers, and their places in resources.
+    """Remove the jobs of dead controllers, and their permits in resources.
 
     \b
         distjob sweep
@@ -29,7 +29,7 @@ def sweep(source: Source) -> None:
     A dead controller's job blocks nothing, because the next request on its VM removes it. Until
     then, "distjob ls" shows it as "session ended". One of the running controllers sweeps about
     once a minute; use this command when no controller is running. It does not remove the jobs of
-    live controllers, or async jobs without an owner and their places.
+    live controllers, or async jobs without an owner and their permits.
 
     Exit code: 0, even if there was nothing to remove.
     """

@@ -135,7 +135,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     limits: Annotated[
         dict[str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PERMITS)]],
         msgspec.Meta(
-            description="The number of places of each resource, by name or by shell pattern such "
+            description="The number of permits of each resource, by name or by shell pattern such "
             "as '*/out'. The smallest limit that matches applies."
         ),
     ] = {}

@@ -71,7 +71,7 @@ class HistoryBuffer:
         now = self._clock.monotonic()
         offset = self._clock.wall() - now
         outcome = Outcome.LOST
-        if held.evicted:  # not by ``cause``, which is the same after the eviction of a place
+        if held.evicted:  # not by ``cause``, which is the same after the eviction of a permit
             outcome, reason = Outcome.EVICTED, ""
         elif held.may_orphan:
             detaches = cause == "hold" or held.session.is_valid(now)

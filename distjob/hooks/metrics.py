@@ -1,7 +1,7 @@
 """A hook that exports Prometheus metrics: ``connect(..., hooks=[Metrics()])``.
 
 Metrics are labelled by job type and never by VM or resource, which keeps the number of series
-bounded. A place in a resource has the type ``resource shared`` or ``resource exclusive``.
+bounded. A permit in a resource has the type ``resource shared`` or ``resource exclusive``.
 
 This module needs the ``metrics`` extra: ``pip install "distjob-vm[metrics]"``. No other part of
 distjob imports it.

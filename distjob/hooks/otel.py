@@ -2,7 +2,7 @@
 
 A request that waits gets a ``distjob wait`` span, and a held job gets a ``distjob hold`` span. Both
 belong to the trace of the code that began the job. If the holder used `traced`, the wait spans of
-the requests that it blocks link to the holder's span. The spans of a place in a resource have the
+the requests that it blocks link to the holder's span. The spans of a permit in a resource have the
 attribute ``distjob.resource`` instead of ``distjob.vm``.
 
 This module needs the ``otel`` extra: ``pip install "distjob-vm[otel]"``. The extra installs only

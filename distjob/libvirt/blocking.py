@@ -91,7 +91,7 @@ class Domains:
             conn: The ``libvirt.virConnect`` of the host.
             xml: The domain XML. Its ``<uuid>`` names the VM; a random one is added if missing.
             flags: The flags for ``virDomainCreateXML``.
-            limits: The resources in which the job needs a place, as for `Client.begin`.
+            limits: The resources in which the job needs a permit, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -121,7 +121,7 @@ class Domains:
             file: The path of the image on that host. The VM's UUID is read from the image.
             dxml: Domain XML to use instead of the XML in the image.
             flags: The flags for ``virDomainRestoreFlags``.
-            limits: The resources in which the job needs a place, as for `Client.begin`.
+            limits: The resources in which the job needs a permit, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -148,7 +148,7 @@ class Domains:
             xml: The domain XML, as for `createXML`.
             files: The file descriptors for the container's init process.
             flags: The flags for ``virDomainCreateXMLWithFiles``.
-            limits: The resources in which the job needs a place, as for `Client.begin`.
+            limits: The resources in which the job needs a permit, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -188,7 +188,7 @@ class Domains:
             conn: The ``libvirt.virConnect`` of the host.
             params: The parameters for ``virDomainRestoreParams``. ``file`` is required.
             flags: The flags for ``virDomainRestoreParams``.
-            limits: The resources in which the job needs a place, as for `Client.begin`.
+            limits: The resources in which the job needs a permit, as for `Client.begin`.
 
         Returns:
             The wrapped domain.
@@ -300,7 +300,7 @@ class Domain(Part):
                 is unknown, although libvirt may still be working.
             api: A label that other clients see. Default: the job type.
             wait: The timeout in seconds. Default: the ``wait`` of the `Domains` object.
-            limits: The resources in which the job needs a place, as for `Client.begin`.
+            limits: The resources in which the job needs a permit, as for `Client.begin`.
 
         Returns:
             A context manager that yields a `Held`. ``held.state`` is read after the grant.

@@ -163,7 +163,7 @@ def plan_requests(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[
 
 
 def check_limits(vm: str, label: str, requests: Sequence[JobRequest]) -> None:
-    """Raise BadRequest unless ``requests`` begin with a job that can take places in resources."""
+    """Raise BadRequest unless ``requests`` begin with a job that can take permits in resources."""
     if not requests or requests[0].slot is Slot.AGENT or requests[0].job is Job.ASYNC_NESTED:
         raise BadRequest(
             f"VM {vm!r}: {label} cannot take limits=, because it does not wait for a sync or async"

@@ -67,7 +67,7 @@ class PlannedCall(NamedTuple):
     target: Any = None
     """The target of a migration: a ``virConnect`` or a URI."""
     limits: Limits | None = None
-    """The resources in which the call's job needs a place."""
+    """The resources in which the call's job needs a permit."""
 
     @property
     def is_block(self) -> bool:

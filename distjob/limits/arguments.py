@@ -12,7 +12,7 @@ from typing import cast
 from distjob._validation import Seconds, check_hold, check_label, check_vm, check_wait
 from distjob.drivers.arguments import check_tickets, parse_labels
 from distjob.errors import BadRequest
-from distjob.limits.kind import RESOURCE, PlaceStatus
+from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.limits.protocol import PermitRequest
 from distjob.limits.rules import MAX_PERMITS, Terms, configured_limit, encode_terms
 from distjob.limits.status import ResourceStatus
@@ -141,11 +141,11 @@ def acquire(
 
 def evict(
     state: ClientState, name: str, tickets: Iterable[str], reason: str
-) -> Op[list[PlaceStatus]]:
+) -> Op[list[PermitStatus]]:
     """Build the operation that removes holders and waiters of a resource by force."""
     tickets, reason = check_tickets(name, tickets, "resource"), check_label("reason", reason)
     operation = admin.evict(state, name, tickets, reason, RESOURCE)
-    return cast("Op[list[PlaceStatus]]", operation)
+    return cast("Op[list[PermitStatus]]", operation)
 
 
 def merge(per_shard: Iterable[Sequence[ResourceStatus]]) -> Sequence[ResourceStatus]:

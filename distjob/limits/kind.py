@@ -26,7 +26,7 @@ MAX_NAMED_HOLDERS = 5
 """A message names this many holders. The error's ``blockers`` has all of them."""
 
 
-class PlaceStatus(JobStatus, frozen=True, kw_only=True):
+class PermitStatus(JobStatus, frozen=True, kw_only=True):
     """A holder of a resource, or a request that waits for it.
 
     ``job`` is ``shared`` or ``exclusive``, and the ``slot`` of a holder is always the sync slot.
@@ -87,10 +87,10 @@ class _ResourceKind(RecordKind):
         )
         return "; ".join((text, *self._describe(record, ticket, wall)))
 
-    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> PlaceStatus:  # noqa: ARG002
+    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> PermitStatus:  # noqa: ARG002
         terms = terms_of(holder.ticket)
         vms = tuple(vm for vm, _ in holder.bound) if isinstance(holder, Permit) else ()
-        return PlaceStatus(
+        return PermitStatus(
             **asdict(status), shared=terms.shared, limit=terms.limit or None, vms=vms
         )
 

@@ -6,7 +6,7 @@ from typing import cast
 
 import msgspec
 
-from distjob.limits.kind import RESOURCE, PlaceStatus
+from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import busy, scan, status, statuses
@@ -21,9 +21,9 @@ class ResourceStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The resource's name."""
     version: int
     """The record's version, which rises with each change; 0 if the record is unreadable."""
-    holders: tuple[PlaceStatus, ...]
+    holders: tuple[PermitStatus, ...]
     """The holders, oldest first."""
-    waiters: tuple[PlaceStatus, ...]
+    waiters: tuple[PermitStatus, ...]
     """The queue, oldest first."""
     limit: int | None
     """The limit in effect: the smallest of the holders and the first waiter, if any has one."""
@@ -58,8 +58,8 @@ def overview(state: ClientState) -> Op[tuple[list[VMStatus], list[ResourceStatus
 
 
 def _convert(record: VMStatus) -> ResourceStatus:
-    holders = cast("tuple[PlaceStatus, ...]", record.holders)
-    waiters = cast("tuple[PlaceStatus, ...]", record.waiters)
+    holders = cast("tuple[PermitStatus, ...]", record.holders)
+    waiters = cast("tuple[PermitStatus, ...]", record.waiters)
     return ResourceStatus(
         name=record.vm,
         version=record.version,

@@ -109,7 +109,7 @@ def begin_async_jobs(
 ) -> dict[str, AsyncJobLease]:
     """Begin an async job on each VM in ``labels``, in the order and time of `Client.begin_many`.
 
-    The jobs of the VMs in ``orphaning`` stay if their owner is lost, and so do the places.
+    The jobs of the VMs in ``orphaning`` stay if their owner is lost, and so do the permits.
     """
     items = []
     for vm in map(check_vm, labels):

@@ -99,8 +99,8 @@ def _resource_gauges(resources: Sequence[ResourceStatus]) -> Iterator[Metric]:
     for resource in readable[:MAX_RESOURCES]:
         if resource.limit is not None:
             limit.add_metric([resource.name], resource.limit)
-        for state, places in (("held", resource.holders), ("waits", resource.waiters)):
-            age = max((place.seconds for place in places), default=0.0)
-            count.add_metric([resource.name, state], len(places))
+        for state, permits in (("held", resource.holders), ("waits", resource.waiters)):
+            age = max((permit.seconds for permit in permits), default=0.0)
+            count.add_metric([resource.name, state], len(permits))
             oldest.add_metric([resource.name, state], age)
     yield from (limit, count, oldest)

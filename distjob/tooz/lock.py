@@ -144,7 +144,7 @@ class Lock(locking.Lock):
         )
 
     def _take_shared(self, wait: float) -> Lease:
-        """Take a place, and wait for a holder of an earlier release, which has only the job."""
+        """Take a permit, and wait for a holder of an earlier release, which has only the job."""
         client, deadline = self._client(), clock.monotonic() + wait
         lease = client.acquire(self._vm, shared=True, api=API_LABEL, wait=wait)
         try:
@@ -153,7 +153,7 @@ class Lock(locking.Lock):
                 client.begin(self._vm, Job.QUERY, api=API_LABEL, wait=wait).end()
             lease.check()
         except BaseException:
-            with suppress(DistjobError):  # the client then releases the place in the background
+            with suppress(DistjobError):  # the client then releases the permit in the background
                 lease.end()
             raise
         return lease
@@ -222,14 +222,14 @@ class Lock(locking.Lock):
                 for holder in client.status(self._vm).holders
                 if holder.slot is Slot.SYNC and holder.api == API_LABEL
             ]
-            places = [
+            permits = [
                 holder.ticket
                 for holder in client.resource(self._vm).holders
                 if holder.api == API_LABEL
             ]
             evicted = [
                 *(client.evict(self._vm, jobs) if jobs else ()),
-                *(client.evict_resource(self._vm, places) if places else ()),
+                *(client.evict_resource(self._vm, permits) if permits else ()),
             ]
             return bool(evicted)
 

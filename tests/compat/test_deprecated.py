@@ -62,6 +62,12 @@ def test_modules_that_backends_used_keep_their_old_names(name):
     assert old is new
 
 
+def test_star_import_has_both_names_of_the_permit_status():
+    namespace: dict[str, Any] = {}
+    exec("from distjob import *", namespace)
+    assert namespace["PlaceStatus"] is namespace["PermitStatus"]
+
+
 def test_campaign_accepts_its_former_names(tmp_path):
     from distjob.testing.campaign.outcome import judged
     from distjob.testing.campaign.run import Campaign, Played

@@ -1,7 +1,8 @@
 """Tests of ``limits=`` on the begin calls, on every store and with both APIs.
 
-``clients(name)`` opens a client. A *place* is a holder's share of a resource; its ``left`` says why
-it has no owner. All clients have a long TTL, so a waiter that is granted was not helped by a poll.
+``clients(name)`` opens a client. A *permit* is a holder's share of a resource; its ``left`` says
+why it has no owner. All clients have a long TTL, so a waiter that is granted was not helped by a
+poll.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ def b(clients):
     return clients("b", ttl=TTL)
 
 
-def places(jobs):
+def permits(jobs):
     """Return the controller and the ``left`` of each holder, for each resource in use."""
     return {r.name: [(p.controller, p.left) for p in r.holders] for r in jobs.resources()}
 
 
-def all_places(controller, left=None):
+def all_permits(controller, left=None):
     return {name: [(controller, left)] for name in LIMITS}
 
 
@@ -48,9 +49,9 @@ def all_places(controller, left=None):
     ],
     ids=["sync", "async", "many"],
 )
-def test_places_are_held_with_the_job_and_freed_by_its_end(a, b, begin):
+def test_permits_are_held_with_the_job_and_freed_by_its_end(a, b, begin):
     with begin(a):
-        assert places(b) == all_places("a")
+        assert permits(b) == all_permits("a")
         with pytest.raises(JobTimeout) as raised:
             b.begin("other", "modify", limits=LIMITS, wait=0)
         error = raised.value
@@ -60,7 +61,7 @@ def test_places_are_held_with_the_job_and_freed_by_its_end(a, b, begin):
     assert (b.resources(), b.list()) == ([], [])
 
 
-def test_request_that_waits_for_a_place_holds_nothing_else(a, b, pool):
+def test_request_that_waits_for_a_permit_holds_nothing_else(a, b, pool):
     limits = {"cluster": 2, "host/out": 1}  # the busy resource is not the first by name
     first = a.begin_async("vm", OUT, limits=limits)
     waiting = pool.submit(b.begin_async, "vm2", OUT, limits=limits, wait=EVENT_TIMEOUT)
@@ -71,16 +72,16 @@ def test_request_that_waits_for_a_place_holds_nothing_else(a, b, pool):
     assert a.resources() == []
 
 
-def test_request_that_waits_for_its_vm_gives_its_places_back(a, b, pool):
+def test_request_that_waits_for_its_vm_gives_its_permits_back(a, b, pool):
     busy = a.begin("vm", "modify")
     waiting = pool.submit(b.begin, "vm", "modify", limits=LIMITS, wait=EVENT_TIMEOUT)
     until(lambda: a.status("vm").waiters and not a.resources())
     busy.end()
     with waiting.result():
-        assert places(a) == all_places("b")
+        assert permits(a) == all_permits("b")
 
 
-def test_timeout_on_the_vm_leaves_no_place(a, b):
+def test_timeout_on_the_vm_leaves_no_permit(a, b):
     with a.begin("vm", "modify"), pytest.raises(JobTimeout) as raised:
         b.begin("vm", "modify", limits=LIMITS, wait=0.1)
     assert (raised.value.vm, raised.value.resource) == ("vm", False)
@@ -88,17 +89,17 @@ def test_timeout_on_the_vm_leaves_no_place(a, b):
 
 
 @pytest.mark.parametrize("how", ["detach", "close"])
-def test_places_of_a_job_without_owner_stay_and_pass_to_its_adopter(a, b, how):
+def test_permits_of_a_job_without_owner_stay_and_pass_to_its_adopter(a, b, how):
     policy = "release" if how == "detach" else "orphan"
     job = a.begin_async("vm", OUT, on_owner_loss=policy, limits=LIMITS)
     token = b.resource("a/out").holders[0].token
     job.detach() if how == "detach" else a.close()
     b.sweep()
-    assert places(b) == all_places("a", "detached" if how == "detach" else "orphaned")
+    assert permits(b) == all_permits("a", "detached" if how == "detach" else "orphaned")
     with pytest.raises(JobTimeout):
         b.acquire("a/out", limit=5, wait=0)
     with b.adopt("vm", OUT):
-        assert places(b) == all_places("b")
+        assert permits(b) == all_permits("b")
         assert b.resource("a/out").holders[0].token > token
     assert b.resources() == []
 
@@ -126,13 +127,13 @@ def test_every_way_to_end_a_job_grants_the_next_waiter(clients, a, b, pool, how)
     assert b.list() == []
 
 
-def test_evicted_sync_job_gives_its_places_back(a, b):
+def test_evicted_sync_job_gives_its_permits_back(a, b):
     keep(a.begin("vm", "modify", limits=LIMITS))
     b.evict("vm", [b.status("vm").holders[0].ticket])
     until(lambda: not b.resources())
 
 
-def test_lease_and_its_step_are_lost_with_a_place(clients, b):
+def test_lease_and_its_step_are_lost_with_a_permit(clients, b):
     job = clients("a", ttl=5).begin_async("vm", OUT, limits=LIMITS)
     step, lost = job.nested(), threading.Event()
     job.on_lost(lost.set)
@@ -144,28 +145,28 @@ def test_lease_and_its_step_are_lost_with_a_place(clients, b):
     until(lambda: not b.resources() and not b.list())
 
 
-def test_job_is_adopted_without_a_place_that_was_evicted(a, b):
+def test_job_is_adopted_without_a_permit_that_was_evicted(a, b):
     a.begin_async("vm", OUT, limits=LIMITS).detach()
     b.evict_resource("cluster", [b.resource("cluster").holders[0].ticket])
     with b.adopt("vm", OUT):
-        assert places(b) == {"a/out": [("b", None)]}
+        assert permits(b) == {"a/out": [("b", None)]}
     with pytest.raises(WrongJob):
         b.adopt("vm", OUT)
 
 
-def test_places_of_several_jobs_stay_until_the_last_one_is_gone(a, b):
+def test_permits_of_several_jobs_stay_until_the_last_one_is_gone(a, b):
     leases = a.begin_many({"vm": OUT, "vm2": "migration in", "vm3": "modify"}, limits=LIMITS)
     leases["vm"].detach()
     leases["vm2"].detach()
     b.discard("vm2")
-    assert places(b) == all_places("a")
+    assert permits(b) == all_permits("a")
     leases["vm3"].end()
-    assert places(b) == all_places("a", "detached")
+    assert permits(b) == all_permits("a", "detached")
     b.adopt("vm", OUT).end()
     assert b.resources() == []
 
 
-def test_shared_and_exclusive_places(a, b):
+def test_shared_and_exclusive_permits(a, b):
     with a.begin("vm", "modify", limits={"template": "shared"}):
         b.begin("vm2", "modify", limits={"template": "shared"}, wait=0).end()
         with pytest.raises(JobTimeout):

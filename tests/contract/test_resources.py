@@ -1,6 +1,6 @@
 """Test resources on every store, with the blocking and asyncio APIs.
 
-A resource has a limit, and each holder has a place in it. A request is shared (one place) or
+A resource has a limit, and each holder has a permit in it. A request is shared (one permit) or
 exclusive (all of it).
 """
 
@@ -70,8 +70,8 @@ def add_foreign_request(store, ttl=LONG, **terms):
     return session
 
 
-def controllers(places):
-    return [place.controller for place in places]
+def controllers(permits):
+    return [permit.controller for permit in permits]
 
 
 def test_a_full_resource_admits_the_next_waiter_at_a_release(connect, queue, store):
@@ -153,10 +153,10 @@ def test_the_first_waiter_notices_the_death_of_a_holder_in_the_middle(connect, s
     a = connect("a")
     first, _, last = (add_foreign_request(store, ttl, shared=True) for ttl in (LONG, 2.0, LONG))
     with pool.submit(a.acquire, "pool", limit=3).result(RESULT_TIMEOUT):
-        assert [place.session for place in a.resource("pool").holders[:-1]] == [first, last]
+        assert [permit.session for permit in a.resource("pool").holders[:-1]] == [first, last]
 
 
-def test_closing_a_client_passes_its_places_on(connect, queue):
+def test_closing_a_client_passes_its_permits_on(connect, queue):
     a, b = connect("a"), connect("b")
     leases = [keep(a.acquire("pool", limit=2)) for _ in range(2)]
     waiting = queue(b)
@@ -165,14 +165,18 @@ def test_closing_a_client_passes_its_places_on(connect, queue):
     assert all(lease.lost for lease in leases)
 
 
-def test_a_sweep_removes_only_the_places_and_requests_of_ended_sessions(connect, store):
+def test_a_sweep_removes_only_the_permits_and_requests_of_ended_sessions(connect, store):
     events = []
     a = connect("a", hooks=[events.append])
     with a.acquire("pool", shared=True):
         for session in [add_foreign_request(store, shared=shared) for shared in (True, False)]:
             store.close_session(session)
         status = a.resource("pool")
-        assert [place.alive for place in (*status.holders, *status.waiters)] == [True, False, False]
+        assert [permit.alive for permit in (*status.holders, *status.waiters)] == [
+            True,
+            False,
+            False,
+        ]
         assert a.sweep() == []
         status = a.resource("pool")
         assert controllers((*status.holders, *status.waiters)) == ["a"]

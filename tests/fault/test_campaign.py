@@ -79,7 +79,7 @@ def test_limits_hold_under_faults(kind: str, target: Target, tmp_path: Path) -> 
     file = write_report(folder, text, outcome.played)
     print(f"\n{text}\n{file}")
     assert outcome.played.faults
-    assert outcome.stats["places"] > 0
+    assert outcome.stats["permits"] > 0
     assert not outcome.violations, f"see {file}; repeat with: {command}"
 
 
@@ -179,8 +179,8 @@ def test_no_leases_overlap_at_forced_failovers(kind: str, target: Target, tmp_pa
     ("mutant", "invariant"),
     [
         ("limit_off_by_one", "limit"),
-        ("ownerless_jobs_lose_places", "place kept"),
-        ("places_of_sync_jobs_kept", "no leaks"),
+        ("ownerless_jobs_lose_permits", "permit kept"),
+        ("permits_of_sync_jobs_kept", "no leaks"),
     ],
 )
 def test_limits_campaign_reports_a_bug_in_the_workers(
@@ -194,7 +194,7 @@ def test_limits_campaign_reports_a_bug_in_the_workers(
         target.settings = {"sqlite": {"path": str(folder / "jobs.db")}}
         campaign = LimitsCampaign(target, folder, seed=seed, workers=3, threads=4)
         campaign.worker_args = (str(MUTANT_WORKER), mutant)
-        campaign.patience = 4.0  # A leaked place blocks requests for ever.
+        campaign.patience = 4.0  # A leaked permit blocks requests for ever.
         violations = check_limits(folder, campaign.run(SECONDS)).violations
         if found := [v for v in violations if v.invariant == invariant]:
             print(f"\nseed {seed}: {found[0]}")

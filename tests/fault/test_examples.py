@@ -101,7 +101,7 @@ def test_evacuation_keeps_its_limits_when_a_controller_is_killed(run: Run, confi
     moved, highest, killed, *history = finish(run("evacuation.py", config))
     assert (moved, highest) == ("moved 20 of 20 VMs", "highest concurrency: 2")
     assert re.fullmatch(r"ctl-3 was killed while it migrated vm-\d+:", killed)
-    # Earlier entries would be attempts that gave the job back to wait for a place.
+    # Earlier entries would be attempts that gave the job back to wait for a permit.
     orphaned, adopted = history[-2:]
     match = re.search(r"by ctl-3, token \d+: orphaned, then adopted by (ctl-[12])", orphaned)
     assert match

@@ -1,6 +1,6 @@
 """Crash a controller at each of its commits while it works on a job with ``limits=``.
 
-After each crash, an async job that remains must have all of its places, and no other place may
+After each crash, an async job that remains must have all of its permits, and no other permit may
 stay taken. The VM and the resources are in one store, or on two shards.
 """
 
@@ -116,7 +116,7 @@ def is_free(jobs: Client, name: str) -> bool:
 
 
 @pytest.mark.parametrize("work", [migrate, hand_over, discard])
-def test_crash_at_any_commit_neither_leaks_nor_frees_a_place(
+def test_crash_at_any_commit_neither_leaks_nor_frees_a_permit(
     openers: Openers, survivor: Client, work: Callable[[Client], None]
 ) -> None:
     outcomes = []
@@ -156,7 +156,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("config", STORES, indirect=True)
-def test_places_follow_a_job_that_an_earlier_release_adopts_and_discards(
+def test_permits_follow_a_job_that_an_earlier_release_adopts_and_discards(
     config: Path, release: Path
 ) -> None:
     def run_release(code: str) -> None:

@@ -231,7 +231,7 @@ def test_resource_is_listed_apart_from_a_vm_of_its_name_and_can_be_evicted(
         return server.request("/v1/evict", body, token=TOKEN)
 
     with server.events() as stream, jobs.begin("same", "modify") as job:
-        place = jobs.acquire("same", limit=3, api="build")
+        permit = jobs.acquire("same", limit=3, api="build")
         (sent,) = next(update for update in stream if update["resources"])["resources"]
         assert (sent["resource"], sent["limit"], len(sent["holders"])) == ("same", 3, 1)
         assert server.request("/v1/resources").json["resources"] == [sent]
@@ -245,7 +245,7 @@ def test_resource_is_listed_apart_from_a_vm_of_its_name_and_can_be_evicted(
         assert evict(resource="same", tickets=tickets).json["jobs"][0]["api"] == "build"
         update = next(update for update in stream if update["gone_resources"])
         assert (update["gone_resources"], update["gone"]) == (["same"], [])
-        until(lambda: place.lost)
+        until(lambda: permit.lost)
         job.check()
     assert "evict on resource 'same' by anna: shared of ctl-a" in server.log.read_text()
 
@@ -496,7 +496,7 @@ def test_html_from_users_is_shown_as_text(page: Any, server: ServeProcess, recor
 # -- resources on the page -------------------------------------------------------------------------
 
 
-def test_place_of_a_detached_job_has_no_owner_and_links_to_its_vm(
+def test_permit_of_a_detached_job_has_no_owner_and_links_to_its_vm(
     page: Any, server: ServeProcess, jobs: Client
 ) -> None:
     jobs.begin_async("db-9", "migration out", on_owner_loss="orphan", limits={"hv9": 2}).detach()
@@ -520,8 +520,8 @@ def test_page_shows_resources_and_evicts_a_holder(
         held.enter_context(jobs.acquire("image-3", api="update"))
         for _ in range(6):
             held.enter_context(jobs.acquire("template-7", shared=True, api="clone"))
-        places = [jobs.acquire("hv1/out", limit=2, api="evacuate") for _ in range(2)]
-        held.callback(places[1].end)
+        permits = [jobs.acquire("hv1/out", limit=2, api="evacuate") for _ in range(2)]
+        held.callback(permits[1].end)
         waiter = pool.submit(jobs.acquire, "hv1/out", limit=2, api="evacuate", wait=120)
         page.get(server.url)
         sign_in(page, TOKEN)
@@ -529,9 +529,9 @@ def test_page_shows_resources_and_evicts_a_holder(
         until(lambda: len(texts(page, "[data-key=evict]")) == 4)
         save_screenshot(page, f"resources-{width}-{scheme}")
         assert texts(page, "#vms h2") == ["hv1/out", "image-3", "template-7", "image-3"]
-        uses = ["2 of 2 places taken", "held exclusively", "6 holders, no limit"]
+        uses = ["2 of 2 permits taken", "held exclusively", "6 holders, no limit"]
         assert texts(page, ".use") == uses
-        assert "waits for a place" in text(page, ".waiters")
+        assert "waits for a permit" in text(page, ".waiters")
         assert texts(page, "summary") == ["3 more holding"]
         assert page.execute_script("return document.documentElement.scrollWidth") <= width
         assert page.execute_script(FIND_LOW_CONTRAST) == []
@@ -541,6 +541,6 @@ def test_page_shows_resources_and_evicts_a_holder(
         find(page, "#body input").click()
         find(page, "#confirm").click()
         waiter.result(60).end()
-        until(lambda: places[0].lost)
+        until(lambda: permits[0].lost)
         until(lambda: text(page, "#notice") == "Resource hv1/out: evicted: shared of ctl-a")
     until(lambda: not texts(page, "#vms > li"))

@@ -20,11 +20,11 @@ CASES: list[tuple[Mutant, str, str]] = [
     (resources.writers_join_readers, "writer alone", "calm"),
     (resources.readers_pass_writers, "queue order", "calm"),
     (resources.tokens_repeat, "token order", "calm"),
-    (resources.ownerless_jobs_lose_places, "limit", "calm"),
-    (resources.places_end_with_session, "place kept", "crash"),
-    (resources.places_of_sync_jobs_kept, "no leaks", "calm"),
-    (resources.places_of_discarded_jobs_kept, "no leaks", "crash"),
-    (resources.places_kept_while_waiting, "liveness", "calm"),
+    (resources.ownerless_jobs_lose_permits, "limit", "calm"),
+    (resources.permits_end_with_session, "permit kept", "crash"),
+    (resources.permits_of_sync_jobs_kept, "no leaks", "calm"),
+    (resources.permits_of_discarded_jobs_kept, "no leaks", "crash"),
+    (resources.permits_kept_while_waiting, "liveness", "calm"),
     (resources.history_reports_ends_as_losses, "history", "calm"),
     (resources.history_not_merged, "history", "calm"),
 ]
@@ -37,7 +37,7 @@ MIN_COUNTS = {
     "seen detached": 100,
     "seen orphaned": 20,
     "orphan adopted": 5,
-    "place seen without owner": 100,
+    "permit seen without owner": 100,
     "history entries": 400,
     **{f"{what}: done": 10 for what in ("adopt", "discard", "evict", "evict_resource")},
     **{
@@ -54,7 +54,7 @@ def run(seed: int, profile: str) -> LimitsSimulation:
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invariants_hold_with_and_without_history(profile: str) -> None:
-    assert sum(run(seed, profile).stats["places"] for seed in (1000, 1001))
+    assert sum(run(seed, profile).stats["permits"] for seed in (1000, 1001))
 
 
 @pytest.mark.second_tier

@@ -17,7 +17,7 @@ from itertools import groupby
 
 from distjob._util import clock
 from distjob.cli.output import printable
-from distjob.limits.kind import MAX_NAMED_HOLDERS, PlaceStatus
+from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Slot
 from distjob.rules.messages import owner_name
@@ -105,8 +105,8 @@ def domain_name(status: Status) -> str:
 def describe_job(job: JobStatus) -> str:
     """Describe a job in one line, with the details that an operator needs."""
     where = "waits" if job.slot is None else f"holds the {job.slot} slot"
-    if isinstance(job, PlaceStatus) and job.slot:
-        where = "holds a place" + "".join(f" for VM {vm!r}" for vm in job.vms)
+    if isinstance(job, PermitStatus) and job.slot:
+        where = "holds a permit" + "".join(f" for VM {vm!r}" for vm in job.vms)
     state = job.left or ("session alive" if job.alive else "session ended")
     return (
         f"{job.job} of {job.controller} ({job.host}, pid {job.pid}), api {job.api}, {where},"
@@ -124,7 +124,7 @@ def _resource_rows(status: ResourceStatus) -> list[Row]:
     if status.unreadable:
         return [_unreadable_row(status, **common)]
 
-    def row(job: PlaceStatus, **values: str) -> Row:
+    def row(job: PermitStatus, **values: str) -> Row:
         limit, vms = str(job.limit or ""), ", ".join(job.vms)
         return _job_row(status, job, **common, limit=limit, vms=vms, **values)
 

@@ -137,7 +137,7 @@ class JobTable:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the table, with each job's notes below its row (rich's console protocol)."""
         width, heading = options.max_width, self._heading
-        wide, slot = width >= _WIDE_TERMINAL, "slot" if heading == "vm" else "place"
+        wide, slot = width >= _WIDE_TERMINAL, "slot" if heading == "vm" else "permit"
         lines = [_status_cells(row, wide=wide) for row in self._rows]
         names = ("vm", "slot", "job", *["token"] * wide, "seconds", "controller", "api")
         widths = _measure(lines, names)
@@ -294,7 +294,7 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
         yield f"on hold: {row['phase']}" if row["phase"] != "-" else "on hold"
         return
     if row["taken"] not in ("-", "all"):
-        yield f"place {row['taken']}"
+        yield f"permit {row['taken']}"
     if row["vms"] != "-":
         yield f"for {row['vms']}"
     if row["left"] != "-":

@@ -34,7 +34,7 @@ from distjob.cli.run.execute import (
     require_linux,
     run_under_lease,
 )
-from distjob.cli.run.places import Places, acquire_all, parse_places, place_options
+from distjob.cli.run.permits import Permits, acquire_all, parse_permits, permit_options
 from distjob.cli.run.watchdog import Policy
 from distjob.client import Client
 from distjob.config import load
@@ -69,7 +69,7 @@ from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label
     type=EnumChoice(OnOwnerLoss),
     help="Whether the async job stays if COMMAND is killed. Default: orphan for migration-out.",
 )
-@place_options
+@permit_options
 @click.option("--wait", type=Seconds(), metavar="S", help="How long to wait, in total.")
 @click.option(
     "--hold", "max_hold", type=Seconds(), default=inf, metavar="S", help="Stop COMMAND after S."
@@ -96,7 +96,7 @@ def run(
     api: str,
     source: Source,
 ) -> None:
-    """Run COMMAND while holding a job on one or more VMs, or places in resources.
+    """Run COMMAND while holding a job on one or more VMs, or permits in resources.
 
     \b
         distjob run vm-42 --job modify -- virsh attach-disk vm-42 /dev/sdb vdb
@@ -108,7 +108,7 @@ def run(
     With a VM, give --job, --agent (or both), or --async.
 
     --limit, --shared and --exclusive can be repeated, and need no VM. COMMAND starts when all jobs
-    and places are held, and is stopped if one of them is lost. The places end with the job, and
+    and permits are held, and is stopped if one of them is lost. The permits end with the job, and
     stay taken while it stays without an owner.
 
     COMMAND gets the variables DISTJOB_VM, DISTJOB_JOB, DISTJOB_SLOT, DISTJOB_TOKEN and
@@ -133,7 +133,7 @@ def run(
     the request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127
     if it was not found.
     """
-    _check_job_options(vms, job, agent, kind, has_places=bool(limit or shared or exclusive))
+    _check_job_options(vms, job, agent, kind, has_permits=bool(limit or shared or exclusive))
     for option, value in (("--mask", mask), ("--on-owner-loss", on_owner_loss)):
         if value and not kind:
             raise click.UsageError(f"{option} needs --async")
@@ -148,12 +148,12 @@ def run(
     settings = load(source)
     for vm in vms:
         check_vm(vm)  # Its warning must not be deferred: another spelling is another lock.
-    places = parse_places(settings, limit, shared, exclusive)
+    permits = parse_permits(settings, limit, shared, exclusive)
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         labels = resolve_for_begin(client, vms)
         if not vms:
             timeout = settings.job.wait if wait is None else wait
-            leases = acquire_all(client, places, api=api or _program_name(command), wait=timeout)
+            leases = acquire_all(client, permits, api=api or _program_name(command), wait=timeout)
         elif kind and len(vms) == 1:
             *_, vm = labels  # the guest's UUID, if the name has one
             jobs = begin_async_jobs(
@@ -164,18 +164,18 @@ def run(
                 orphaning=[vm] if orphans else [],
                 api=api,
                 wait=wait,
-                limits=places,
+                limits=permits,
             )
             lease, leases = jobs[vm], Leases(dict(jobs))
             if migrates:
                 _record_source(client, lease, _program_name(command))
         else:
             requests = dict.fromkeys(labels, _job_type(job, agent, kind))
-            leases = client.begin_many(requests, api=api, labels=labels, wait=wait, limits=places)
+            leases = client.begin_many(requests, api=api, labels=labels, wait=wait, limits=permits)
 
         def finish(code: int) -> None:
             if orphans:
-                _end_or_detach(lease, code, explicit=on_owner_loss is not None, places=places)
+                _end_or_detach(lease, code, explicit=on_owner_loss is not None, permits=permits)
             if not leases.ended:
                 leases.end()
 
@@ -215,7 +215,7 @@ def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
         raise
 
 
-def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, places: Places) -> None:
+def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, permits: Permits) -> None:
     """End an orphaning job, or detach it if its work may continue.
 
     ``explicit`` is whether the user gave ``--on-owner-loss orphan``.
@@ -235,7 +235,7 @@ def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, places: P
         return
     lease.detach()
     sync = "distjob libvirt sync or " if source_known else ""
-    taken = f" Its places in {', '.join(map(repr, places))} stay taken." if places else ""
+    taken = f" Its permits in {', '.join(map(repr, permits))} stay taken." if permits else ""
     print_message(
         f"VM {lease.vm!r}: {lease.job} stays without an owner, because its work may continue."
         f"{taken} When it is over, run {sync}distjob discard"
@@ -243,17 +243,17 @@ def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, places: P
 
 
 def _check_job_options(
-    vms: tuple[str, ...], job: str | None, agent: str | None, kind: str | None, *, has_places: bool
+    vms: tuple[str, ...], job: str | None, agent: str | None, kind: str | None, *, has_permits: bool
 ) -> None:
-    """Require VMs with a job type, or else places."""
+    """Require VMs with a job type, or else permits."""
     if kind and (job or agent):
         raise click.UsageError("--async cannot be combined with --job or --agent")
     if vms and not (kind or job or agent):
-        advice = f", or remove the VM {vms[0]!r} to hold only resources" if has_places else ""
+        advice = f", or remove the VM {vms[0]!r} to hold only resources" if has_permits else ""
         raise click.UsageError(f"no job type given: use --job, --agent or --async{advice}")
     if not vms and (kind or job or agent):
         raise click.UsageError("Missing argument 'VM...': --job, --agent and --async need a VM")
-    if not (vms or has_places):
+    if not (vms or has_permits):
         raise click.UsageError("give a VM and a job type, or --limit, --shared or --exclusive")
 
 

@@ -32,7 +32,7 @@ _JOB_VARIABLES = re.compile(
     r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)"
 )
 """Variables that an enclosing ``run`` or ``adopt`` sets for its own job. They are not inherited."""
-_PLACE_VARIABLES = re.compile(r"DISTJOB_RESOURCE(_TOKEN|_FENCE)?")
+_PERMIT_VARIABLES = re.compile(r"DISTJOB_RESOURCE(_TOKEN|_FENCE)?")
 _EXEC_EXIT_CODES = {errno.ENOENT: 127, errno.ENOTDIR: 127}
 """As in shells: 127 if the program is not found. Any other failure of exec gives 126."""
 
@@ -129,23 +129,23 @@ def run_under_lease(
 
 
 def _environment(leases: Sequence[Lease]) -> dict[str, str]:
-    """Return this process's environment plus the variables that describe the jobs or the place.
+    """Return this process's environment plus the variables that describe the jobs or the permit.
 
     Without a VM, the command keeps the variables of an enclosing ``run``, whose job is still held.
     """
-    places = [lease for lease in leases if isinstance(lease, ResourceLease)]
-    replaced = _PLACE_VARIABLES if places else _JOB_VARIABLES
+    permits = [lease for lease in leases if isinstance(lease, ResourceLease)]
+    replaced = _PERMIT_VARIABLES if permits else _JOB_VARIABLES
     inherited = {name: text for name, text in os.environ.items() if not replaced.fullmatch(name)}
     restore_locale(inherited)
-    return inherited | (_place_variables(places) if places else _job_variables(leases))
+    return inherited | (_permit_variables(permits) if permits else _job_variables(leases))
 
 
-def _place_variables(places: Sequence[ResourceLease]) -> dict[str, str]:
-    """Return the variables that describe a single place. Several places have none."""
-    place, *others = places
-    variables = {"DISTJOB_RESOURCE": place.name, "DISTJOB_RESOURCE_TOKEN": str(place.token)}
-    if not place.shared:
-        variables["DISTJOB_RESOURCE_FENCE"] = str(place.fence)
+def _permit_variables(permits: Sequence[ResourceLease]) -> dict[str, str]:
+    """Return the variables that describe a single permit. Several permits have none."""
+    permit, *others = permits
+    variables = {"DISTJOB_RESOURCE": permit.name, "DISTJOB_RESOURCE_TOKEN": str(permit.token)}
+    if not permit.shared:
+        variables["DISTJOB_RESOURCE_FENCE"] = str(permit.fence)
     return {} if others else variables
 
 

@@ -108,7 +108,7 @@ function evict(vm) {
   );
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const [title, risk] = isResource(vm)
-    ? ["Evict from resource", "It may still be using the resource when the next waiter gets its place."]
+    ? ["Evict from resource", "It may still be using the resource when the next waiter gets its permit."]
     : ["Evict jobs on", "It may still be changing the VM, and only a guard at the resource can refuse it."];
   const text = `Stop the holder first if you can. ${risk}`;
   showDialog(`${title} ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {

@@ -56,7 +56,7 @@ function vmName(vm) {
 
 function resourceName(resource) {
   const { holders, limit, exclusive, unreadable } = resource;
-  const use = exclusive ? "held exclusively" : limit === null ? `${plural(holders.length, "holder")}, no limit` : `${holders.length} of ${plural(limit, "place")} taken`;
+  const use = exclusive ? "held exclusively" : limit === null ? `${plural(holders.length, "holder")}, no limit` : `${holders.length} of ${plural(limit, "permit")} taken`;
   return [element("h2", {}, resource.resource), " ", element("span", { class: "kind" }, "resource"), badge(resource), !unreadable && element("p", { class: "use" }, use)];
 }
 
@@ -151,7 +151,7 @@ function waiter(vm, job) {
     .map((ticket) => vm.holders.find((other) => other.ticket === ticket))
     .filter(Boolean)
     .map((other) => `${other.job} of ${other.controller}`);
-  const blockers = isResource(vm) && names.length ? (job.shared ? "a place" : plural(names.length, "holder")) : names.join(" and ");
+  const blockers = isResource(vm) && names.length ? (job.shared ? "a permit" : plural(names.length, "holder")) : names.join(" and ");
   return element(
     "li",
     { class: job.alive ? "job" : "job ownerless" },

@@ -57,7 +57,7 @@ class LimitsCampaign(Campaign):
         return fallback
 
     def _recover_and_stop(self) -> list[str]:
-        """Get past the busy workers, stop them, and return the problems, such as leaked places."""
+        """Get past the busy workers, stop them, and return the problems, such as leaked permits."""
         self.target.heal()
         journal = Journal(self.folder / f"{PATIENT}.jsonl")
         user = User(PATIENT, random.Random(self.seed), {})

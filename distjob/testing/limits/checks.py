@@ -1,18 +1,18 @@
 """The invariants of resources, checked against the calls that users made and their results.
 
-    limit           more users had a place than the smallest of their limits allows
+    limit           more users had a permit than the smallest of their limits allows
     writer alone    an exclusive holder overlapped another holder
-    place kept      a status lacks the place of a valid lease, or of a job without an owner
+    permit kept     a status lacks the permit of a valid lease, or of a job without an owner
     token order     a token was granted twice, or is smaller than an earlier one
     queue order     a request was granted while an older one stayed in the queue
     served          a patient request timed out, or a request timed out early
     expected error  a call raised an error that it must not raise
 
-The model is one interval for each request and resource. A request has its places from the moment at
-which it returns until the last moment at which it is known to be active. That moment is the start
-of a successful check, end, detach, adoption or discard, or of a status that shows its job without
-an owner. An adopter continues the interval of the first owner. A holder learns of an eviction with
-a delay, so the interval ends when an eviction starts.
+The model is one interval for each request and resource. A request has its permits from the moment
+at which it returns until the last moment at which it is known to be active. That moment is the
+start of a successful check, end, detach, adoption or discard, or of a status that shows its job
+without an owner. An adopter continues the interval of the first owner. A holder learns of an
+eviction with a delay, so the interval ends when an eviction starts.
 
 The limit is checked at every instant, not only at grants. This is valid although controllers
 disagree: of any set of simultaneous holders, the last one was granted in the presence of the rest.
@@ -48,8 +48,8 @@ class Violation(NamedTuple):
     message: str
 
 
-class Place(NamedTuple):
-    """An interval in which a request certainly had a place in a resource."""
+class Permit(NamedTuple):
+    """An interval in which a request certainly had a permit in a resource."""
 
     start: float
     end: float
@@ -72,7 +72,7 @@ def live_tickets(status: Entry) -> list[Entry]:
 class Observations:
     """The calls of a run. Each has the time ``at``, and a ``result`` with its own ``at``.
 
-    ``wiped_at`` has the times at which the store lost its data, which takes all places away.
+    ``wiped_at`` has the times at which the store lost its data, which takes all permits away.
     """
 
     def __init__(self, calls: Sequence[Entry], wiped_at: Sequence[float] = ()) -> None:
@@ -85,17 +85,17 @@ class Observations:
             if call["what"] == "adopt":
                 self.origins[call["name"]] = self.origins[call["of"]]
         self.evicted = {self.origins[c["of"]] for c in self.calls if c["what"].startswith("evict")}
-        """The requests whose job, place or position in a queue a user has tried to evict."""
+        """The requests whose job, permit or position in a queue a user has tried to evict."""
         self.stats = Counter[str]()
         """Counts that show how much the checks had to work with. `violations` fills them in."""
 
     def violations(self) -> Iterator[Violation]:
         """Yield all violations of the invariants."""
-        for resource, places in self._places().items():
+        for resource, permits in self._permits().items():
             looks = [call for call in self.succeeded("resource") if call["vm"] == resource]
-            yield from self._check_limits(resource, places)
-            yield from self._check_statuses(resource, places, looks)
-            yield from self._check_tokens(resource, places)
+            yield from self._check_limits(resource, permits)
+            yield from self._check_statuses(resource, permits, looks)
+            yield from self._check_tokens(resource, permits)
             yield from self._check_queue(resource, looks)
         yield from self._check_errors()
 
@@ -103,8 +103,8 @@ class Observations:
         """Yield the calls of these kinds that raised no error."""
         return (c for c in self.calls if c["what"] in kinds and "error" not in c["result"])
 
-    def _places(self) -> dict[str, list[Place]]:
-        """Return the places of each resource, ordered by their start."""
+    def _permits(self) -> dict[str, list[Permit]]:
+        """Return the permits of each resource, ordered by their start."""
         starts = {call["name"]: call["result"]["at"] for call in self.succeeded("request")}
         ends: dict[str, float] = {}
         orphans = set[str]()
@@ -125,7 +125,7 @@ class Observations:
             if call["what"] in ("evict", "evict_resource"):
                 for resource in LIMITS if call["what"] == "evict" else [call["vm"]]:
                     evictions.setdefault((self.origins[call["of"]], resource), call["at"])
-        places: dict[str, list[Place]] = {resource: [] for resource in LIMITS}
+        permits: dict[str, list[Permit]] = {resource: [] for resource in LIMITS}
         for name, start in starts.items():
             request = self.requests[name]
             wiped = min((at for at in self._wiped_at if at > request["at"]), default=inf)
@@ -134,15 +134,17 @@ class Observations:
                 own = 1 if limit == "exclusive" else limit if isinstance(limit, int) else inf
                 smallest = min(own, request["settings"].get(resource, inf))
                 if start < end:
-                    places[resource].append(Place(start, end, name, smallest, limit == "exclusive"))
-        return {resource: sorted(found) for resource, found in places.items()}
+                    permits[resource].append(
+                        Permit(start, end, name, smallest, limit == "exclusive")
+                    )
+        return {resource: sorted(found) for resource, found in permits.items()}
 
-    def _check_limits(self, resource: str, places: Sequence[Place]) -> Iterator[Violation]:
-        held: list[Place] = []
-        for place in places:
-            held = [*(other for other in held if other.end > place.start), place]
+    def _check_limits(self, resource: str, permits: Sequence[Permit]) -> Iterator[Violation]:
+        held: list[Permit] = []
+        for permit in permits:
+            held = [*(other for other in held if other.end > permit.start), permit]
             smallest = min(other.limit for other in held)
-            self.stats["places"] += 1
+            self.stats["permits"] += 1
             self.stats["limit reached"] += len(held) == smallest > 1
             self.stats["limits differ"] += any(other.limit > smallest for other in held)
             if len(held) > smallest:
@@ -150,22 +152,22 @@ class Observations:
                 yield Violation(invariant, f"{resource} was held by {', '.join(map(str, held))}")
 
     def _check_statuses(
-        self, resource: str, places: Sequence[Place], looks: Sequence[Entry]
+        self, resource: str, permits: Sequence[Permit], looks: Sequence[Entry]
     ) -> Iterator[Violation]:
         times = [look["at"] for look in looks]
-        for place in places:
-            for look in looks[bisect_right(times, place.start) : bisect_left(times, place.end)]:
+        for permit in permits:
+            for look in looks[bisect_right(times, permit.start) : bisect_left(times, permit.end)]:
                 holders = look["result"]["holders"]
-                if look["result"]["at"] >= place.end:
+                if look["result"]["at"] >= permit.end:
                     continue
-                found = [job for job in holders if self.origins[job["api"]] == place.name]
-                self.stats["place seen without owner"] += any(job["left"] for job in found)
+                found = [job for job in holders if self.origins[job["api"]] == permit.name]
+                self.stats["permit seen without owner"] += any(job["left"] for job in found)
                 if not found:
                     seen = f"at {look['at']:.3f}, {resource} had the holders {holders}"
-                    yield Violation("place kept", f"{seen}, but not {place}")
+                    yield Violation("permit kept", f"{seen}, but not {permit}")
 
-    def _check_tokens(self, resource: str, places: Sequence[Place]) -> Iterator[Violation]:
-        """Check the tokens of `acquire`. Users do not see those of the places of a job."""
+    def _check_tokens(self, resource: str, permits: Sequence[Permit]) -> Iterator[Violation]:
+        """Check the tokens of `acquire`. Users do not see those of the permits of a job."""
         calls = [
             c for c in self.succeeded("request") if (c["how"], c["vm"]) == ("acquire", resource)
         ]
@@ -178,12 +180,12 @@ class Observations:
         floors = {call["name"]: highest[bisect_left(returned, call["at"])] for call in calls}
         # Shared holders may learn of their grants in any order, but not across an exclusive one.
         last = last_exclusive = 0
-        for place in sorted((p for p in places if p.name in tokens), key=attrgetter("start")):
-            floors[place.name] = max(
-                floors[place.name], last if place.exclusive else last_exclusive
+        for permit in sorted((p for p in permits if p.name in tokens), key=attrgetter("start")):
+            floors[permit.name] = max(
+                floors[permit.name], last if permit.exclusive else last_exclusive
             )
-            last = max(last, tokens[place.name])
-            last_exclusive = last if place.exclusive else last_exclusive
+            last = max(last, tokens[permit.name])
+            last_exclusive = last if permit.exclusive else last_exclusive
         for name, floor in floors.items():
             if tokens[name] <= floor:
                 message = f"{resource} granted {name} the token {tokens[name]} after {floor}"

@@ -97,7 +97,7 @@ class LimitsSimulation(Simulation):
         self.run_until(max(settled_at, self.now + self.ttl + 4.0))
         self._check_idle()
 
-        # The places of dead controllers must be gone after a sweep, or after the next request.
+        # The permits of dead controllers must be gone after a sweep, or after the next request.
         for machine in self.machines:
             if machine.up and machine is not helper:
                 workload.close_client(self, machine)

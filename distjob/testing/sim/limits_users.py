@@ -163,9 +163,9 @@ class Thread:
                 )
             else:
                 jobs = [(self, part.with_on_granted(attach(part.name))) for part in _jobs(call)]
-                places = resources.permit_items(call["limits"], call["settings"], api)
+                permits = resources.permit_items(call["limits"], call["settings"], api)
                 plan = begin_limited(
-                    [(self, part) for part in places],
+                    [(self, part) for part in permits],
                     jobs,
                     state.clock.monotonic(),
                     call["wait"],

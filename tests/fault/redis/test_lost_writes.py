@@ -150,7 +150,7 @@ def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, r
     assert second.status("vm").idle
 
 
-def test_a_lost_place_is_not_given_again_while_its_lease_is_valid(client, server, replica):
+def test_a_lost_permit_is_not_given_again_while_its_lease_is_valid(client, server, replica):
     first = client(server.url)
     replica.link.stall()
     lease = keep(first.acquire("pool", limit=1))
@@ -172,7 +172,7 @@ def test_log_of_a_refused_grant_shows_no_store_key(client, server, replica, capl
 
 
 @pytest.mark.long
-def test_readers_get_their_places_when_the_pause_ends(client, server):
+def test_readers_get_their_permits_when_the_pause_ends(client, server):
     writer, *readers = (client(server.url, ttl=SHORT_TTL) for _ in range(3))
     lease = writer.acquire("pool")
 
@@ -187,7 +187,7 @@ def test_readers_get_their_places_when_the_pause_ends(client, server):
         lease.end()
         results = [future.result(WAIT_TIMEOUT) for future in waiting]
     assert all(granted_at >= began + SHORT_TTL for _, granted_at in results)
-    assert len({place.token for place, _ in results}) == 2
+    assert len({permit.token for permit, _ in results}) == 2
 
 
 def test_the_pause_can_be_turned_off(client, server, replica):

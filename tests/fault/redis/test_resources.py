@@ -1,4 +1,4 @@
-"""Places in a resource when the network loses the commit that takes or releases one."""
+"""Permits in a resource when the network loses the commit that takes or releases one."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from distjob_redis import RedisSettings
 from support.backends.redis import open_blocking_store
 
 TTL = 600.0
-PLACES = b'"places"'
+PERMITS = b'"places"'
 """These bytes identify a request that commits a resource with a holder."""
 
 
 @pytest.mark.parametrize("fault", ["drop_next_request", "drop_next_reply"])
-def test_a_place_is_taken_and_released_once_although_a_message_is_lost(
+def test_a_permit_is_taken_and_released_once_although_a_message_is_lost(
     redis_server, fresh_namespace, fault
 ) -> None:
     with Proxy((redis_server.host, redis_server.port)) as proxy:
@@ -26,11 +26,11 @@ def test_a_place_is_taken_and_released_once_although_a_message_is_lost(
             def tokens() -> list[int]:
                 assert proxy.dropped.is_set()
                 proxy.dropped.clear()
-                return [place.token for place in jobs.resource("pool").holders]
+                return [permit.token for permit in jobs.resource("pool").holders]
 
-            getattr(proxy, fault)(PLACES)
+            getattr(proxy, fault)(PERMITS)
             lease = jobs.acquire("pool", limit=3)
             assert tokens() == [other.token, lease.token]
-            getattr(proxy, fault)(PLACES)
+            getattr(proxy, fault)(PERMITS)
             lease.end()
             assert tokens() == [other.token]

@@ -19,7 +19,7 @@ def limit_off_by_one(patch: Mutation) -> None:
     """Admit one holder more than the limit. Exclusive requests still work."""
 
     def has_room(self, ticket):
-        terms = map(terms_of, (ticket, *(place.ticket for place in self.permits)))
+        terms = map(terms_of, (ticket, *(permit.ticket for permit in self.permits)))
         return all(len(self.permits) < each.capacity + each.shared for each in terms)
 
     patch.setattr(ResourceRecord, "has_room", has_room)
@@ -29,7 +29,7 @@ def limits_of_holders_ignored(patch: Mutation) -> None:
     """Apply only the limit of the request, unless the resource is held exclusively."""
 
     def has_room(self, ticket):
-        shared = all(terms_of(place.ticket).shared for place in self.permits)
+        shared = all(terms_of(permit.ticket).shared for permit in self.permits)
         return shared and len(self.permits) < terms_of(ticket).capacity
 
     patch.setattr(ResourceRecord, "has_room", has_room)
@@ -56,7 +56,7 @@ def tokens_repeat(patch: Mutation) -> None:
     patch.setattr(ResourceRecord, "at", lambda self, version: original(self, version // 8 + 1))
 
 
-def ownerless_jobs_lose_places(patch: Mutation) -> None:
+def ownerless_jobs_lose_permits(patch: Mutation) -> None:
     """Treat a job without an owner as gone when looking for permits that have no job."""
 
     def find_owned_job(*args):
@@ -66,8 +66,8 @@ def ownerless_jobs_lose_places(patch: Mutation) -> None:
     patch.replace(find_job, find_owned_job)
 
 
-def places_end_with_session(patch: Mutation) -> None:
-    """Remove the places of an expired session, although its job stays as an orphan."""
+def permits_end_with_session(patch: Mutation) -> None:
+    """Remove the permits of an expired session, although its job stays as an orphan."""
     original = ResourceRecord.evict
 
     def evict(self, ended, *, wall):
@@ -78,7 +78,7 @@ def places_end_with_session(patch: Mutation) -> None:
     patch.setattr(ResourceRecord, "evict", evict)
 
 
-def places_of_sync_jobs_kept(patch: Mutation) -> None:
+def permits_of_sync_jobs_kept(patch: Mutation) -> None:
     """Keep the permit of a sync job in a resource without a limit until the client closes."""
     original = PermitSet.release_all
 
@@ -90,7 +90,7 @@ def places_of_sync_jobs_kept(patch: Mutation) -> None:
     patch.setattr(PermitSet, "release_all", release_all)
 
 
-def places_of_discarded_jobs_kept(patch: Mutation) -> None:
+def permits_of_discarded_jobs_kept(patch: Mutation) -> None:
     """Never remove a permit whose job is gone."""
 
     def find_none(*args):
@@ -99,8 +99,8 @@ def places_of_discarded_jobs_kept(patch: Mutation) -> None:
     patch.replace(find_stale, find_none)
 
 
-def places_kept_while_waiting(patch: Mutation) -> None:
-    """Keep all places while waiting for another one, in any order, which can deadlock."""
+def permits_kept_while_waiting(patch: Mutation) -> None:
+    """Keep all permits while waiting for another one, in any order, which can deadlock."""
 
     def may_keep_permits(self, item):
         yield from ()

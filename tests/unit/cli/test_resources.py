@@ -32,7 +32,7 @@ def settings(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def busy(client: Client) -> Iterator[Client]:
-    """Provide a client with a job on "vm", both places of "builds", and a waiter for those."""
+    """Provide a client with a job on "vm", both permits of "builds", and a waiter for those."""
     with (
         ThreadPoolExecutor(1) as pool,
         client.begin("vm", "modify"),
@@ -55,12 +55,12 @@ def output(*args: str) -> list[list[str]]:
 @pytest.mark.parametrize("command", ["status", "ls"])
 def test_resources_follow_the_vms(busy: Client, command: str) -> None:
     job = [["vm", "holds", "sync", "modify"]]
-    places = [["builds", state, "resource", "shared"] for state in ("holds", "holds", "waits")]
+    permits = [["builds", state, "resource", "shared"] for state in ("holds", "holds", "waits")]
     for args, expected in [
-        ((), job + places),
+        ((), job + permits),
         (("vm",), job),
-        (("builds",), places),
-        (("--resources",), places),
+        (("builds",), permits),
+        (("--resources",), permits),
         (("--resource", "vm"), []),
     ]:
         assert [line[:4] for line in output(command, *args)] == expected, args
@@ -114,7 +114,7 @@ def test_unreadable_resource_is_shown_with_exit_code_65(config: Path, client: Cl
         assert result.stdout.startswith("broken\tunreadable\tresource\t")
 
 
-def test_evict_removes_one_place_and_leaves_the_vm_of_the_same_name(client: Client) -> None:
+def test_evict_removes_one_permit_and_leaves_the_vm_of_the_same_name(client: Client) -> None:
     first, second = (client.acquire("x", shared=True) for _ in range(2))
     with second, client.begin("x", "modify"):
         ticket = client.resource("x").holders[0].ticket
@@ -142,7 +142,7 @@ def test_evict_explains_a_mistake_and_removes_nothing(
     assert (result.exit_code, message in result.stderr) == (code, True)
 
 
-def test_sweep_reports_the_place_of_a_dead_controller(config: Path, client: Client) -> None:
+def test_sweep_reports_the_permit_of_a_dead_controller(config: Path, client: Client) -> None:
     script = (
         "import distjob, os, sys; jobs = distjob.connect(sys.argv[1]);"
         " lease = jobs.acquire('builds', limit=2, api='make'); os.kill(os.getpid(), 9)"

@@ -203,7 +203,7 @@ def test_a_hold_limit_loses_a_job_or_detaches_it(server) -> None:
 
 
 @pytest.mark.parametrize(("policy", "outcome"), [("release", "lost"), ("orphan", "detached")])
-def test_a_job_whose_place_is_evicted_is_not_itself_evicted(server, policy, outcome) -> None:
+def test_a_job_whose_permit_is_evicted_is_not_itself_evicted(server, policy, outcome) -> None:
     with Client(MemoryStore(server), history=True) as jobs:
         job = jobs.begin_async("vm", "backup", on_owner_loss=policy, limits={"out": 1})
         jobs.evict_resource("out", [jobs.resource("out").holders[0].ticket])

@@ -137,7 +137,7 @@ def test_longest_held_seconds_is_the_age_of_the_oldest_job(
     assert samples("longest_held_seconds", type="modify") == 0
 
 
-def test_places_are_counted_by_mode_and_not_by_name(samples: Samples) -> None:
+def test_permits_are_counted_by_mode_and_not_by_name(samples: Samples) -> None:
     with (
         Client(MemoryStore(MemoryServer()), hooks=[samples.metrics]) as jobs,
         jobs.acquire("host-a/builds", limit=2),

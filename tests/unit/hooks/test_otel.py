@@ -135,7 +135,7 @@ def test_import_without_opentelemetry_names_the_extra() -> None:
     assert 'pip install "distjob-vm[otel]"' in result.stderr
 
 
-def test_span_of_a_place_names_the_resource_and_no_vm(
+def test_span_of_a_permit_names_the_resource_and_no_vm(
     client: Client, exporter: InMemorySpanExporter
 ) -> None:
     client.acquire("builds", limit=2).end()

@@ -22,7 +22,7 @@ def controller(request: pytest.FixtureRequest, env: LibvirtEnv) -> Iterator[Cont
         yield controller
 
 
-def test_call_is_made_only_with_a_place(
+def test_call_is_made_only_with_a_permit(
     env: LibvirtEnv, controller: Controller, tmp_path: Path
 ) -> None:
     dom, file = controller.domains.domain(env.raw), tmp_path / "image"
@@ -42,14 +42,14 @@ def test_call_is_made_only_with_a_place(
     assert (env.conn.numOfDomains(), env.jobs.resources()) == (2, [])
 
 
-def test_places_of_a_block_pass_to_its_adopter(env: LibvirtEnv, controller: Controller) -> None:
+def test_permits_of_a_block_pass_to_its_adopter(env: LibvirtEnv, controller: Controller) -> None:
     dom = controller.domains.domain(env.raw)
     with controller.block(dom.job("maintenance", limits=LIMITS)) as held:
         controller.do(dom.suspend())
         controller.do(held.lease.detach())
     with env.dom.adopt("maintenance"):
-        [place] = env.jobs.resource("host/work").holders
-        assert (place.vms, place.left) == ((env.vm,), None)
+        [permit] = env.jobs.resource("host/work").holders
+        assert (permit.vms, permit.left) == ((env.vm,), None)
     assert env.jobs.resources() == []
 
 

@@ -1,6 +1,6 @@
 """Tests of ``limits=`` that need no real store: arguments, fairness, shards and failures.
 
-A *place* is a holder's share of a resource. tests/contract/test_limited_jobs.py has the basics.
+A *permit* is a holder's share of a resource. tests/contract/test_limited_jobs.py has the basics.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def test_request_for_two_saturated_resources_does_not_starve(jobs: Client, pool:
 def keeps(jobs: Client, name: str) -> bool:
     """Return whether the request "both" holds ``name`` while it waits for another resource."""
     waits = any(w.api == "both" for r in jobs.resources() if r.name != name for w in r.waiters)
-    return waits and [place.api for place in jobs.resource(name).holders] == ["both"]
+    return waits and [permit.api for permit in jobs.resource(name).holders] == ["both"]
 
 
 def test_request_rejoins_a_queue_ahead_of_later_requests(jobs: Client, pool: Any) -> None:
@@ -184,7 +184,7 @@ def test_cancel_works_after_the_short_wait_for_the_vm() -> None:
         until(lambda: not jobs.resources() and not jobs.list())
 
 
-def test_cancelled_task_gives_back_its_places_on_another_shard(shards: Shards) -> None:
+def test_cancelled_task_gives_back_its_permits_on_another_shard(shards: Shards) -> None:
     vm, name = shards.vm(0), shards.vm(1)
 
     async def main() -> None:
@@ -205,7 +205,7 @@ def test_cancelled_task_gives_back_its_places_on_another_shard(shards: Shards) -
 
 
 @pytest.mark.parametrize("used", [False, True])
-def test_places_follow_a_garbage_collected_lease(jobs: Client, used: bool) -> None:
+def test_permits_follow_a_garbage_collected_lease(jobs: Client, used: bool) -> None:
     """Such a job is detached if it was used, and otherwise ended."""
     job = jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1})
     if used:
@@ -214,11 +214,11 @@ def test_places_follow_a_garbage_collected_lease(jobs: Client, used: bool) -> No
         del job
         gc.collect()
     expected = ["detached"] if used else []
-    until(lambda: [place.left for place in jobs.resource("a").holders] == expected)
+    until(lambda: [permit.left for permit in jobs.resource("a").holders] == expected)
     assert len(jobs.orphans()) == used
 
 
-def test_orphan_at_its_hold_limit_keeps_its_places() -> None:
+def test_orphan_at_its_hold_limit_keeps_its_permits() -> None:
     with Client(MemoryStore(MemoryServer()), ttl=5) as jobs:
         job = jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1}, hold=0.1)
         until(lambda: jobs.resource("a").holders[0].left)
@@ -258,7 +258,7 @@ def test_loss_of_either_session_loses_the_lease(shards: Shards, policy: str, fai
 
 @pytest.mark.parametrize("policy", ["release", "orphan"])
 @pytest.mark.parametrize("first", [0, 1], ids=["vm closes first", "resource closes first"])
-def test_close_frees_the_places_unless_the_job_stays(
+def test_close_frees_the_permits_unless_the_job_stays(
     shards: Shards, policy: str, first: int
 ) -> None:
     vm, name = shards.vm(first), shards.vm(1 - first)
@@ -269,7 +269,7 @@ def test_close_frees_the_places_unless_the_job_stays(
         assert len(jobs.resources()) == len(jobs.orphans()) == (policy == "orphan")
 
 
-def test_first_waiter_frees_the_place_of_a_dead_owner_without_a_poll(pool: Any) -> None:
+def test_first_waiter_frees_the_permit_of_a_dead_owner_without_a_poll(pool: Any) -> None:
     server, ttl = MemoryServer(), 10 * EVENT_TIMEOUT
     with Client(MemoryStore(server), ttl=ttl) as dead, Client(MemoryStore(server), ttl=ttl) as jobs:
         job = dead.begin_async("vm", OUT, limits={"a": 1})
@@ -280,7 +280,7 @@ def test_first_waiter_frees_the_place_of_a_dead_owner_without_a_poll(pool: Any) 
             waiting.result().end()
 
 
-def test_place_stays_taken_while_the_shard_of_its_job_is_unreachable(
+def test_permit_stays_taken_while_the_shard_of_its_job_is_unreachable(
     shards: Shards, pool: Any
 ) -> None:
     vm, name = shards.vm(0), shards.vm(1)
@@ -290,7 +290,7 @@ def test_place_stays_taken_while_the_shard_of_its_job_is_unreachable(
         with pytest.raises(BackendUnavailable):
             first.adopt(vm, OUT)
         until(lambda: first.status(vm).long.left == "detached")
-        first.discard(vm)  # the place cannot be freed now
+        first.discard(vm)  # the permit cannot be freed now
         shards.dead = {0}
         with pytest.raises(JobTimeout):
             jobs.acquire(name, wait=0)
@@ -300,10 +300,10 @@ def test_place_stays_taken_while_the_shard_of_its_job_is_unreachable(
         waiting.result().end()
 
 
-def test_failure_to_bind_the_second_place_leaves_nothing(
+def test_failure_to_bind_the_second_permit_leaves_nothing(
     jobs: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store does not confirm the end of the job, so the places only lose their owner."""
+    """The store does not confirm the end of the job, so the permits only lose their owner."""
     commit, binds = jobs._store.commit, []
 
     def fail_after_one_bind(vm: str, expected: int, value: Any, *args: Any) -> Any:
@@ -321,7 +321,7 @@ def test_failure_to_bind_the_second_place_leaves_nothing(
     assert jobs.resources() == []
 
 
-def test_adoption_takes_only_the_place_of_its_own_vm(shards: Shards) -> None:
+def test_adoption_takes_only_the_permit_of_its_own_vm(shards: Shards) -> None:
     """The first sessions of two stores have the same id, and so have their first tickets."""
     vms = [shards.vm(0), shards.vm(1)]
     with sharded_client(shards.opens) as jobs:
@@ -339,7 +339,7 @@ def test_adoption_takes_only_the_place_of_its_own_vm(shards: Shards) -> None:
 # -- stores that can lose writes -------------------------------------------------------------------
 
 
-def test_places_are_replicated_before_the_job_can_outlive_its_owner() -> None:
+def test_permits_are_replicated_before_the_job_can_outlive_its_owner() -> None:
     replicated = []
 
     class Store(MemoryStore):

@@ -19,10 +19,10 @@ from support.state import vm_key
 from support.wait import until
 
 
-def test_request_starts_again_if_its_job_is_evicted_while_it_binds_the_places() -> None:
-    """The loss of the job releases the places in the background, before the request sees it.
+def test_request_starts_again_if_its_job_is_evicted_while_it_binds_the_permits() -> None:
+    """The loss of the job releases the permits in the background, before the request sees it.
 
-    The places are not bound to the job yet, so they must be removed and not left without an owner.
+    The permits are not bound to the job yet, so they must be removed and not left without an owner.
     """
     server, evicted = MemoryServer(), []
 
@@ -39,7 +39,7 @@ def test_request_starts_again_if_its_job_is_evicted_while_it_binds_the_places() 
         jobs.begin_async("vm", "backup", limits={"a": 1, "b": 1}, wait=EVENT_TIMEOUT) as lease,
     ):
         assert lease.token > evicted[0].token
-        assert [[place.vms for place in r.holders] for r in jobs.resources()] == [[("vm",)]] * 2
+        assert [[permit.vms for permit in r.holders] for r in jobs.resources()] == [[("vm",)]] * 2
 
 
 def after_commit(
@@ -87,10 +87,10 @@ def test_close_after_the_binding_leaves_no_orphan(
         other.acquire("a", wait=0).end()
 
 
-def test_job_that_is_lost_during_its_adoption_leaves_its_place_without_owner(
+def test_job_that_is_lost_during_its_adoption_leaves_its_permit_without_owner(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The job's places are released in the background before the place is adopted."""
+    """The job's permits are released in the background before the permit is adopted."""
     shards = Shards(2)
     vm, name = shards.vm(0), shards.vm(1)
     with sharded_client(shards.opens) as other, sharded_client(shards.opens, ttl=3.0) as jobs:
@@ -112,8 +112,8 @@ def test_job_that_is_lost_during_its_adoption_leaves_its_place_without_owner(
         until(lambda: other.resource(name).holders[0].left)
 
 
-def test_place_that_reappears_stays_taken_while_its_job_exists() -> None:
-    """The store loses the write that took the place from its owner, such as an adoption."""
+def test_permit_that_reappears_stays_taken_while_its_job_exists() -> None:
+    """The store loses the write that took the permit from its owner, such as an adoption."""
     server, key = MemoryServer(), RESOURCES.key_of("a")
     with (
         Client(MemoryStore(server), ttl=3.0) as jobs,
@@ -124,7 +124,7 @@ def test_place_that_reappears_stays_taken_while_its_job_exists() -> None:
         other.evict_resource("a", [other.resource("a").holders[0].ticket])
         until(lambda: other.orphans() and not job._held.dependency.running)
         store.commit(key, ABSENT, before.value, other._state.session.id, [job._held.session.id])
-        until(lambda: all(place.left for place in other.resource("a").holders))
+        until(lambda: all(permit.left for permit in other.resource("a").holders))
         assert other.resource("a").holders
 
 
@@ -137,7 +137,7 @@ def test_cancel_works_after_a_shard_has_failed_briefly() -> None:
             failures.append(event)
         elif isinstance(event, Waiting):
             cancel.set()
-        elif failures and getattr(event, "vm", "") == first:  # the request gives its place back
+        elif failures and getattr(event, "vm", "") == first:  # the request gives its permit back
             shards.dead = set()
 
     with sharded_client(shards.opens, hooks=[hook], ttl=60.0) as jobs, jobs.acquire(second):
@@ -154,7 +154,7 @@ def test_short_wait_for_the_vm_times_out_once() -> None:
         assert sum(isinstance(event, TimedOut) for event in events) == 1
 
 
-def test_places_are_released_if_a_job_is_evicted_after_it_was_lost_with_a_place() -> None:
+def test_permits_are_released_if_a_job_is_evicted_after_it_was_lost_with_a_permit() -> None:
     """The job stays in its record for a tenth of the TTL after the loss, and is evicted then."""
     server = MemoryServer()
     with (

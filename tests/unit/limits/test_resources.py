@@ -145,7 +145,7 @@ def test_an_ended_lease_names_its_resource(jobs: Client) -> None:
         lease.end()
 
 
-def test_the_hold_limit_loses_the_lease_and_frees_the_place(server, caplog) -> None:
+def test_the_hold_limit_loses_the_lease_and_frees_the_permit(server, caplog) -> None:
     with Client(MemoryStore(server), ttl=5.0) as jobs, caplog.at_level(logging.WARNING):
         lease = keep(jobs.acquire("pool", hold=0.1))
         jobs.acquire("pool", wait=TIMEOUT).end()
@@ -154,7 +154,7 @@ def test_the_hold_limit_loses_the_lease_and_frees_the_place(server, caplog) -> N
     assert "resource 'pool': the lease of exclusive is lost" in caplog.text
 
 
-def test_a_garbage_collected_lease_frees_its_place(jobs: Client) -> None:
+def test_a_garbage_collected_lease_frees_its_permit(jobs: Client) -> None:
     def forget() -> None:
         jobs.acquire("pool")
         gc.collect()
@@ -196,7 +196,7 @@ def test_a_cancelled_task_leaves_the_queue(server: MemoryServer) -> None:
 
 
 def queue_frozen_readers(server: MemoryServer, count: int) -> None:
-    """Add waiters whose client never sends the commits that would grant their places."""
+    """Add waiters whose client never sends the commits that would grant their permits."""
     store = MemoryStore(server)
     frozen, stored = store.open_session(LONG, "frozen"), store.read(KEY)
     record = RESOURCE.decode("pool", stored.version, stored.value)
@@ -210,7 +210,7 @@ def queue_frozen_readers(server: MemoryServer, count: int) -> None:
     store.close()
 
 
-def test_one_poll_grants_the_places_of_all_frozen_readers_ahead(server, pool) -> None:
+def test_one_poll_grants_the_permits_of_all_frozen_readers_ahead(server, pool) -> None:
     """With one grant for each poll, the wait would take 200 s."""
     with Client(MemoryStore(server), ttl=4.0) as jobs:
         with jobs.acquire("pool"):

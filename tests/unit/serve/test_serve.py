@@ -18,7 +18,7 @@ from distjob.cli.output.json_format import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
 from distjob.history.rules import History
-from distjob.limits.kind import PlaceStatus
+from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.protocol.status import unreadable_status
 from distjob.rules.jobs import Slot
@@ -261,7 +261,7 @@ def test_unreadable_vm_is_reported_with_the_reason() -> None:
 
 
 def resource(name: str, limit: int | None = 2, waiters: int = 0, **fields: Any) -> ResourceStatus:
-    holder = PlaceStatus(**msgspec.structs.asdict(job(**fields)), shared=True, limit=limit)
+    holder = PermitStatus(**msgspec.structs.asdict(job(**fields)), shared=True, limit=limit)
     queue = (msgspec.structs.replace(holder, slot=None, token=0, seconds=9),) * waiters
     return ResourceStatus(name=name, version=1, holders=(holder,), waiters=queue, limit=limit)
 

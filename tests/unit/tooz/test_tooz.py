@@ -124,7 +124,9 @@ def test_readers_hold_together_and_a_waiting_writer_blocks_only_new_readers(
     assert (jobs.list(), jobs.resources()) == ([], [])
 
 
-def test_each_thread_has_its_own_place_in_one_lock_object(start: Any, jobs: distjob.Client) -> None:
+def test_each_thread_has_its_own_permit_in_one_lock_object(
+    start: Any, jobs: distjob.Client
+) -> None:
     lock = start().get_lock(b"x")
     with ThreadPoolExecutor(1) as second:
         assert lock.acquire(shared=True)

@@ -1,4 +1,4 @@
-"""The options of ``distjob run`` that ask for places in resources, and a run without a VM."""
+"""The options of ``distjob run`` that ask for permits in resources, and a run without a VM."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from distjob.limits.rules import configured_limit
 log = logging.getLogger("distjob")
 
 F = TypeVar("F", bound=Callable[..., Any])
-Places: TypeAlias = Mapping[str, int | Literal["shared", "exclusive"]]
+Permits: TypeAlias = Mapping[str, int | Literal["shared", "exclusive"]]
 """The request for each resource, by name: a limit or a mode."""
 
 _HELP = {
-    "--limit": "Take one of N places in a resource. Without =N, the settings give the limit.",
+    "--limit": "Take one of N permits in a resource. Without =N, the settings give the limit.",
     "--shared": "Share a resource with other readers.",
     "--exclusive": "Take a resource alone.",
 }
 _NUMBER = re.compile(r"\s*[+-]?\d{1,9}\s*", re.ASCII)
 
 
-def place_options(command: F) -> F:
+def permit_options(command: F) -> F:
     """Add ``--limit``, ``--shared`` and ``--exclusive``, each of which can be repeated."""
     for name, text in reversed(_HELP.items()):
         metavar = "NAME[=N]" if name == "--limit" else "NAME"
@@ -43,9 +43,9 @@ def place_options(command: F) -> F:
     return command
 
 
-def parse_places(
+def parse_permits(
     settings: Settings, limit: Sequence[str], shared: Sequence[str], exclusive: Sequence[str]
-) -> Places:
+) -> Permits:
     """Return the requests that the values of the three options describe.
 
     Raises:
@@ -91,15 +91,15 @@ def _parse_name(option: str, name: str) -> str:
     return check_resource(name)
 
 
-def acquire_all(client: Client, places: Places, *, api: str, wait: float) -> Leases:
-    """Take all places within ``wait`` seconds, or none.
+def acquire_all(client: Client, permits: Permits, *, api: str, wait: float) -> Leases:
+    """Take all permits within ``wait`` seconds, or none.
 
     They are taken in the order of their names, so that two commands cannot deadlock.
     """
     deadline = clock.monotonic() + check_wait(wait)
     leases: dict[str, Lease] = {}
     try:
-        for name, request in sorted(places.items()):
+        for name, request in sorted(permits.items()):
             leases[name] = client.acquire(
                 name,
                 limit=request if isinstance(request, int) else None,
@@ -110,6 +110,6 @@ def acquire_all(client: Client, places: Places, *, api: str, wait: float) -> Lea
     except BaseException as error:
         Leases(leases)._drop()  # noqa: SLF001
         if leases and isinstance(error, DistjobError):
-            error.add_note(f"the places in {', '.join(map(repr, leases))} are given back")
+            error.add_note(f"the permits in {', '.join(map(repr, leases))} are given back")
         raise
     return Leases(leases)

@@ -1,4 +1,4 @@
-"""Tests of `distjob run` with places in resources, and of the history that it records."""
+"""Tests of `distjob run` with permits in resources, and of the history that it records."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def await_start(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.parametrize("job", [JOB, ("vm", "--async", "backup"), ()], ids=["sync", "async", "no"])
-def test_command_runs_with_all_places_and_releases_them(
+def test_command_runs_with_all_permits_and_releases_them(
     harness: RunHarness, job: tuple[str, ...]
 ) -> None:
-    places = ("--limit", "a=b=2", "--limit", "h/out", "--limit", "i/out=9")
-    places += ("--shared", "s", "--exclusive", "x")
-    run = start(harness, "run", *job, *places, "--", *WAIT_FOR_INPUT)
+    permits = ("--limit", "a=b=2", "--limit", "h/out", "--limit", "i/out=9")
+    permits += ("--shared", "s", "--exclusive", "x")
+    run = start(harness, "run", *job, *permits, "--", *WAIT_FOR_INPUT)
     await_start(run)
     with harness.client() as client:
         assert [(each.name, each.limit, each.exclusive) for each in client.resources()] == [
@@ -69,8 +69,8 @@ def test_full_resource_exits_with_75_and_nothing_stays_held(
     harness: RunHarness, job: tuple[str, ...], tmp_path: Path
 ) -> None:
     with harness.client() as client, client.acquire("b", limit=1, api="the first"):
-        places = ("--shared", "a", "--limit", "b=1", "--wait", "0")
-        run = start(harness, "run", *job, *places, "--", "touch", str(tmp_path / "ran"))
+        permits = ("--shared", "a", "--limit", "b=1", "--wait", "0")
+        run = start(harness, "run", *job, *permits, "--", "touch", str(tmp_path / "ran"))
         code, _, err = wait_for_exit(run)
         assert (client.list(), [each.name for each in client.resources()]) == ([], ["b"])
     assert (code, (tmp_path / "ran").exists()) == (75, False)
@@ -117,7 +117,7 @@ def test_first_word_of_the_command_is_never_taken_for_a_vm(harness: RunHarness) 
     assert wait_for_exit(run)[0] == 127
 
 
-def test_run_without_a_vm_describes_its_place_and_keeps_the_enclosing_job(
+def test_run_without_a_vm_describes_its_permit_and_keeps_the_enclosing_job(
     harness: RunHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DISTJOB_VM", "outer")
@@ -133,7 +133,7 @@ def test_run_without_a_vm_describes_its_place_and_keeps_the_enclosing_job(
 
 
 @pytest.mark.parametrize("job", [JOB, ()], ids=["job", "no job"])
-def test_evicted_place_stops_the_command(harness: RunHarness, job: tuple[str, ...]) -> None:
+def test_evicted_permit_stops_the_command(harness: RunHarness, job: tuple[str, ...]) -> None:
     run = start(harness, "run", *job, "--limit", "b=2", "--", "sh", "-c", "echo started; sleep 600")
     await_start(run)
     assert invoke("evict", "--resource", "b", "--all", "--yes").exit_code == 0
@@ -146,7 +146,7 @@ def test_evicted_place_stops_the_command(harness: RunHarness, job: tuple[str, ..
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-def test_command_is_gone_before_its_place_is_granted_again(
+def test_command_is_gone_before_its_permit_is_granted_again(
     harness: RunHarness, number: int
 ) -> None:
     command = harness.heartbeat_command(TIMEOUT, "ignore-sigterm")
@@ -160,7 +160,7 @@ def test_command_is_gone_before_its_place_is_granted_again(
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_leave_running_releases_the_place_when_the_command_exits(harness: RunHarness) -> None:
+def test_leave_running_releases_the_permit_when_the_command_exits(harness: RunHarness) -> None:
     script = "exec 3<&0; (read line <&3) & exit 0"
     run = start(harness, "run", "--limit", "b=1", "--leave-running", "--", "sh", "-c", script)
     assert run.wait(TIMEOUT) == 0
@@ -170,7 +170,7 @@ def test_leave_running_releases_the_place_when_the_command_exits(harness: RunHar
 
 @pytest.mark.parametrize("guest", [False, True], ids=["plain name", "guest's name"])
 @pytest.mark.parametrize("end", [("discard", "vm"), ("adopt", "vm", "backup", "--", "true")])
-def test_place_stays_taken_until_the_job_without_an_owner_ends(
+def test_permit_stays_taken_until_the_job_without_an_owner_ends(
     harness: RunHarness, end: tuple[str, ...], guest: bool
 ) -> None:
     with harness.client() as client:
@@ -178,16 +178,16 @@ def test_place_stays_taken_until_the_job_without_an_owner_ends(
             Host(client, "host-a").start(UUID, "vm")
         run = start(harness, "run", *ORPHANING, "--limit", "b=1", "--", "false")
         code, _, err = wait_for_exit(run)
-        assert (code, "Its places in 'b' stay taken" in err) == (1, True)
+        assert (code, "Its permits in 'b' stay taken" in err) == (1, True)
         assert wait_for_exit(start(harness, "adopt", "vm", "backup", "--", "false"))[0] == 1
-        assert [place.left for place in client.resource("b").holders] == ["detached"]
+        assert [permit.left for permit in client.resource("b").holders] == ["detached"]
         assert len(invoke("ls", "--orphans", "--no-header").stdout.splitlines()) == 1
         assert wait_for_exit(start(harness, *end))[0] == 0
         assert (client.list(), client.resources()) == ([], [])
 
 
 @pytest.mark.parametrize("guest", [False, True], ids=["plain name", "guest's name"])
-def test_adopted_command_is_stopped_if_its_place_is_evicted(
+def test_adopted_command_is_stopped_if_its_permit_is_evicted(
     harness: RunHarness, guest: bool
 ) -> None:
     with harness.client() as client:
