@@ -125,6 +125,8 @@ def test_every_way_to_end_a_job_grants_the_next_waiter(clients, a, b, pool, how)
     waiting.result().end()
     until(lambda: not b.resources())
     assert b.list() == []
+    if how == "evict":  # a lease that is dropped before it learns of its loss causes a warning
+        until(lambda: job.lost)
 
 
 def test_evicted_sync_job_gives_its_permits_back(a, b):

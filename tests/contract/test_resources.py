@@ -13,6 +13,7 @@ import pytest
 from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, RecordError
 from distjob._util.keys import RESOURCES
 from distjob.hooks import Begun, Ended, Evicted, JobEvent, Lost, TimedOut, Waiting
+from distjob.limits.kind import RESOURCE
 from distjob.limits.rules import Terms, encode_terms, request_permit
 from distjob.protocol.commit import CommitBuilder
 from distjob.rules.codec import decode, encode
@@ -64,9 +65,9 @@ def add_foreign_request(store, ttl=LONG, **terms):
         asked=0.0,
         more=encode_terms(Terms(**terms), {}),
     )
-    old = decode(KEY, stored.version, stored.value)
+    old = RESOURCE.decode("pool", stored.version, stored.value)
     _, new = request_permit(old, ticket, wall=0.0, wait=True)
-    store.commit(KEY, stored.version, encode(new), session, ())
+    store.commit(KEY, stored.version, RESOURCE.encode(new), session, ())
     return session
 
 
