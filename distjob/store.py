@@ -24,22 +24,14 @@ from __future__ import annotations
 
 from collections.abc import (
     AsyncIterator,
-    Callable,
     Collection,
-    Coroutine,
-    Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import msgspec
-
-if TYPE_CHECKING:
-    from distjob.backend.connection import StoreConnection
-    from distjob.backend.findings import Finding
-    from distjob.backend.migration import PendingMigration
 
 ABSENT = 0
 """The version of a VM that has no value.
@@ -410,84 +402,6 @@ class AsyncStore(Operations, Protocol):
         """Make `receive` return, like `Store.interrupt`. Call it from the event loop's thread."""
 
     async def close(self) -> None: ...
-
-
-async def _no_source(*_args: Any, **_kwargs: Any) -> StoreConnection:
-    raise TypeError("this Backend has no source")
-
-
-class Backend(msgspec.Struct, frozen=True):
-    """The description of a backend: its settings, and how to connect to its store.
-
-    An entry point in the group ``distjob.backends`` refers to an instance of this class. The name
-    of the entry point is also the name of the backend's section in the settings file.
-
-    The module that defines the instance must be importable without the client library, so that
-    settings can be validated and their schema printed where that library is not installed.
-    """
-
-    settings: type[msgspec.Struct]
-    """The keys, types and limits of the backend's section.
-
-    All keys are optional, unless the Struct's docstring says otherwise. Its ``__post_init__``
-    raises `distjob.backend.sections.InvalidSetting` for an invalid combination of values.
-    """
-    source: Callable[..., Coroutine[Any, Any, StoreConnection]] = _no_source
-    """Connects to the store: ``(settings, namespace, ttl, runtime, shard) -> StoreConnection``.
-
-    ``ttl`` is the session TTL in seconds, and ``runtime`` is the I/O runtime. The function imports
-    the client library, and checks the server's configuration and the settings that all controllers
-    in the namespace must agree on. It raises `StoreError` or `ConfigError`.
-    """
-    shards: Callable[[Any], int] = lambda _: 1
-    """Returns the number of shards: ``(settings) -> int``. Each shard has its own connection."""
-    extra: str = ""
-    """The extra with the client library, as in ``pip install distjob-vm[extra]``; empty if none."""
-    promises: Mapping[str, Guarantees] = {}
-    """The best possible guarantees for each topology, such as "single" or "cluster"."""
-    where: Callable[[Any], tuple[str, str]] | None = None
-    """Describes the store, without connecting: ``(settings) -> (location, reason for it)``."""
-    check: Callable[[Any, float], None] | None = None
-    """Validates the settings against the session TTL in seconds: ``(settings, ttl) -> None``.
-
-    It raises `distjob.backend.sections.InvalidSetting`, and has no side effects. It is called when
-    settings are loaded and before connecting. distjob itself checks the minimum TTL in
-    ``promises``.
-    """
-    urls: Mapping[str, Callable[[str], Mapping[str, Any]]] = {}
-    """A parser for each URL scheme, which converts a store URL to the backend's section.
-
-    A parser raises `distjob.backend.sections.InvalidSetting` for an invalid URL. One of the schemes
-    should be the backend's name.
-    """
-    examine: Callable[[Any], Iterable[Finding]] | None = None
-    """Checks the server of an open store for ``distjob doctor``: ``(store) -> findings``.
-
-    It must not leave any change behind.
-    """
-    identifies: bool = False
-    """Whether a namespace has an identity, which the setting ``store_id`` can pin.
-
-    If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``.
-    """
-    pending_migration: Callable[..., Coroutine[Any, Any, PendingMigration | None]] | None = None
-    """Reports what ``source`` would migrate, without changing anything.
-
-    It is called with ``(settings, namespace, runtime)``, and returns None if nothing needs
-    migration.
-    """
-    connect: Callable[[Any, str, float], Any] | None = None
-    """Deprecated, use ``source``. (settings, namespace, TTL) -> a blocking store."""
-    connect_async: Callable[[Any, str, float], Any] | None = None
-    """Deprecated, use ``source``. (settings, namespace, TTL) -> an awaitable asyncio store."""
-
-    def __post_init__(self) -> None:
-        if self.connect is not None:
-            from distjob._compat.backend import adapt_backend
-
-            adapt_backend(self)
-        elif self.source is _no_source:
-            raise TypeError("Missing required argument 'source'")
 
 
 if not TYPE_CHECKING:

@@ -101,7 +101,7 @@ def resolve_reference(
         "",
     ]
     scopes.append("distjob.rules.ticket")  # imported by distjob.errors for type checking only
-    scopes.append("distjob.backend.migration")  # imported by distjob.store for type checking only
+    scopes.append("distjob.backend")
     known = hasattr(builtins, target) or any(
         exists(f"{scope}.{target}".lstrip(".")) for scope in scopes
     )

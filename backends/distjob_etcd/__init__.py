@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from distjob.backend import Backend
 from distjob.backend.sections import (
     InvalidSetting,
     check_timeout,
@@ -22,7 +23,6 @@ from distjob.backend.sections import (
     lazy_import,
     url_parts,
 )
-from distjob.store import Backend
 from distjob_etcd.settings import CLUSTER, SINGLE, EtcdRecipe, EtcdSettings
 
 __all__ = ["EtcdRecipe", "EtcdSettings", "backend"]

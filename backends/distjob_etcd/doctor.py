@@ -1,4 +1,4 @@
-"""The checks of ``distjob doctor`` for etcd; see `distjob.store.Backend.examine`.
+"""The checks of ``distjob doctor`` for etcd; see `distjob.backend.Backend.examine`.
 
 They query every configured member and change nothing. They need a blocking store, whose coroutines
 `run_sync` runs synchronously.

@@ -1,6 +1,6 @@
 """Migration of a namespace from layout 1 (distjob 0.1.0).
 
-Layout 1 kept a VM's record (its jobs and waiters) at ``vm/<name>``. A controller (client process)
+Layout 1 kept a VM's record at ``vm/<name>``. A controller
 of 0.1.0 that is already connected can open a session at any time, and its commits compare only that
 key. So a migrated namespace keeps its records under ``record/``, and every VM that has a record
 also has a placeholder at the old key:

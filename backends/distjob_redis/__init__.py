@@ -15,8 +15,8 @@ primary's clock is not behind the old primary's by more than the duration of the
 
 from __future__ import annotations
 
+from distjob.backend import Backend
 from distjob.backend.sections import check_timeout, lazy_import
-from distjob.store import Backend
 from distjob_redis.settings import (
     GUARANTEES,
     ClusterSettings,

@@ -1,4 +1,4 @@
-"""The Redis checks of ``distjob doctor``; see `distjob.store.Backend.examine`.
+"""The Redis checks of ``distjob doctor``; see `distjob.backend.Backend.examine`.
 
 The checks query every server and sentinel as the store's own user, and change nothing. They need a
 blocking store, whose coroutines `run_sync` runs synchronously. Problems that already prevent

@@ -1,9 +1,9 @@
 """Detection of unsafe servers: clock steps, eviction policies and unprotected connections.
 
-A client holds its jobs through a *session*: a key with a TTL, which the client renews. Key expiry
-follows the server's wall clock. A step forward expires sessions while their clients still rely on
-them, and a step back delays the release of a dead client's jobs. A fail-over to a server with a
-different time has the same effect. Each renewal checks the clock and the eviction policy.
+A session is a key with a TTL, and key expiry follows the server's wall clock. A step forward
+expires sessions while their clients still rely on them, and a step back delays the release of a
+dead client's jobs. A fail-over to a server with a different time has the same effect. Each renewal
+checks the clock and the eviction policy.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from distjob.backend import Backend
 from distjob.backend.sections import InvalidSetting, lazy_import, url_parts
-from distjob.store import Backend
 from distjob_sqlite.paths import explain_path, resolve_path
 from distjob_sqlite.settings import FILE, SqliteSettings
 

@@ -40,7 +40,7 @@ async def open_connection(
     *,
     identity: Identity | None = None,
 ) -> SqliteStoreConnection:
-    """Connect to the file. This is the ``source`` function of `distjob.store.Backend`.
+    """Connect to the file. This is the ``source`` function of `distjob.backend.Backend`.
 
     It opens two connections, one for requests and one for the subscription. ``ttl`` limits how long
     they wait for other writers.

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from distjob.backend import Backend
 from distjob.backend.sections import InvalidSetting, check_timeout, lazy_import, url_parts
-from distjob.store import Backend
 from distjob_zookeeper.settings import PROMISES, ZookeeperRecipe, ZookeeperSettings
 
 __all__ = ["ZookeeperRecipe", "ZookeeperSettings", "backend"]

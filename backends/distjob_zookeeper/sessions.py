@@ -1,9 +1,8 @@
 """Opens, renews, settles and ends this client's sessions.
 
 A distjob session is three ephemeral nodes inside a longer ZooKeeper session; see
-`distjob_zookeeper.layout`. To *settle* a session is to make the servers reject its commits that are
-still in transit. A VM record's *version* is a zxid (ZooKeeper's transaction id) plus the *version
-base*, an offset that is stored in the namespace. These races are closed:
+`distjob_zookeeper.layout`. A VM record's *version* is a zxid (ZooKeeper's transaction id) plus the
+*version base*, an offset that is stored in the namespace. These races are closed:
 
 - *A renewal revives an ended session.* A renewal checks the session's node, whose name is never
   reused.

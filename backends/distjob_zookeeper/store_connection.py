@@ -66,7 +66,7 @@ async def connected(
 ) -> ZookeeperStoreConnection:
     """Connect to the servers, check them, and return their store connection.
 
-    See `distjob.store.Backend.source`. After an error, the connection is closed.
+    See `distjob.backend.Backend.source`. After an error, the connection is closed.
     """
     identity = identity or Identity(namespace, ttl)
     make_client, chroot = client_factory(settings, full_timeout(ttl), shortest_timeout(ttl))

@@ -1,8 +1,6 @@
 """The ZooKeeper watches that deliver wake-ups, session ends and heartbeats to one store.
 
-A wake-up tells a session that a VM's record has changed. A heartbeat is a node that is written at
-each renewal of a session. To *settle* a session is to make the servers reject its commits that are
-still in transit.
+A heartbeat is a node that is written at each renewal of a session.
 
 Each of this client's sessions has one watch on its wake-up node and one on its session node. When
 the wake-up node changes, one request reads it and sets the watch again. If its data version rose by

@@ -12,8 +12,9 @@ from msgspec.structs import force_setattr
 
 from distjob._compat import warn_deprecated
 from distjob._compat.store import AsyncStoreAdapter, StoreAdapter
+from distjob.backend import Backend
 from distjob.errors import ConfigError
-from distjob.store import AsyncStore, Backend, Store
+from distjob.store import AsyncStore, Store
 
 
 def adapt_backend(backend: Backend) -> None:

@@ -12,7 +12,6 @@ from typing import Any, Protocol, TypeVar
 
 from distjob._compat import warn_deprecated
 from distjob.backend import lifecycle, runtime, subscriptions, wrappers
-from distjob.testing import memory
 
 T = TypeVar("T")
 
@@ -35,11 +34,16 @@ _RENAMED = {
     "distjob.backend.tasks": {"TaskBell": "TaskWakeupEvent"},
     "distjob.backend.threads": {"ThreadBell": "ThreadWakeupEvent"},
     "distjob.backend.world": {"Bell": "WakeupEvent", "World": "Runtime", "now": "run_sync"},
-    "distjob.store": {"Finding": "distjob.backend.findings.Finding", "Verbs": "Operations"},
+    "distjob.store": {
+        "Backend": "distjob.backend.Backend",
+        "Finding": "distjob.backend.findings.Finding",
+        "Verbs": "Operations",
+    },
     "distjob.testing.memory": {
         "MemoryFeed": "MemorySubscription",
         "MemorySource": "MemoryStoreConnection",
     },
+    "distjob.testing.sync_adapter": {"Proxy": "BlockingWrapper"},
 }
 
 
@@ -52,7 +56,15 @@ def renamed(module: str, name: str) -> Any:
     target, _, new = path.rpartition(".")
     value = getattr(import_module(target), new)
     warn_deprecated(f"{module}.{name}", f"use {path}")
+    if module == "distjob.testing.memory":
+        return getattr(import_module("distjob._compat.memory"), name)
     return _WRAPPERS.get(name, value)
+
+
+def all_names(module: str) -> list[str]:
+    """Return the current and the old names of ``module``."""
+    names = [*vars(import_module(_MOVED.get(module, module))), *_RENAMED.get(module, ())]
+    return [name for name in names if not name.startswith("_")]
 
 
 def forward_renamed(module: str) -> Callable[[str], Any]:
@@ -60,9 +72,7 @@ def forward_renamed(module: str) -> Callable[[str], Any]:
 
     def get_attribute(name: str) -> Any:
         if name == "__all__":  # for "import *"
-            old = {new: old for old, new in _RENAMED.get(module, {}).items()}
-            names = vars(import_module(_MOVED[module]))
-            return [old.get(public, public) for public in names if not public.startswith("_")]
+            return all_names(module)
         if name.startswith("_"):
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return renamed(module, name)
@@ -114,7 +124,7 @@ class _Adapter:
         return getattr(self._wrapped, old)
 
 
-def _runtime(world: Any) -> Any:
+def as_runtime(world: Any) -> Any:
     """Return ``world`` as a `Runtime`. A subclass of a bundled one may override an old method."""
     if type(world).__module__.startswith("distjob."):
         return world
@@ -123,47 +133,38 @@ def _runtime(world: Any) -> Any:
     return adapter
 
 
-class _Alias(type(Protocol)):  # type: ignore[misc]
-    """Makes each instance of the current class an instance of its wrapper below."""
+class Alias(type(Protocol)):  # type: ignore[misc]
+    """Makes each instance of the current class an instance of its deprecated subclass."""
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return (cls.__base__ if cls.__module__ == __name__ else cls) in type(instance).__mro__
+        is_wrapper = cls.__module__.startswith("distjob._compat.")
+        return (cls.__base__ if is_wrapper else cls) in type(instance).__mro__
 
 
-class Life(lifecycle.Lifecycle, metaclass=_Alias):
+class Life(lifecycle.Lifecycle, metaclass=Alias):
     def __init__(self, world: Any) -> None:
         super().__init__(world)
 
 
-class Listening(subscriptions.Listening, metaclass=_Alias):
+class Listening(subscriptions.Listening, metaclass=Alias):
     def __init__(self, source: Any, world: Any, inbox: Any, life: Any, quiet: float) -> None:
-        super().__init__(source, _runtime(world), inbox, life, quiet)
+        super().__init__(source, as_runtime(world), inbox, life, quiet)
 
 
-class OpenStore(wrappers.OpenStore, metaclass=_Alias):
+class OpenStore(wrappers.OpenStore, metaclass=Alias):
     def __init__(self, source: Any, world: Any, ttl: float, identity: Any = None) -> None:
-        super().__init__(source, _runtime(world), ttl, identity)
+        super().__init__(source, as_runtime(world), ttl, identity)
 
 
-class Blocking(wrappers.Blocking, metaclass=_Alias):
+class Blocking(wrappers.Blocking, metaclass=Alias):
     def __init__(self, verbs: Any) -> None:
         super().__init__(verbs)
-
-
-class MemorySource(memory.MemoryStoreConnection, metaclass=_Alias):
-    def __init__(self, server: Any, world: Any) -> None:
-        super().__init__(server, _runtime(world))
-
-
-class MemoryFeed(memory.MemorySubscription, metaclass=_Alias):
-    def __init__(self, server: Any, world: Any) -> None:
-        super().__init__(server, _runtime(world))
 
 
 async def opened(
     connecting: Coroutine[Any, Any, Any], world: Any, ttl: float, identity: Any = None
 ) -> wrappers.OpenStore:
-    return await wrappers.opened(connecting, _runtime(world), ttl, identity)
+    return await wrappers.opened(connecting, as_runtime(world), ttl, identity)
 
 
 _WRAPPERS = {
@@ -175,8 +176,6 @@ _WRAPPERS = {
         Listening,
         OpenStore,
         Blocking,
-        MemorySource,
-        MemoryFeed,
         opened,
     )
 }

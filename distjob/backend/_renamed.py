@@ -47,6 +47,10 @@ def old_names(module: str) -> Callable[[str], Any]:
     """Return a module ``__getattr__`` for the deprecated names of ``module``."""
 
     def get_attribute(name: str) -> Any:
+        if name == "__all__" and module.startswith("distjob.backend."):  # for "import *"
+            from distjob._compat.toolkit import all_names
+
+            return all_names(module)
         if name.startswith("_"):  # the import system asks for such names
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         from distjob._compat.toolkit import renamed

@@ -1,7 +1,7 @@
 """Helpers that validate a backend's section of the settings before it connects.
 
-A settings Struct validates itself in ``__post_init__``, and `distjob.store.Backend.check` validates
-what depends on the session TTL. Both raise `InvalidSetting`.
+A settings Struct validates itself in ``__post_init__``, and `distjob.backend.Backend.check`
+validates what depends on the session TTL. Both raise `InvalidSetting`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class InvalidSetting(ValueError):
 def lazy_import(path: str) -> Callable[..., Any]:
     """Import lazily: return a function that imports ``path`` when called, and calls it.
 
-    Use it for the fields of a `distjob.store.Backend` that need the optional client library.
+    Use it for the fields of a `distjob.backend.Backend` that need the optional client library.
 
     Args:
         path: The function to call, as ``module:name``.

@@ -1,7 +1,7 @@
 """``distjob doctor``: check that the store is safe to use, and measure its latency.
 
 This module has the checks that apply to every store. Each backend adds its own through
-`distjob.store.Backend.examine`.
+`distjob.backend.Backend.examine`.
 """
 
 from __future__ import annotations

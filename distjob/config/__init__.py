@@ -34,7 +34,7 @@ from distjob.backend.identity import Identity, Write
 from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX, Builder
 from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
-from distjob.config.tree import Node, Source, child_path, read_python
+from distjob.config.tree import Node, Origin, child_path, read_python
 from distjob.errors import ConfigError
 from distjob.history.rules import HistorySettings
 from distjob.limits.rules import MAX_PERMITS
@@ -298,7 +298,7 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     )
 
 
-def _check_patterns(limits: Mapping[str, int], root: Node, origin: Source) -> None:
+def _check_patterns(limits: Mapping[str, int], root: Node, origin: Origin) -> None:
     """Refuse a pattern with stray characters, which would leave its resources without a limit."""
     for pattern in limits:
         if pattern != pattern.strip().strip(_QUOTES):
@@ -336,7 +336,7 @@ def _fit_to_ttl(common: Common, section: Any, node: Node | None) -> tuple[Common
     return common, section
 
 
-def _infer_backend(sections: Mapping[str, Node], root: Node, origin: Source) -> str:
+def _infer_backend(sections: Mapping[str, Node], root: Node, origin: Origin) -> str:
     """Return the backend to use if ``backend`` is not set: the one of the only section.
 
     Falling back to SQLite would silently lock in a local file, although the settings describe a
@@ -438,7 +438,7 @@ def json_schema() -> dict[str, Any]:
     return file_schema(Common)
 
 
-def _read(source: object) -> tuple[Source, Node]:
+def _read(source: object) -> tuple[Origin, Node]:
     """Parse any ``source`` that `load` accepts. Return its origin, for errors, and its tree."""
     if source is None and (env_path := os.environ.get("DISTJOB_CONFIG")):
         source = Path(
@@ -450,10 +450,10 @@ def _read(source: object) -> tuple[Source, Node]:
             " containers do not see; set it to the settings file, or unset it"
         )
     if source is None or isinstance(source, Mapping):
-        origin = Source("settings", Path())
+        origin = Origin("settings", Path())
         return origin, read_python({} if source is None else source, origin)
     if isinstance(source, str) and _URL.match(source):
-        origin = Source("store URL", Path())
+        origin = Origin("store URL", Path())
         return origin, read_python(backends.url_to_mapping(source), origin)
     if not isinstance(source, str | os.PathLike) or isinstance(fspath := os.fspath(source), bytes):
         raise ConfigError(
@@ -461,7 +461,7 @@ def _read(source: object) -> tuple[Source, Node]:
             f" got {type(source).__name__}{client_hint(source)}"
         )
     path = Path(fspath)
-    origin = Source(fspath, path.parent)
+    origin = Origin(fspath, path.parent)
     try:
         with path.open("rb") as file:
             data = file.read(_MAX_FILE_BYTES + 1)

@@ -17,13 +17,14 @@ from msgspec.structs import replace
 
 from distjob._util.extras import missing_extra
 from distjob._util.text import suggestion
+from distjob.backend import Backend
 from distjob.backend.identity import Identity
 from distjob.backend.runtime import run_sync
 from distjob.backend.sections import InvalidSetting, check_timeout
 from distjob.backend.threads import Threads
 from distjob.backend.wrappers import Blocking, opened, translate_errors
 from distjob.errors import ConfigError
-from distjob.store import AsyncStore, Backend, Store
+from distjob.store import AsyncStore, Store
 
 GROUP = "distjob.backends"
 
@@ -117,7 +118,7 @@ def find(name: str) -> Backend:
     if not isinstance(backend, Backend):
         raise ConfigError(
             f"backend {name!r} ({entry_point.value}) is a {type(backend).__name__},"
-            " not a distjob.store.Backend"
+            " not a distjob.backend.Backend"
         )
     return backend
 

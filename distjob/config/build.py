@@ -38,7 +38,7 @@ from distjob.config.field_types import (
     mismatch_message,
     union_members,
 )
-from distjob.config.tree import Node, Source, child_path
+from distjob.config.tree import Node, Origin, child_path
 from distjob.errors import ConfigError
 
 log = logging.getLogger("distjob")
@@ -62,8 +62,8 @@ class Builder:
             to display instead of it.
     """
 
-    def __init__(self, source: Source) -> None:
-        self._source = source
+    def __init__(self, origin: Origin) -> None:
+        self._origin = origin
         self._secrets: set[str] = set()
         self.templates: dict[str, str] = {}
 
@@ -86,13 +86,13 @@ class Builder:
             value = _VARIABLE.sub(lambda match: self._substitute(match, node, path), node.value)
             if name := _empty_variable(node.value):
                 message = f"the environment variable {name} is empty"
-                log.warning("%s", self._source.error(path, node.line, message))
+                log.warning("%s", self._origin.error(path, node.line, message))
             self.templates[path] = node.value
             self._secrets.add(value)
             return Node(value, node.line, node.hint, template=node.value)
         else:
             if isinstance(node.value, str) and _UNBRACED_VARIABLE.fullmatch(node.value):
-                log.warning("%s", self._source.error(path, node.line, _NOT_EXPANDED))
+                log.warning("%s", self._origin.error(path, node.line, _NOT_EXPANDED))
             return node
         return Node(value, node.line, node.hint)
 
@@ -103,14 +103,14 @@ class Builder:
             path = child_path(parent, key)
             expanded = _VARIABLE.sub(partial(self._substitute, node=item, path=path), key)
             if name := _empty_variable(key):
-                raise self._source.error(
+                raise self._origin.error(
                     path, item.line, f"the environment variable {name} is empty"
                 )
             if expanded in items:
                 message = "is given twice, after variables are replaced; remove one of the keys"
-                raise self._source.error(path, item.line, message)
+                raise self._origin.error(path, item.line, message)
             if re.search(r"\$[A-Za-z_]", key):
-                log.warning("%s", self._source.error(path, item.line, _NOT_EXPANDED))
+                log.warning("%s", self._origin.error(path, item.line, _NOT_EXPANDED))
             items[expanded] = item
         return items
 
@@ -168,12 +168,12 @@ class Builder:
                 )
             if name in nodes:
                 message = f"both {name} and {name}{FILE_SUFFIX} are given; remove one of them"
-                raise self._source.error(child_path(path, name), item.line, message)
+                raise self._origin.error(child_path(path, name), item.line, message)
             nodes[name] = item if name == key else self._node_from_file(fields[name], item, path)
         for name, field in fields.items():
             if field.required and name not in nodes:
                 message = f"is missing; it must be {describe(field.type)}"
-                raise self._source.error(child_path(path, name), node.line, message)
+                raise self._origin.error(child_path(path, name), node.line, message)
         values = {
             fields[name].name: self._build_field(item, fields[name], child_path(path, name))
             for name, item in nodes.items()
@@ -187,18 +187,18 @@ class Builder:
             path = child_path(path, error.key)
         except (ValueError, TypeError, ConfigError) as error:
             message = self._scrub(str(error))
-        raise self._source.error(path, line, message)
+        raise self._origin.error(path, line, message)
 
     def _retention(self, node: Node, path: str) -> Any:
         """Return a retention time in seconds. A misread unit would delete data for good."""
         try:
             check_not_months(node.value if isinstance(node.value, str) else "")
         except ValueError as error:
-            raise self._source.error(path, node.line, str(error)) from None
+            raise self._origin.error(path, node.line, str(error)) from None
         seconds = _seconds(node.value)
         if type(seconds) in (int, float) and 1 <= seconds < 3600:
             message = "is less than an hour: a plain number is seconds, m is minutes, and d is days"
-            log.warning("%s", self._source.error(path, node.line, message))
+            log.warning("%s", self._origin.error(path, node.line, message))
         return seconds
 
     def _split_at_commas(self, node: Node, item: Any, path: str) -> Any:
@@ -231,7 +231,7 @@ class Builder:
         All readers of the settings then use the same file, whatever their working directory.
         """
         paths = {
-            field.name: str(self._source.folder.absolute() / path)
+            field.name: str(self._origin.folder.absolute() / path)
             for field in msgspec.structs.fields(instance)
             if is_relative_to_settings(field.type)
             and not (path := getattr(instance, field.name)).startswith(("/", "~"))
@@ -242,7 +242,7 @@ class Builder:
         if is_secret(field) and isinstance(node.value, str):
             self._secrets.add(node.value)
             if node.template is not None and (problem := _secret_problem(node.value)):
-                log.warning("%s", self._source.error(path, node.line, problem))
+                log.warning("%s", self._origin.error(path, node.line, problem))
         value = self.build(node, field.type, path)
         # msgspec may have converted a FileText to a plain str.
         return node.value if isinstance(node.value, FileText) and value == node.value else value
@@ -252,7 +252,7 @@ class Builder:
     ) -> NoReturn:
         hint = "; is a space missing after its ':'?" if ":" in key else ""
         message = f"unknown key{suggestion(lookalike, known)}{hint} (known: {', '.join(known)})"
-        raise self._source.error(child_path(path, key), node.line, message)
+        raise self._origin.error(child_path(path, key), node.line, message)
 
     def _convert(self, node: Node, value: Any, annotation: Any, path: str) -> Any:
         """Convert ``value`` with msgspec. Text from a variable may become a number or a boolean."""
@@ -260,7 +260,7 @@ class Builder:
         message = ""
         if isinstance(value, str) and not _is_unicode(value):
             message = "is not valid Unicode: it contains a lone surrogate"
-            raise self._source.error(path, node.line, message)
+            raise self._origin.error(path, node.line, message)
         if substituted and isinstance(value, str):
             value = value.strip()  # An environment file from Windows leaves a CR.
         try:
@@ -271,7 +271,7 @@ class Builder:
             if isinstance(result, float) and not math.isfinite(result):
                 message = f"must be {describe(annotation)}, and finite"
         if message:
-            raise self._source.error(path, node.line, message)
+            raise self._origin.error(path, node.line, message)
         return result
 
     def _substitute(self, match: re.Match[str], node: Node, path: str) -> str:
@@ -287,7 +287,7 @@ class Builder:
         elif name not in os.environ:
             message = f"the environment variable {name} is not set"
         if message:
-            raise self._source.error(path, node.line, message)
+            raise self._origin.error(path, node.line, message)
         self._secrets.add(os.environ[name])
         return os.environ[name]
 
@@ -296,12 +296,12 @@ class Builder:
         path = child_path(parent, field.encode_name)
         if not isinstance(node.value, str) or not node.value:
             message = f"must be a path, got {describe_value(node.value)}"
-            raise self._source.error(path + FILE_SUFFIX, node.line, message)
-        file = self._source.folder / node.value
+            raise self._origin.error(path + FILE_SUFFIX, node.line, message)
+        file = self._origin.folder / node.value
         try:
             text = read_text(file)
         except ValueError as error:
-            raise self._source.error(path + FILE_SUFFIX, node.line, f"this file {error}") from None
+            raise self._origin.error(path + FILE_SUFFIX, node.line, f"this file {error}") from None
         if is_relative_to_settings(field.type):
             # Earlier releases kept any further characters, and so opened another file. They are
             # left in place for `check_stray_characters` to refuse.

@@ -36,7 +36,7 @@ class Node(msgspec.Struct, kw_only=False):
         return node.line if node is not None else 0
 
 
-class Source:
+class Origin:
     """The origin of settings: a name for error messages, and the base of relative paths."""
 
     def __init__(self, name: str, folder: Path) -> None:
@@ -53,28 +53,28 @@ class Source:
         return ConfigError(": ".join(part for part in (location, path, text) if part))
 
 
-def read_python(value: object, source: Source, path: str = "") -> Node:
+def read_python(value: object, origin: Origin, path: str = "") -> Node:
     """Convert nested Python mappings and lists to a tree.
 
     Raises:
         ConfigError: A key is not a string, or the value is nested too deeply.
     """
     try:
-        return _python_node(value, source, path)
+        return _python_node(value, origin, path)
     except RecursionError:
-        raise source.error(path, 0, "is nested too deeply, or contains itself") from None
+        raise origin.error(path, 0, "is nested too deeply, or contains itself") from None
 
 
-def _python_node(value: object, source: Source, path: str) -> Node:
+def _python_node(value: object, origin: Origin, path: str) -> Node:
     if isinstance(value, Mapping):
         nodes = {}
         for key, item in value.items():
             if not isinstance(key, str):
-                raise source.error(path, 0, f"keys must be text, got {type(key).__name__}")
-            nodes[key] = _python_node(item, source, child_path(path, key))
+                raise origin.error(path, 0, f"keys must be text, got {type(key).__name__}")
+            nodes[key] = _python_node(item, origin, child_path(path, key))
         return Node(nodes)
     if isinstance(value, list | tuple):
-        return Node([_python_node(item, source, f"{path}[{i}]") for i, item in enumerate(value)])
+        return Node([_python_node(item, origin, f"{path}[{i}]") for i, item in enumerate(value)])
     return Node(str(value) if isinstance(value, PurePath) else value)
 
 

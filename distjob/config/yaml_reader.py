@@ -10,7 +10,7 @@ import re
 
 import yaml
 
-from distjob.config.tree import Node, Source, child_path
+from distjob.config.tree import Node, Origin, child_path
 from distjob.errors import ConfigError
 
 _TAG = "tag:yaml.org,2002:"
@@ -22,7 +22,7 @@ _SCALAR_HINTS = (
 """Pairs of a pattern and a hint, for unquoted text that appears where another type is expected."""
 
 
-def read_yaml(text: str, source: Source) -> Node:
+def read_yaml(text: str, origin: Origin) -> Node:
     """Parse one YAML document. An empty document gives an empty mapping.
 
     Raises:
@@ -30,26 +30,26 @@ def read_yaml(text: str, source: Source) -> Node:
     """
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
-        return Node({}) if root is None else _Reader(source).node(root, "", 1)
+        return Node({}) if root is None else _Reader(origin).node(root, "", 1)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line, column = (mark.line, mark.column) if mark else (0, 0)
         message = ", ".join(part for part in (error.context, error.problem) if part)
-        raise _syntax_error(source, text, line, column, _strip_quoted_input(message)) from None
+        raise _syntax_error(origin, text, line, column, _strip_quoted_input(message)) from None
     except yaml.reader.ReaderError as error:
         before = text[: error.position]
         column = error.position - before.rfind("\n") - 1
         message = "a character that YAML does not allow"
-        raise _syntax_error(source, text, before.count("\n"), column, message) from None
+        raise _syntax_error(origin, text, before.count("\n"), column, message) from None
     except RecursionError:
-        raise source.error("", 0, "is nested too deeply") from None
+        raise origin.error("", 0, "is nested too deeply") from None
 
 
-def _syntax_error(source: Source, text: str, line: int, column: int, message: str) -> ConfigError:
+def _syntax_error(origin: Origin, text: str, line: int, column: int, message: str) -> ConfigError:
     """Return the error for a syntax problem at the zero-based ``line`` and ``column``."""
     advice = _advice([*text.splitlines(), ""][: line + 1], column, message)
     prefix = f"column {column + 1}: YAML syntax error: {message}"
-    return source.error("", line + 1, f"{prefix} ({advice})")
+    return origin.error("", line + 1, f"{prefix} ({advice})")
 
 
 def _advice(lines: list[str], column: int, message: str) -> str:
@@ -86,14 +86,14 @@ def _strip_quoted_input(message: str) -> str:
 class _Reader:
     """Converts PyYAML's nodes to `Node` objects, and rejects unsupported features."""
 
-    def __init__(self, source: Source) -> None:
-        self._source = source
+    def __init__(self, origin: Origin) -> None:
+        self._origin = origin
         self._seen: set[int] = set()
         self._constructor = yaml.constructor.SafeConstructor()
 
     def node(self, yaml_node: yaml.Node, path: str, line: int) -> Node:
         if id(yaml_node) in self._seen:
-            raise self._source.error(
+            raise self._origin.error(
                 path, line, "aliases (*name) are not supported; repeat the value"
             )
         self._seen.add(id(yaml_node))
@@ -107,14 +107,14 @@ class _Reader:
             return Node(items, line)
         if isinstance(yaml_node, yaml.ScalarNode):
             return self._scalar(yaml_node, path, line)
-        raise self._source.error(path, line, "tags (!name) are not supported" + _QUOTE_HINT)
+        raise self._origin.error(path, line, "tags (!name) are not supported" + _QUOTE_HINT)
 
     def _mapping(self, yaml_node: yaml.MappingNode, path: str) -> dict[str, Node]:
         nodes: dict[str, Node] = {}
         for key, value in yaml_node.value:
             line = key.start_mark.line + 1
             if key.tag == f"{_TAG}merge":
-                raise self._source.error(
+                raise self._origin.error(
                     path, line, "merge keys (<<) are not supported; repeat the keys"
                 )
             name = self.node(key, path, line).value
@@ -122,10 +122,10 @@ class _Reader:
                 message = (
                     "a key must be text, but YAML reads keys like on, yes and 12 as other types"
                 )
-                raise self._source.error(path, line, message + _QUOTE_HINT)
+                raise self._origin.error(path, line, message + _QUOTE_HINT)
             if name in nodes:
                 message = f"given twice, first in line {nodes[name].line}; remove one of them"
-                raise self._source.error(child_path(path, name), line, message)
+                raise self._origin.error(child_path(path, name), line, message)
             nodes[name] = self.node(value, child_path(path, name), line)
         return nodes
 
@@ -137,19 +137,19 @@ class _Reader:
                 raw, line, next((h for p, h in _SCALAR_HINTS if plain and re.match(p, raw)), "")
             )
         if tag == "timestamp":
-            raise self._source.error(path, line, "YAML reads this as a date" + _QUOTE_HINT)
+            raise self._origin.error(path, line, "YAML reads this as a date" + _QUOTE_HINT)
         if tag in ("int", "float") and ":" in raw:
             message = "YAML reads digits with ':' as a number in base 60"
-            raise self._source.error(path, line, f"{message}; write plain seconds{_QUOTE_HINT}")
+            raise self._origin.error(path, line, f"{message}; write plain seconds{_QUOTE_HINT}")
         if tag == "int" and re.match(r"[-+]?0[0-9_]", raw):
             message = "YAML reads a number with a leading 0 as octal; remove the 0"
-            raise self._source.error(path, line, message + _QUOTE_HINT)
+            raise self._origin.error(path, line, message + _QUOTE_HINT)
         if tag not in ("int", "float", "bool", "null"):
-            raise self._source.error(path, line, "tags (!name) are not supported" + _QUOTE_HINT)
+            raise self._origin.error(path, line, "tags (!name) are not supported" + _QUOTE_HINT)
         hint = ""
         if tag == "bool" and raw.lower() not in ("true", "false"):
             hint = " (YAML reads on, off, yes and no as true and false)"
         try:
             return Node(self._constructor.construct_object(yaml_node), line, hint)
         except (ValueError, KeyError, OverflowError):
-            raise self._source.error(path, line, "is not a valid number") from None
+            raise self._origin.error(path, line, "is not a valid number") from None

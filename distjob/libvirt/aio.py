@@ -20,7 +20,7 @@ from distjob.aio.opening import copy_doc
 from distjob.libvirt import blocking, proxy
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
+from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection
 from distjob.libvirt.runtime import Condition, Step, Worker
 from distjob.rules.jobs import (
@@ -126,7 +126,7 @@ class AsyncDomains:
         return AsyncDomain(self._settings, raw)
 
 
-class AsyncPart(Proxy):
+class AsyncPart(Wrapper):
     """A wrapped snapshot or checkpoint, and the base class of `AsyncDomain`. Calls acquire jobs."""
 
     async def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:

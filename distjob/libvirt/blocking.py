@@ -25,7 +25,7 @@ from distjob.client import Client
 from distjob.libvirt import proxy
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Proxy
+from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection
 from distjob.libvirt.runtime import Condition, Step, Worker
 from distjob.rules.jobs import (
@@ -249,7 +249,7 @@ class Domains:
         return Domain(self._settings, raw)
 
 
-class Part(Proxy):
+class Part(Wrapper):
     """A wrapped snapshot or checkpoint, and the base class of `Domain`. Calls acquire jobs."""
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:

@@ -1,6 +1,6 @@
 """The parts of the libvirt wrappers that the blocking and asyncio APIs share.
 
-`Proxy` looks up each method call in the table of libvirt calls and turns it into a `PlannedCall`.
+`Wrapper` looks up each method call in the table of libvirt calls and turns it into a `PlannedCall`.
 runner.py acquires the jobs and makes the call.
 """
 
@@ -105,7 +105,7 @@ class DomainSettings:
         self.unknown = None if unknown is None else parse_enum(Job, unknown, "any")
 
 
-class Proxy:
+class Wrapper:
     """Base class of the wrappers for a libvirt domain, snapshot or checkpoint.
 
     Every public method of the wrapped object is routed through `_call`.
@@ -294,7 +294,7 @@ def _migrate_to(target: Any, invoke: Callable[[], Any]) -> Any:
 
 
 def _unwrap(value: Any) -> Any:
-    return value.raw if isinstance(value, Proxy) else value
+    return value.raw if isinstance(value, Wrapper) else value
 
 
 def constant(name: str) -> int:

@@ -11,10 +11,10 @@ from typing import Annotated
 
 import msgspec
 
+from distjob.backend import Backend
 from distjob.backend.connection import StoreConnection
 from distjob.backend.runtime import Runtime
 from distjob.backend.sections import InvalidSetting, url_parts
-from distjob.store import Backend
 from distjob.testing.memory import MemoryServer, MemoryStoreConnection
 
 _SERVERS: dict[tuple[str, str], MemoryServer] = {}

@@ -12,10 +12,11 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from distjob.aio import AsyncClient
 from distjob.backend._forwarding import ForwardingStore, forwarded
+from distjob.backend._renamed import old_names
 from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore
@@ -160,7 +161,7 @@ class OnLoop(ForwardingStore):
             assert not leaks, leaks
 
 
-class Proxy:
+class BlockingWrapper:
     """A blocking wrapper that runs an object's attribute reads and method calls on an event loop.
 
     A result that supports ``async with``, such as a lease, is wrapped too and supports ``with``.
@@ -184,10 +185,10 @@ class Proxy:
 
     def _run(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:
         result = self._thread.run(_call(method, args, kwargs))
-        return Proxy(self._thread, result) if hasattr(result, "__aenter__") else result
+        return BlockingWrapper(self._thread, result) if hasattr(result, "__aenter__") else result
 
     def __getitem__(self, key: Any) -> Any:
-        return Proxy(self._thread, self._target[key])
+        return BlockingWrapper(self._thread, self._target[key])
 
     def __enter__(self) -> Self:
         self._thread.run(self._target.__aenter__())
@@ -200,7 +201,7 @@ class Proxy:
         return repr(self._target)
 
 
-class ProxyClient(Proxy):
+class ProxyClient(BlockingWrapper):
     """An `AsyncClient` on its own event loop, with the blocking API of `distjob.Client`.
 
     Args:
@@ -257,3 +258,7 @@ async def _call(method: Any, args: Any, kwargs: Any) -> Any:
 
 async def _awaited(connect: Callable[[], Awaitable[T]]) -> T:
     return await connect()
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

@@ -69,9 +69,10 @@ def public_names(module: Any) -> Iterator[str]:
         yield from module.__all__
         return
     if hasattr(module, "__all__"):  # a deprecated path, which also lists its target's imports
-        target = inspect.getclosurevars(module.__getattr__).nonlocals["target"]
-        yield from public_names(resolve(target))
-        return
+        target = inspect.getclosurevars(module.__getattr__).nonlocals.get("target")
+        if target:
+            yield from public_names(resolve(target))
+            return
     for node in ast.parse(inspect.getsource(module)).body:
         targets = getattr(node, "targets", [getattr(node, "target", node)])
         for target in (item for each in targets for item in getattr(each, "elts", [each])):

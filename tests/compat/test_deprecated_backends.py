@@ -18,8 +18,9 @@ import distjob
 from distjob import BackendUnavailable, Client, Job
 from distjob._compat.store import AsyncStoreAdapter, StoreAdapter
 from distjob.aio import AsyncClient
+from distjob.backend import Backend
 from distjob.config import backends, load, open_backend
-from distjob.store import ABSENT, Backend, Committed, Gone
+from distjob.store import ABSENT, Committed, Gone
 from distjob.testing.contract import StoreContract
 from distjob.testing.sync_adapter import OnLoop
 from support.memory_store_0_1_0 import MemoryServer, MemoryStore

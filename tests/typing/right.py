@@ -20,10 +20,11 @@ from distjob import (
     VMStatus,
     aio,
 )
+from distjob.backend import Backend
 from distjob.config import Settings, load, open_backend
 from distjob.fencing import Fence, Guard
 from distjob.hooks import Event, Lost
-from distjob.store import Backend, Store, Versioned
+from distjob.store import Store, Versioned
 from distjob.testing.memory import MemoryServer, MemoryStore
 
 

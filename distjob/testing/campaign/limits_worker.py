@@ -26,7 +26,7 @@ from distjob.testing.limits.workload import (
     describe_history,
     describe_status,
 )
-from distjob.testing.sync_adapter import Proxy
+from distjob.testing.sync_adapter import BlockingWrapper
 
 IDLE = "idle"
 """The file that stops the threads. A worker answers with a file that has this extension."""
@@ -103,7 +103,7 @@ class Caller:
             }
         if "cancel" not in call:
             return getattr(self._jobs, how)(*args, **options)
-        if isinstance(self._jobs, Proxy):
+        if isinstance(self._jobs, BlockingWrapper):
             return self._jobs.apply(
                 lambda jobs: _cancel_task(getattr(jobs, how)(*args, **options), call["cancel"])
             )

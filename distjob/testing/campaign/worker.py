@@ -27,7 +27,7 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable, StaleToken
 from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.register import SHARED, Registers
-from distjob.testing.sync_adapter import LoopThread, Proxy
+from distjob.testing.sync_adapter import BlockingWrapper, LoopThread
 
 JOBS = (Job.QUERY, Job.MODIFY, Job.DESTROY, Job.SUSPEND)
 EXCLUSIVE_JOBS = frozenset((Job.MODIFY, Job.SUSPEND))
@@ -280,7 +280,7 @@ def _connect(
             if loop_thread is None:
                 return distjob.connect(config.settings, hooks=[journal.hook])
             client = loop_thread.run(aio.connect(config.settings, hooks=[journal.hook]))
-            return Proxy(loop_thread, client)
+            return BlockingWrapper(loop_thread, client)
         except BackendUnavailable:
             stop.wait(0.2)
     return None

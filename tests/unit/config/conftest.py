@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from distjob.backend import Backend
 from distjob.config import backends
-from distjob.store import Backend
 from support.config import (
     SECRET,
     Point,

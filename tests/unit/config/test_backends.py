@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from distjob.backend import Backend
 from distjob.backend.connection import StoreConnection
 from distjob.config import (
     SessionSettings,
@@ -21,7 +22,6 @@ from distjob.config import (
     open_backend_async,
 )
 from distjob.errors import ConfigError
-from distjob.store import Backend
 from support.config import TIMEOUT_TOO_LONG, Point, Section, error_of
 
 

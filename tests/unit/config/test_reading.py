@@ -142,7 +142,7 @@ test:
             "backend: broken",
             "backend 'broken' (test_pkg.store:backend) cannot be loaded: no module",
         ),
-        ("backend: wrong", "is a object, not a distjob.store.Backend"),
+        ("backend: wrong", "is a object, not a distjob.backend.Backend"),
         ("backend: bare", "bare.address: is missing; it must be text"),
         ("job_file: x", "job_file: unknown key"),
         ("session: {ttl_file: x}", "session.ttl_file: unknown key"),

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distjob._util.redact import redacted
+from distjob.backend import Backend
 from distjob.backend.sections import InvalidSetting
 from distjob.config import backends, load
-from distjob.store import Backend
 from support.config import SECRET, Point, Section, Write, error_of, open_recording_connection
 
 
