@@ -15,8 +15,8 @@ not start (``late``, ``failed``), why it is being stopped (``lease``, ``hold``, 
 ``left`` for leftover background processes), that background processes remain (``waiting``), and how
 it ended (``overdue``, ``exited``).
 
-A signal that the watchdog itself receives is a *broadcast*: it was sent to every process, as
-systemd does to stop a unit. The command has received it too, so the parent's copy is not forwarded.
+A *broadcast* is a signal that was sent to every process, as systemd does to stop a unit. The
+command has received it too, so the parent's copy is not forwarded. `Witness` detects broadcasts.
 
 The TTL is the time after its last renewal at which the parent's session in the store expires. The
 lease is the parent's right to its job; the deadline is when it ends unless the session is renewed.
@@ -27,6 +27,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
+import re
 import select
 import signal
 import socket
@@ -45,6 +46,7 @@ MARGIN = 0.1
 """The time from SIGKILL to the local deadline, in TTLs. The session expires 0.1 TTL later."""
 
 _PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _SURVIVED_SIGNALS = (
     signal.SIGHUP,
@@ -66,7 +68,7 @@ _RESCAN_INTERVAL = 0.02
 _REPORT_DELAY = 1.0
 """Seconds for which the watchdog waits for background processes before it reports them."""
 _FORWARD_DELAY = 0.2
-"""Seconds for which a signal from the parent waits for a broadcast to reach the watchdog."""
+"""Seconds for which a signal from the parent waits for a broadcast to reach the witness."""
 _BROADCAST_WINDOW = 1.0
 """Seconds after a broadcast in which the same signal from the parent is taken to be part of it."""
 _NEVER = float("inf")
@@ -102,8 +104,70 @@ def become_subreaper() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
+class Witness:
+    """An idle child of the watchdog that blocks all signals, so that they remain pending.
+
+    The watchdog's own signals do not show a broadcast: ``pkill -f distjob`` reaches the watchdog
+    and its parent, but not the command. The witness has a name that such patterns do not match.
+    """
+
+    NAME = b"signal-witness"
+
+    def __init__(self) -> None:
+        self.pid = 0
+        """The id of the process, or 0 if there is none."""
+
+    def start(self) -> None:
+        """Fork the process."""
+        parent = os.getpid()
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        with suppress(OSError):  # at the limit of processes, every signal is forwarded
+            self.pid = os.fork()
+            if self.pid == 0:
+                self._idle(parent)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _idle(self, parent: int) -> NoReturn:
+        try:
+            _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            name = ctypes.create_string_buffer(self.NAME)
+            _prctl(_PR_SET_NAME, ctypes.addressof(name))
+            # Overwrite the command line. Its bounds are the fields 48 and 49 of proc_pid_stat(5).
+            fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+            start, end = map(int, fields[45:47])
+            ctypes.memmove(start, self.NAME.ljust(end - start, b"\0"), end - start)
+            for descriptor in Path("/proc/self/fd").iterdir():
+                with suppress(OSError):  # the descriptor of the listing itself
+                    os.close(int(descriptor.name))
+            while os.getppid() == parent:
+                signal.pause()
+        finally:
+            os._exit(0)
+
+    def stop(self) -> None:
+        """Kill and reap the process."""
+        if self.pid:
+            os.kill(self.pid, signal.SIGKILL)
+            os.waitpid(self.pid, 0)
+            self.pid = 0
+
+    def take_signals(self) -> list[int]:
+        """Return the signals that the process has received since the last call."""
+        status = Path(f"/proc/{self.pid}/status").read_bytes() if self.pid else b""
+        pending = re.search(rb"ShdPnd:\s*(\w+)", status)
+        mask = int(pending[1], 16) if pending else 0
+        numbers = [int(number) for number in _SURVIVED_SIGNALS if mask >> (number - 1) & 1]
+        if numbers:  # only a new process has no pending signals
+            self.stop()
+            self.start()
+        return numbers
+
+
+_witness = Witness()
+
+
 def descendants() -> list[int]:
-    """Return the ids of all processes that descend from this one."""
+    """Return the ids of all processes that descend from this one, except for the witness."""
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
@@ -114,7 +178,7 @@ def descendants() -> list[int]:
     pids = [os.getpid()]
     for pid in pids:
         pids += children.get(pid, [])
-    return pids[1:]
+    return [pid for pid in pids[1:] if pid != _witness.pid]
 
 
 def signal_descendants(number: int, skip: Container[int] = ()) -> int:
@@ -203,10 +267,11 @@ class Watchdog:
         if now() >= self.stop_at or not self.parent_alive:
             self.report("late", 0)
             return
+        _witness.start()  # before the command, so that a broadcast reaches the witness first
         if self.start(command):
-            with suppress(BlockingIOError):  # an earlier broadcast has not reached the command
-                os.read(self.signals, 4096)
+            _witness.take_signals()  # an earlier broadcast has not reached the command
             self.watch()
+        _witness.stop()
         if self.status is not None:
             if self.reasons and now() >= self.deadline:
                 self.report("overdue", 0)
@@ -295,12 +360,11 @@ class Watchdog:
                 )
 
     def note_broadcasts(self, current: float) -> None:
-        """Record the signals that the watchdog has received since the last call."""
-        with suppress(BlockingIOError):
-            numbers = os.read(self.signals, 4096)
-            self.broadcast_at |= dict.fromkeys(numbers, current)
-            if signal.SIGTERM in numbers:
-                self.terminated.update(descendants())
+        """Record the broadcasts since the last call."""
+        numbers = _witness.take_signals()
+        self.broadcast_at |= dict.fromkeys(numbers, current)
+        if signal.SIGTERM in numbers:
+            self.terminated.update(descendants())
 
     def forward_signals(self, current: float) -> float:
         """Forward the signals that are due, except broadcasts. Return when the next one is due."""
@@ -363,9 +427,13 @@ class Watchdog:
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
                 if pid == 0:
-                    return True
-                if os.WIFSTOPPED(status):
+                    if self.status is None or not _witness.pid or descendants():
+                        return True
+                    _witness.stop()  # unlike the scan, the next waitpid cannot miss a process
+                elif os.WIFSTOPPED(status):
                     self.handle_stopped(pid, os.WSTOPSIG(status))
+                elif pid == _witness.pid:
+                    _witness.pid = 0
                 elif pid == self.child:
                     self.status = status
                     self.report_at = now() + _REPORT_DELAY
@@ -416,6 +484,8 @@ class Watchdog:
         """Wait up to ``timeout`` seconds for a signal or a message, and handle the message."""
         sources = [self.signals, *([self.control.fileno()] if self.parent_alive else [])]
         readable = wait_readable(sources, timeout)
+        if self.signals in readable:
+            os.read(self.signals, 4096)
         if self.control.fileno() not in readable:
             return
         try:

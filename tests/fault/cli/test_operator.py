@@ -353,14 +353,14 @@ def test_sigterm_to_adopt_detaches_the_job_again(config: Path, holder: Any, jobs
 
 
 def _command_started(pid: int) -> bool:
-    """Return whether ``distjob run`` has a grandchild: the command, started by the watchdog."""
+    """Return whether ``distjob run`` has two grandchildren: the witness and the command."""
     parents = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
             with suppress(OSError):
                 stat = (folder / "stat").read_text().rpartition(")")[2].split()
                 parents[int(folder.name)] = int(stat[1])
-    return any(parents.get(parent) == pid for parent in parents.values())
+    return sum(parents.get(parent) == pid for parent in parents.values()) == 2
 
 
 @on_store("zookeeper")

@@ -264,6 +264,37 @@ def test_one_stop_sends_one_sigterm(harness: RunHarness, receivers: str, in_shel
     assert wait_for_exit(run)[0] == (143 if in_shell else 0)
 
 
+@pytest.mark.parametrize("pattern", [b"distjob", b"python", b"sleep 60"])
+def test_sigterm_by_name_reaches_the_command(harness: RunHarness, pattern: bytes) -> None:
+    """``pkill -f distjob`` signals ``run`` and its watchdog, but not the command."""
+    run = harness.run("sh", "-c", "echo ready; exec sleep 60")
+    assert run.stdout is not None
+    assert run.stdout.readline()
+    harness.pause.wait(0.1)
+    names = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in _family(run.pid)}
+    for pid in (pid for pid, name in names.items() if pattern in name):
+        os.kill(pid, signal.SIGTERM)
+    assert run.wait(20) == 143
+    assert not any(Path(f"/proc/{pid}").exists() for pid in names)
+    with harness.client() as client:
+        assert client.list() == []
+
+
+def test_signal_is_forwarded_after_an_earlier_one_to_all_processes(harness: RunHarness) -> None:
+    run = harness.run(sys.executable, "-I", "-S", "-c", COUNT_SIGTERMS.replace("0.7", "60"))
+    assert run.stdout is not None
+    command = int(run.stdout.readline())
+    harness.pause.wait(0.1)
+    for pid in _family(run.pid):
+        os.kill(pid, signal.SIGTERM)
+    assert run.stdout.readline() == "SIGTERM\n"
+    harness.pause.wait(1.5)
+    run.terminate()
+    assert run.stdout.readline() == "SIGTERM\n"
+    os.kill(command, signal.SIGKILL)
+    assert wait_for_exit(run)[0] == 137
+
+
 def test_sigterm_ends_a_command_that_was_stopped(harness: RunHarness) -> None:
     """Otherwise the stopped command would hold the job forever."""
     run = harness.run("sh", "-c", "echo $$; kill -STOP $$")
