@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -86,11 +87,21 @@ def test_end_whose_request_is_lost_is_settled_and_sent_again(client, fill, proxy
     assert jobs.list() == []
 
 
-def test_begin_on_an_idle_vm_says_that_the_store_is_full(client, fill):
+@pytest.mark.parametrize("wait", [0, TIMEOUT])
+def test_begin_on_an_idle_vm_says_at_once_that_the_store_is_full(client, fill, wait):
     jobs = client()
     fill()
-    with pytest.raises(BackendUnavailable, match="the store is full"):
-        jobs.begin("vm", Job.MODIFY, wait=0)
+    started = time.monotonic()
+    for begin in (
+        partial(jobs.begin, "vm", Job.MODIFY),
+        partial(jobs.begin_async, "vm", "backup", limits={"host": 1}),
+        partial(jobs.begin_many, {"vm": Job.MODIFY, "vm2": Job.MODIFY}),
+        partial(jobs.acquire, "host"),
+    ):
+        with pytest.raises(BackendUnavailable, match="the store is full") as caught:
+            begin(wait=wait)
+        assert caught.value.full
+    assert time.monotonic() - started < TIMEOUT / 2
     assert jobs.list() == []
 
 
