@@ -49,7 +49,7 @@ def filter_options(command: F) -> F:
         ),
         click.option(
             "--older-than",
-            type=Seconds(),
+            type=Seconds(long=True),
             metavar="S",
             help="Only VMs with a job this old: 90, 5m.",
         ),

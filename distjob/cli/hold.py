@@ -50,7 +50,7 @@ class _FutureTime(ParamType):
             return when if when > now else when + timedelta(days=1)
         try:
             moment = _parse_iso_datetime(text) or now + timedelta(
-                seconds=Seconds().convert(value, param, ctx)
+                seconds=Seconds(long=True).convert(value, param, ctx)
             )
         except OverflowError:
             self.fail(f"{value!r} is too far in the future", param, ctx)

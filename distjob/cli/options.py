@@ -20,7 +20,7 @@ from click.shell_completion import CompletionItem
 
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
 from distjob._util.text import suggestion
-from distjob._validation import parse_duration
+from distjob._validation import check_not_months, parse_duration
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
 
@@ -199,12 +199,12 @@ def location_suffix(source: Source, settings: Settings) -> str:
 
 
 class Seconds(ParamType):
-    """A duration: ``5``, ``5s``, ``2m``, ``1h30m``."""
+    """A duration: ``5``, ``5s``, ``2m``, ``1h30m``. With ``long``, months are plausible."""
 
     name = "duration"
 
-    def __init__(self, within: click.FloatRange | None = None) -> None:
-        self._within = within
+    def __init__(self, within: click.FloatRange | None = None, *, long: bool = False) -> None:
+        self._within, self._long = within, long
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -212,6 +212,10 @@ class Seconds(ParamType):
         """Parse the duration and return it in seconds."""
         if isinstance(value, float):  # a default
             return value
+        try:
+            check_not_months(str(value) if self._long else "")
+        except ValueError as error:
+            self.fail(f"{value!r}: {error}", param, ctx)
         try:
             seconds = parse_duration(str(value))
         except ValueError as error:

@@ -92,6 +92,14 @@ def test_until_must_be_a_valid_future_time(config: Path, until: str) -> None:
     assert invoke(*args).exit_code == 2
 
 
+@pytest.mark.parametrize("words", ["hold vm --reason x --until", "ls --older-than"])
+def test_duration_that_could_be_in_months_is_refused(config: Path, words: str) -> None:
+    result = invoke(*words.split(), "6M", "--config", config)
+    assert result.exit_code == 2
+    assert "'6M': the unit M could mean minutes or months" in result.stderr
+    assert invoke(*words.split(), "6m", "--config", config).exit_code == 0
+
+
 def test_until_accepts_duration_date_and_time_of_day(config: Path) -> None:
     hold = cli.get_command(None, "hold")  # type: ignore[arg-type]
     assert hold is not None
