@@ -177,19 +177,21 @@ class Requester:
         seconds = left(self.timeout)  # the timeout, shortened to the caller's deadline
         deadline = self.runtime.monotonic() + seconds
         self._check_connected()
-        limiter = self.limiter
-        if not urgent and not await limiter.acquire(len(requests) * weight, seconds):
-            raise StoreError(f"{self.where}: too many requests are in flight; nothing was changed")
+        limiter, batch = self.limiter, object()
         results: list[RequestResult] = []
-        try:  # no await in this block, so a cancellation cannot leak the acquired slots
+        release = partial(limiter.release, batch)
+        try:
+            if not urgent and not await limiter.acquire(batch, len(requests) * weight, seconds):
+                raise StoreError(
+                    f"{self.where}: too many requests are in flight; nothing was changed"
+                )
             self._check_connected()
             transport, sent_at = self.client.handler.transport, self.runtime.monotonic()
             results.extend(map(self._queue, requests))
-        finally:
-            if not urgent:
-                limiter.release((len(requests) - len(results)) * weight)
-                for result in results:
-                    result.on_ready(partial(limiter.release, weight))
+            _when_all_ready(results, release)
+        except BaseException:  # a signal handler can raise anywhere, also in `acquire`
+            _when_all_ready(results, release)
+            raise
         await self.runtime.answered(
             partial(_when_all_ready, results), deadline - self.runtime.monotonic()
         )
@@ -277,23 +279,25 @@ class InflightLimiter:
     def __init__(self, runtime: Runtime, limit: int = MAX_IN_FLIGHT) -> None:
         self._runtime = runtime
         self._limit = limit
-        self.in_flight = 0
-        """The number of reserved slots."""
-        self.waiting = 0
-        """The number of waiting callers. The first holds `_head_lock`, and is woken when it fits.
-        """
+        self._reserved: dict[object, int] = {}
+        """The number of slots of each batch in flight."""
+        self.waiting: set[object] = set()
+        """The waiting batches. The first holds `_head_lock`, and is woken when it fits."""
         self._head_lock = runtime.lock()
         self._head_size = 0
         self._wake_head: Callable[[], object] = _no_op
         self._lock = threading.Lock()
         """Guards the counters and the callback. It is held briefly and never across an await."""
 
-    async def acquire(self, size: int, seconds: float) -> bool:
-        """Reserve slots for ``size`` requests, one each. Return False after ``seconds`` without
-        room.
-        """
+    @property
+    def in_flight(self) -> int:
+        """The number of reserved slots."""
+        return sum(self._reserved.copy().values())
+
+    async def acquire(self, batch: object, size: int, seconds: float) -> bool:
+        """Reserve ``size`` slots for ``batch``. Return False after ``seconds`` without room."""
         deadline = self._runtime.monotonic() + seconds
-        if self._try_acquire(size, first=False):
+        if self._try_acquire(batch, size, first=False):
             return True
         try:
             if not await self._head_lock.take(seconds):
@@ -302,21 +306,21 @@ class InflightLimiter:
                 remaining = deadline - self._runtime.monotonic()
                 await self._runtime.answered(partial(self._register_head, size), remaining)
                 # A caller that is cancelled before this line holds no slots.
-                return self._try_acquire(size, first=True)
+                return self._try_acquire(batch, size, first=True)
             finally:
                 self._head_lock.leave()
         finally:
-            with self._lock:
-                self.waiting -= 1
+            self.waiting.discard(batch)
 
-    def release(self, size: int = 1) -> None:
-        """Free the slots of ``size`` completed requests. Can be called from any thread."""
+    def release(self, batch: object) -> None:
+        """Forget ``batch`` and free its slots, if it has any. Can be called from any thread."""
         with self._lock:
-            self.in_flight -= size
+            self._reserved.pop(batch, None)
+            self.waiting.discard(batch)
             callback = self._wake_head if self._fits(self._head_size) else _no_op
         callback()
 
-    def _try_acquire(self, size: int, *, first: bool) -> bool:
+    def _try_acquire(self, batch: object, size: int, *, first: bool) -> bool:
         """Reserve ``size`` slots if possible, and return whether that succeeded.
 
         ``first`` is True for the caller at the head of the queue. Any other caller succeeds only if
@@ -324,21 +328,24 @@ class InflightLimiter:
         """
         with self._lock:
             fits = self._fits(size) and (first or not self.waiting)
-            self.in_flight += size if fits else 0
-            self.waiting += not (fits or first)
+            if fits:
+                self._reserved[batch] = size
+            elif not first:
+                self.waiting.add(batch)
             if first:
                 self._wake_head = _no_op
             return fits
 
     def _fits(self, size: int) -> bool:
         """Return whether ``size`` more requests are allowed. An oversized batch may run alone."""
-        return not self.in_flight or self.in_flight + size <= self._limit
+        in_flight = self.in_flight
+        return not in_flight or in_flight + size <= self._limit
 
     def _register_head(self, size: int, callback: Callable[[], object]) -> None:
         """Call ``callback`` when ``size`` slots are free for the first waiting caller."""
         with self._lock:
             self._head_size, self._wake_head = size, callback
-        self.release(0)  # slots may have been freed in the meantime
+        self.release(None)  # slots may have been freed in the meantime
 
 
 def _no_op() -> None:

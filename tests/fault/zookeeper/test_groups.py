@@ -117,11 +117,11 @@ def test_commits_form_a_group_while_requests_wait_for_the_limit(
         async with batch_through(proxy, fresh_namespace) as batch:
             await batch.replies()
             limiter = connection_of(batch.store).connection.limiter
-            assert await limiter.acquire(MAX_IN_FLIGHT, LONG)
+            assert await limiter.acquire("test", MAX_IN_FLIGHT, LONG)
             read = asyncio.create_task(batch.store.read("other"))
             await asyncio.sleep(0)
             tasks = [batch.add(vm) for vm in VMS]
-            limiter.release(MAX_IN_FLIGHT)
+            limiter.release("test")
             assert sizes(await asyncio.gather(*tasks)) == [len(VMS)]
             await read
 
@@ -210,11 +210,11 @@ def test_commits_that_wait_for_their_group_fail_with_their_author(
         async with batch_through(proxy, fresh_namespace) as batch:
             await batch.replies()
             store, limiter = batch.store, connection_of(batch.store).connection.limiter
-            assert await limiter.acquire(MAX_IN_FLIGHT, LONG)
+            assert await limiter.acquire("test", MAX_IN_FLIGHT, LONG)
             tasks = [batch.add(vm) for vm in VMS]
             await asyncio.sleep(0)
             await (store.close_session if ended else store.settle)(batch.author)
-            limiter.release(MAX_IN_FLIGHT)
+            limiter.release("test")
             expected = Gone(frozenset({batch.author})) if ended else Settled()
             assert await asyncio.gather(*tasks) == [expected] * len(VMS)
             assert [entry async for entry in store.scan()] == []
@@ -231,7 +231,7 @@ def test_first_member_can_give_up_without_affecting_the_others(
         async with batch_through(proxy, fresh_namespace) as batch:
             limiter = connection_of(batch.store).connection.limiter
             taken = 0 if sent else MAX_IN_FLIGHT - 2  # the read in flight is two requests
-            assert await limiter.acquire(taken, LONG)
+            assert await limiter.acquire("test", taken, LONG)
             with suspended():  # a task inherits the deadline
                 wait_until(clock.monotonic() + (1.0 if how == "timed out" else LONG))
                 impatient = batch.add("impatient")
@@ -244,7 +244,7 @@ def test_first_member_can_give_up_without_affecting_the_others(
             if how == "timed out":
                 assert failed(impatient.result).unanswered is sent
             assert not any(task.done() for task in others)
-            limiter.release(taken)
+            limiter.release("test")
             [version] = set(versions((await batch.replies())[1:]))
             assert (await batch.store.read("impatient")).version == (version if sent else ABSENT)
 
@@ -255,7 +255,9 @@ def test_close_fails_the_members_and_leaves_no_task(proxy: Proxy, fresh_namespac
     async def steps() -> None:
         async with batch_through(proxy, fresh_namespace) as batch:
             await batch.replies()
-            assert await connection_of(batch.store).connection.limiter.acquire(MAX_IN_FLIGHT, LONG)
+            assert await connection_of(batch.store).connection.limiter.acquire(
+                "test", MAX_IN_FLIGHT, LONG
+            )
             tasks = [batch.add(vm) for vm in VMS]
             await asyncio.sleep(0)
         await asyncio.wait(tasks)

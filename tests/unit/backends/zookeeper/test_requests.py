@@ -7,10 +7,13 @@ means in doubt), and ``permanent`` that the error is permanent.
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
@@ -206,6 +209,23 @@ def test_errors_leave_only_writes_in_doubt_and_no_node_is_returned(
     in_threads(steps)
 
 
+@pytest.mark.parametrize("refused", [0, 1])
+def test_batch_of_writes_is_in_doubt_if_any_one_is_refused(
+    new_result: Callable[[], RequestResult], refused: int
+) -> None:
+    """ZooKeeper applies the other requests, also those that follow the refused one."""
+
+    async def steps(runtime: Runtime) -> None:
+        requester, results = Requester(client(), runtime, TIMEOUT), [new_result(), new_result()]
+        results[refused].set([NoAuthError()])
+        results[1 - refused].set(["/path"])
+        with pytest.raises(StoreError, match="NoAuthError") as caught:
+            await requester.request(*(lambda _, item=item: item for item in results), change=True)
+        assert caught.value.applied == "unknown"
+
+    in_threads(steps)
+
+
 def test_timeout_aborts_the_socket_only_if_nothing_was_received(
     new_result: Callable[[], RequestResult],
 ) -> None:
@@ -231,25 +251,27 @@ def test_timeout_aborts_the_socket_only_if_nothing_was_received(
 def test_full_limiter_admits_waiters_in_order() -> None:
     async def steps(runtime: Runtime) -> None:
         limiter = InflightLimiter(runtime, 10)
-        assert await limiter.acquire(10, 0.0)
+        for batch, size in ("a", 1), ("b", 1), ("c", 8):
+            assert await limiter.acquire(batch, size, 0.0)
         admitted: list[int] = []
 
         async def enter(number: int, size: int) -> None:
-            assert await limiter.acquire(size, TIMEOUT)
+            assert await limiter.acquire(number, size, TIMEOUT)
             admitted.append(number)
 
         tasks = [asyncio.create_task(enter(number, size)) for number, size in enumerate((1, 11, 1))]
-        assert not await limiter.acquire(1, 0.05), "must time out"
+        assert not await limiter.acquire("late", 1, 0.05), "must time out"
         assert admitted == []
-        call_later(limiter.release)
+        call_later(partial(limiter.release, "a"))
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         assert admitted == [0]
-        limiter.release()
+        limiter.release("b")
         tasks[1].cancel()  # its batch would have waited until nothing is in flight
         await tasks[2]
         assert admitted == [0, 2]
-        limiter.release(10)
-        assert await limiter.acquire(11, 0.0), "an idle limiter admits a batch of any size"
+        for held in "c", 0, 2:
+            limiter.release(held)
+        assert await limiter.acquire("big", 11, 0.0), "an idle limiter admits a batch of any size"
 
     in_tasks(steps)
 
@@ -257,16 +279,49 @@ def test_full_limiter_admits_waiters_in_order() -> None:
 def test_waiter_cancelled_as_it_is_admitted_releases_its_capacity() -> None:
     async def steps(runtime: Runtime) -> None:
         limiter = InflightLimiter(runtime, 1)
-        assert await limiter.acquire(1, 0.0)
-        task = asyncio.create_task(limiter.acquire(1, TIMEOUT))
+        assert await limiter.acquire("a", 1, 0.0)
+        task = asyncio.create_task(limiter.acquire("b", 1, TIMEOUT))
         await asyncio.sleep(0)
-        limiter.release()
+        limiter.release("a")
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert await limiter.acquire(1, 0.0)
+        assert await limiter.acquire("c", 1, 0.0)
 
     in_tasks(steps)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("is_full", [False, True])
+def test_exception_from_a_signal_handler_leaks_no_slot(
+    new_result: Callable[[], RequestResult], is_full: bool
+) -> None:
+    """Handlers run at the start of a function and after a call of C code. Try each such point."""
+    stub, done, runtime = client(), new_result(), Threads()
+    stub._connection = None
+    done.set(1)
+
+    def interrupt(frame: Any, event: str, _: object) -> None:
+        nonlocal remaining
+        if event in ("call", "c_return") and frame.f_code.co_filename == requests.__file__:
+            remaining -= 1
+            if remaining < 0:
+                raise KeyboardInterrupt
+
+    for point in count():
+        requester, remaining = Requester(stub, runtime, 0.001), point
+        limiter = requester.limiter
+        taken = requests.MAX_IN_FLIGHT if is_full else 0
+        assert run_sync(limiter.acquire("other", taken, 0.0))
+        with suppress(KeyboardInterrupt, StoreError):
+            sys.setprofile(interrupt)
+            run_sync(requester.request(lambda _: done, lambda _: done))
+        sys.setprofile(None)
+        assert (limiter.in_flight, bool(limiter.waiting)) == (taken, False), point
+        if remaining >= 0:
+            break
+    assert point > 10
+    runtime.close()
 
 
 def test_limit_holds_across_threads() -> None:
@@ -276,11 +331,12 @@ def test_limit_holds_across_threads() -> None:
 
     def work() -> None:
         for _ in range(200):
-            assert run_sync(limiter.acquire(1, TIMEOUT))
+            batch = object()
+            assert run_sync(limiter.acquire(batch, 1, TIMEOUT))
             in_flight.append(1)
             counts.append(len(in_flight))
             in_flight.pop()
-            limiter.release()
+            limiter.release(batch)
 
     threads = [threading.Thread(target=work) for _ in range(8)]
     for thread in threads:
@@ -289,7 +345,7 @@ def test_limit_holds_across_threads() -> None:
         thread.join(TIMEOUT)
     assert len(counts) == 1600
     assert max(counts) <= 3
-    assert run_sync(limiter.acquire(3, 0.0))
+    assert run_sync(limiter.acquire("all", 3, 0.0))
     runtime.close()
 
 
@@ -313,7 +369,7 @@ def test_subclasses_of_kazoo_classes_override_only_the_intended_names(
     changed = {name for name in vars(type(instance)) if not name.startswith("__")}
     public = {name for name in changed if hasattr(base, name)}
     handler_methods = {"async_result", "create_connection", "select", "sleep_func", "stop"}
-    assert public <= {"set", "set_exception", *handler_methods}
+    assert public <= {"get_nowait", "set", "set_exception", *handler_methods}
 
 
 def test_kazoo_has_every_attribute_that_the_backend_uses() -> None:
