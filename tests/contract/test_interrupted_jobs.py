@@ -158,6 +158,27 @@ def test_progress_raises_nothing_in_an_outage_and_is_written_later(clients, b, u
         job.set_progress(2)
 
 
+@pytest.mark.parametrize("call", ["end", "detach"])
+def test_end_or_detach_that_fails_in_an_outage_finishes_in_the_background(clients, b, call):
+    a = clients("a", ttl=4)
+    job = orphaning(a)
+
+    def fail(*_):
+        raise BackendUnavailable("no room", full=True)  # so that the call does not retry
+
+    with pytest.MonkeyPatch.context() as outage:
+        outage.setattr(a._store, "commit", fail)
+        with pytest.raises(OutcomeUnknown):
+            getattr(job, call)()
+        assert remains(b) == {"vm": [None], "a/out": [None]}
+    if call == "detach":
+        until(lambda: remains(b) == DETACHED)
+    else:
+        b.begin("vm", "modify", limits=LIMITS, wait=EVENT_TIMEOUT).end()
+        assert remains(b) == {}
+    assert job.ended
+
+
 def evict_permit(jobs):
     jobs.evict_resource("a/out", [jobs.resource("a/out").holders[0].ticket])
 

@@ -438,6 +438,31 @@ def test_interrupted_asyncio_task_does_not_block_an_open_shard() -> None:
     assert asyncio.run(main()) > 5
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("call", ["end", "detach"])
+def test_asyncio_release_continues_after_a_handler_has_raised_a_distjob_error(
+    call: str, server: MemoryServer, other: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The type of an exception does not show whether the call itself has raised it."""
+    monkeypatch.setitem(globals(), "Interrupted", type("Timeout", (distjob.DistjobError,), {}))
+    skipped = tuple(str(file) for file in PACKAGE.rglob("*.py") if file.parent.name != "protocol")
+
+    async def main() -> int:
+        places = Places()
+        async with AsyncClient(await AsyncMemoryStore.connect(server), ttl=60.0) as jobs:
+            while True:
+                lease, tracer = await jobs.begin_async("vm", "backup"), Tracer(places, skipped)
+                await asyncio.gather(traced(tracer, getattr(lease, call)()))
+                if call == "detach":
+                    await asyncio.to_thread(until, other.orphans, 5)
+                    await asyncio.to_thread(other.discard, "vm")
+                await asyncio.to_thread(wait_until_idle, jobs, other, tracer.place)
+                if not tracer.place:
+                    return len(places)
+
+    assert asyncio.run(main()) > 30
+
+
 async def traced(tracer: Tracer, steps: Awaitable[None]) -> None:
     """Await ``steps``, tracing only while this task runs."""
     await _Traced(tracer, steps)
