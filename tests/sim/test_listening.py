@@ -302,7 +302,7 @@ def test_runs_include_faults_missed_events_and_reconnections() -> None:
     assert any(
         subscription.opened > 3
         for simulation in simulations
-        for subscription in simulation.source.vital
+        for subscription in simulation.store_connection.vital
     )
 
 
