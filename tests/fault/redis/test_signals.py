@@ -13,7 +13,7 @@ PROGRAM = """if True:
     from distjob.config import load, open_backend
 
     store = open_backend(load({"redis": {"url": sys.argv[1]}, "namespace": sys.argv[2]}))
-    router = store.verbs.source.router
+    router = store.operations.connection.router
     connection = now(router.open_connection())
     numbers = range(20_000)  # so many that most signals arrive while one is encoded
     calls = {
