@@ -160,7 +160,9 @@ def test_contract_detects_store_that_ignores_fork(
         def section(self, at: At) -> tuple[str, dict[str, Any]]:
             return "sqlite", {"path": str(tmp_path / "jobs.db"), "busy_timeout": at.timeout}
 
-    disable_fork_check = "from distjob.backend.lifecycle import Life\nLife.forked = False\n"
+    disable_fork_check = (
+        "from distjob.backend.lifecycle import Lifecycle\nLifecycle.forked = False\n"
+    )
     monkeypatch.setattr(forks, "_BLOCKING_SCRIPT", disable_fork_check + forks._BLOCKING_SCRIPT)
     with pytest.raises(TEST_FAILURES, match="a child has used the store of its parent"):
         CONTRACT.test_forked_child_neither_hangs_nor_disturbs_parent(
