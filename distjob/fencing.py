@@ -3,7 +3,7 @@
 A `Guard` stores a *mark* for each VM and slot: the smallest token that is still valid, according
 to the fences (``lease.fence``) that it has admitted. It rejects a fence whose token is below the
 mark of its slot. A fence raises the marks of all slots of its VM; see `distjob.rules.fence`.
-A VM and a resource of the same name have separate marks.
+A VM and a resource of the same name have separate marks; see ``separate_resources``.
 
 Guarantees:
 
@@ -64,6 +64,9 @@ class Guard:
             again for other processes. Most waiting is for the body of `exclusively`.
         volatile: Accept a file on tmpfs, which a reboot erases. Use it for tests, or for a
             resource that a reboot also resets.
+        separate_resources: Set it if a VM and a resource can have the same name, and fences arrive
+            as strings. The string of a VM's fence can look like a resource's fence from 0.3.0, so
+            by default it counts for both. Do not set it while 0.3.0 can still hold a resource.
 
     Raises:
         BadRequest: ``path`` is ``:memory:``, is on a network file system, has hard links, is
@@ -73,8 +76,14 @@ class Guard:
     """
 
     def __init__(
-        self, path: str | os.PathLike[str], *, wait: float = 30.0, volatile: bool = False
+        self,
+        path: str | os.PathLike[str],
+        *,
+        wait: float = 30.0,
+        volatile: bool = False,
+        separate_resources: bool = False,
     ) -> None:
+        self._default_origin: Origin | None = "vm" if separate_resources else None
         real_path = Path(os.path.realpath(path))
         _check_filesystem(real_path, volatile=volatile)
         _check_no_alias(real_path)
@@ -166,10 +175,10 @@ class Guard:
             raise BadRequest(f"expected a Fence (lease.fence), got {type(fence).__name__}")
         # New marks must be committed before the body runs, and the commit releases the lock. So
         # check again in a new transaction, until one finds nothing to write.
-        changed = True
+        changed, origin = True, origin_of(fence) or self._default_origin
         while changed:
             with self._file.transaction() as conn:
-                changed = self._file.raise_marks(conn, name, fence)
+                changed = self._file.raise_marks(conn, name, fence, origin)
                 if not changed:
                     yield
 
@@ -317,13 +326,13 @@ class _MarksFile(SqliteFile):
             PRIMARY KEY (vm, slot)) WITHOUT ROWID""",
     )
 
-    def raise_marks(self, conn: Connection, vm: bytes, fence: Fence) -> bool:
+    def raise_marks(self, conn: Connection, vm: bytes, fence: Fence, origin: Origin | None) -> bool:
         """Increase the marks of ``vm`` to the floors of ``fence``; return whether any changed.
 
         Raises:
             StaleToken: The fence's token is below the mark of one of its own slots.
         """
-        keys, origin = _keys(vm), origin_of(fence)
+        keys = _keys(vm)
         with self.translating_errors():
             stored = {
                 name: self.parse_marks(conn.execute(_SELECT_MARKS, (key,)).fetchall())

@@ -54,9 +54,14 @@ def guard() -> None:
 @click.option(
     "--fence", envvar="DISTJOB_FENCE", show_envvar=True, required=True, help='Set by "distjob run".'
 )
+@click.option(
+    "--separate-resources", is_flag=True, help="A VM and a resource can have the same name."
+)
 @_wait_option
 @_volatile_option
-def admit(*, file: Path, vm: str, fence: str, wait: float, volatile: bool) -> None:
+def admit(
+    *, file: Path, vm: str, fence: str, separate_resources: bool, wait: float, volatile: bool
+) -> None:
     """Check the fence of a job. Make your change only after exit code 0.
 
     "distjob run" sets the VM and the fence. If the change is made on another host, pass them on:
@@ -72,7 +77,9 @@ def admit(*, file: Path, vm: str, fence: str, wait: float, volatile: bool) -> No
     job_vm = os.environ.get("DISTJOB_VM", vm)
     if vm != job_vm and fence == os.environ.get("DISTJOB_FENCE"):
         raise click.UsageError(f"DISTJOB_FENCE belongs to VM {job_vm!r}, not to VM {vm!r}")
-    with Guard(file, wait=wait, volatile=volatile) as file_guard:
+    with Guard(
+        file, wait=wait, volatile=volatile, separate_resources=separate_resources
+    ) as file_guard:
         file_guard.admit(vm, Fence.parse(fence))
 
 

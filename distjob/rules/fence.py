@@ -19,8 +19,9 @@ A fence is equally valid if it is computed from a later record in which the job 
 in any record, the floors exclude only jobs that have already been lost.
 
 The fence of a resource looks like that of a sync job on an idle VM, but their tokens are unrelated.
-So a fence of this shape also says which of the two it is. In the string form, that is a leading
-zero on one number, because guards of earlier releases accept no other addition.
+So a fence of this shape also says which of the two it is. The string of a resource's fence has a
+leading zero on its last number, because guards of earlier releases accept no other addition. The
+string of a VM's fence is unmarked, because scripts parse it.
 """
 
 from __future__ import annotations
@@ -38,8 +39,6 @@ from distjob.rules.queue import Record
 
 MAX_TOKEN = 2**63 - 1
 Origin: TypeAlias = Literal["vm", "resource"]
-_ZERO_SLOTS: dict[Origin, Slot] = {"vm": Slot.AGENT, "resource": Slot.ASYNC}
-"""The slot whose floor has a leading zero in the string form."""
 _FENCE_PATTERN = re.compile(
     r"([a-z+]{1,20}):sync=(\d{1,19}),agent=(\d{1,19}),async=(\d{1,19})", re.ASCII
 )
@@ -95,6 +94,9 @@ class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"
     def __hash__(self) -> int:
         return hash((self.own, *self.floors.values()))
 
+    def __reduce__(self) -> tuple[object, tuple[str]]:
+        return Fence.parse, (str(self),)  # earlier releases can load this form
+
     def passed(self, marks: Mapping[Slot, int]) -> Slot | None:
         """Return the slot that causes this fence to be rejected, or None if it is accepted.
 
@@ -126,16 +128,15 @@ class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"
                 f"{_short_repr(word)} is not a fence; expected 'sync:sync=12,agent=12,async=10' or"
                 " similar. Use $DISTJOB_FENCE under `distjob run`, or str(lease.fence)"
             )
-        digits = dict(zip(Slot, match.groups()[1:], strict=True))
-        zeros = [slot for slot, number in digits.items() if number.startswith("0")]
-        origin = next((name for name, slot in _ZERO_SLOTS.items() if zeros == [slot]), None)
-        sync, agent, async_ = map(int, digits.values())
-        return cls(tuple(map(Slot, names)), sync, agent, async_, origin)
+        sync, agent, async_ = map(int, match.groups()[1:])
+        is_resource = match[4].startswith("0") and not match[2].startswith("0")
+        own = tuple(map(Slot, names))
+        return cls(own, sync, agent, async_, "resource" if is_resource else None)
 
     def __str__(self) -> str:
         digits = {slot: str(floor) for slot, floor in self.floors.items()}
-        if self._origin and len(digits[slot := _ZERO_SLOTS[self._origin]]) < len(str(MAX_TOKEN)):
-            digits[slot] = f"0{digits[slot]}"
+        if self._origin == "resource" and len(str(self.async_)) < len(str(MAX_TOKEN)):
+            digits[Slot.ASYNC] = f"0{self.async_}"
         floors = ",".join(f"{slot.value}={number}" for slot, number in digits.items())
         return f"{'+'.join(slot.value for slot in self.own)}:{floors}"
 
@@ -154,7 +155,7 @@ def fence_of(record: Record, ticket_id: str, origin: Origin = "vm") -> Fence:
 
 
 def origin_of(fence: Fence) -> Origin | None:
-    """Return what ``fence`` was granted on; None if it is from an earlier release and ambiguous."""
+    """Return what ``fence`` was granted on; None if it does not show that."""
     is_ambiguous = fence.own == (Slot.SYNC,) and fence.sync == fence.agent == fence.async_
     return fence._origin if is_ambiguous else "vm"  # noqa: SLF001  this module owns the class
 

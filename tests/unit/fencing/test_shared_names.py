@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import sqlite3
 from contextlib import closing
 
 import pytest
+from click.testing import CliRunner
 
 from distjob import Client, Fence, StaleToken
+from distjob.cli.app import cli
 from distjob.fencing import Guard
 from distjob.testing.memory import MemoryServer, MemoryStore
 
@@ -41,11 +44,37 @@ def past_fence(jobs: Client, kind: str, release: str = "0.4.0") -> Fence:
 @pytest.mark.parametrize("as_text", [False, True])
 @pytest.mark.parametrize("step", [1, -1], ids=["resource first", "VM first"])
 @pytest.mark.parametrize("job", ["query", "backup"])
-def test_valid_holders_of_both_are_admitted(jobs, guard, job, step, as_text) -> None:
+def test_valid_holders_of_both_are_admitted(jobs, path, job, step, as_text) -> None:
     first, second = ["resource", job][::step]
-    with BEGINS[first](jobs) as older, BEGINS[second](jobs) as newer:
+    guard = Guard(path, volatile=True, separate_resources=as_text and job == "query")
+    with guard, BEGINS[first](jobs) as older, BEGINS[second](jobs) as newer:
         for lease in newer, older, newer, older:
             guard.admit(lease.vm, Fence.parse(str(lease.fence)) if as_text else lease.fence)
+
+
+@pytest.mark.parametrize(("kind", "other"), [("resource", "query"), ("query", "resource")])
+def test_command_separates_resources_and_refuses_stale_holders(jobs, path, kind, other) -> None:
+    def admit(fence: Fence) -> int:
+        options = "--vm", "name", "--fence", str(fence), "--volatile", "--separate-resources"
+        return CliRunner().invoke(cli, ["guard", "admit", str(path), *options]).exit_code
+
+    oldest, stale, newer = (past_fence(jobs, name) for name in (other, kind, kind))
+    assert [admit(fence) for fence in (newer, oldest, stale)] == [0, 0, 1]
+
+
+def test_string_of_a_vm_fence_has_plain_numbers(jobs) -> None:
+    """A shell reads a number with a leading zero as octal."""
+    with BEGINS["query"](jobs) as lease:
+        token = lease.token
+        assert str(lease.fence) == f"sync:sync={token},agent={token},async={token}"
+
+
+@pytest.mark.parametrize("kind", BEGINS)
+def test_pickle_has_only_the_string(jobs, kind) -> None:
+    """Fences of 0.3.0 have no field for the origin."""
+    fence = past_fence(jobs, kind)
+    assert str(fence).encode() in (data := pickle.dumps(fence))
+    assert str(pickle.loads(data)) == str(fence)
 
 
 @pytest.mark.parametrize("new", ["0.3.0", "0.4.0"])
@@ -82,7 +111,7 @@ def test_forget_deletes_the_marks_of_both(jobs, guard) -> None:
     stale = past_fence(jobs, "resource")
     guard.admit("name", past_fence(jobs, "resource"))
     guard.forget("name")
-    guard.admit("name", past_fence(jobs, "query"))
+    guard.admit("name", past_fence(jobs, "backup"))
     guard.admit("name", stale)
 
 
