@@ -407,8 +407,8 @@ class AsyncStore(Operations, Protocol):
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        if name.startswith("_"):
+        if name.startswith("_") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from distjob._compat.toolkit import renamed
+        from distjob._compat.toolkit import forward_renamed
 
-        return renamed(__name__, name)
+        return forward_renamed(__name__)(name)

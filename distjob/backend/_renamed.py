@@ -47,7 +47,7 @@ def old_names(module: str) -> Callable[[str], Any]:
     """Return a module ``__getattr__`` for the deprecated names of ``module``."""
 
     def get_attribute(name: str) -> Any:
-        if name == "__all__" and module.startswith("distjob.backend."):  # for "import *"
+        if name == "__all__":  # for "import *"
             from distjob._compat.toolkit import all_names
 
             return all_names(module)
