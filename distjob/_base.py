@@ -528,7 +528,7 @@ class BaseClient:
 
 def extensions(history: object) -> list[Callable[[ClientState], Extension]]:
     """Return the features that each connection of a client has, given its ``history`` argument."""
-    return [partial(create_extension, setting=history), Resources]
+    return [Resources, partial(create_extension, setting=history)]
 
 
 def merge_placements(per_shard: Iterable[Sequence[Placement]]) -> Sequence[Placement]:

@@ -105,8 +105,9 @@ def resolve_reference(
     known = hasattr(builtins, target) or any(
         exists(f"{scope}.{target}".lstrip(".")) for scope in scopes
     )
-    is_number = re.fullmatch(r"[\d.]+", target)  # a bound in the annotation of a setting
-    return content if known or is_number else None
+    # The annotation of a setting has numbers, and Sphinx does not parse one that contains a dict.
+    is_annotation = re.fullmatch(r"[\d.]+|typing\.Annotated\[.*", target)
+    return content if known or is_annotation else None
 
 
 def protect_attribute_docstrings(app: Sphinx) -> None:

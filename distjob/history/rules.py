@@ -5,7 +5,7 @@ crash, and the one that evicts, adopts or discards it. `merge` combines their re
 Its result depends neither on their order nor on repetitions, so a write can always be repeated.
 
 All times are seconds since the epoch, by the clock of the controller that reported them. The stored
-form is in history_codec.py.
+form is in codec.py.
 """
 
 from __future__ import annotations

@@ -57,6 +57,7 @@ class _Extension(msgspec.Struct, frozen=True, gc=False):
 
 
 class _ResourceKind(RecordKind):
+    public_name = "resource"
     empty = ResourceRecord()
 
     def encode(self, record: ResourceRecord) -> bytes | None:

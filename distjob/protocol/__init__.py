@@ -58,6 +58,6 @@ Helpers:
     rewrite.py        the compare-and-set loop for values without a queue
     shards.py         run an operation in the store of another shard
 
-A feature attaches through `RecordKind`, `Request`, `Extension` and `Dependency`. This package
-imports none of the features.
+A feature attaches through `Record`, `RecordKind`, `Request`, `BlockerCheck`, `Extension` and
+`Dependency`. This package imports none of the features.
 """

@@ -19,7 +19,7 @@ from distjob.protocol.state.extension import Removal
 from distjob.protocol.status import job_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
 from distjob.protocol.wait import probe
-from distjob.rules.async_job import find_async_job, request_abort, same_job
+from distjob.rules.async_job import find_async_job, request_abort
 from distjob.rules.eviction import evict_tickets
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
@@ -55,7 +55,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     request = AbortRequest(state.owner, round(wall, 3), reason)
 
     def edit(record: JobRecord) -> tuple[JobRecord, tuple[Verdict, AsyncHolder]]:
-        if not same_job(record.async_, target):
+        if not record.has_holder(target):
             return record, (Verdict.WRONG_JOB, target)
         verdict, new = request_abort(record, request)
         return new, (verdict, record.async_ or target)

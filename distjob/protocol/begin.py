@@ -418,7 +418,7 @@ class _Attempt:
         )
 
     def is_in_queue(self) -> bool:
-        """Return whether the ticket has joined the queue, even if `request` has not returned."""
+        """Return whether the ticket has joined the queue, even if `submit` has not returned."""
         snapshot = self.state.cache.last(self.key)
         return self.queued or snapshot.record.waits(self.ticket.id)
 

@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 from distjob.errors import OutcomeUnknown, RecordError
 from distjob.protocol.effects import Append, Commit
 from distjob.protocol.state import ClientState, Snapshot
-from distjob.rules.async_job import same_job
 from distjob.rules.codec import sessions_to_notify
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
@@ -207,7 +206,7 @@ class CommitBuilder:
         """
         if self.unreplicated is None:
             return False
-        if any(same_job(holder, self.unreplicated) for _, holder in record.holders()):
+        if record.has_holder(self.unreplicated):
             return True
         msg = "the store did not confirm a change of the async job, which has ended or was lost"
         raise OutcomeUnknown(f"{self.key}: {msg}", **self.key.fields)

@@ -22,7 +22,7 @@ from distjob.rules.vm import VM
 
 
 class Request(msgspec.Struct, frozen=True, gc=False):
-    """What all types of requests have. begin.py uses nothing else."""
+    """The base class of requests. begin.py uses only this interface."""
 
     record_kind: ClassVar[RecordKind]
     adopts: ClassVar[bool] = False

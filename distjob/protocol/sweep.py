@@ -1,10 +1,9 @@
 """Remove the tickets of expired sessions from records that no client is using.
 
-Any request for a VM removes the expired tickets. But
-until then the VM looks busy, and the next request may never come. So one client in each namespace
-*sweeps* (scans all VMs and removes them) periodically: the one that holds the job of the reserved
-VM `SWEEPER`. It keeps that job while its session lives. The other clients try to get the job at
-longer intervals.
+Any request for a VM removes the expired tickets. But until then the VM looks busy, and the next
+request may never come. So one client in each namespace *sweeps* (scans all VMs and removes them)
+periodically: the one that holds the job of the reserved VM `SWEEPER`. It keeps that job while its
+session lives. The other clients try to get the job at longer intervals.
 
 A session that has ended never comes back. So a sweep cannot remove a live ticket, however old the
 records are that it has scanned.

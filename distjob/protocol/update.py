@@ -1,9 +1,9 @@
 """The compare-and-set loop through which every change of a record goes.
 
-`update_record` applies an *edit*, a pure function, to the last known record and commits the result.
-Without a known record it assumes that the VM is idle, so an uncontended begin or end takes one
-round trip. After a conflict it applies the edit again to the record that the store has returned.
-The loop knows no rules about jobs; the edit does.
+`update_record` applies an *edit*, a function that is safe to repeat, to the last known record and
+commits the result. Without a known record it assumes that the VM is idle, so an uncontended begin
+or end takes one round trip. After a conflict it applies the edit again to the record that the store
+has returned. The loop knows no rules about jobs; the edit does.
 
 **In-doubt commits.** A commit is in doubt if its reply was lost or its sender was cancelled. It may
 be applied much later, when the VM is idle again and the expected version matches by chance. So the
@@ -11,7 +11,8 @@ loop first *settles* the session. After that, the commit either shows in the rec
 applied. Then the loop reads the record and runs the edit again. The end of a session also settles
 its commits.
 
-commit.py builds the request for each attempt. Nothing there affects what is said above.
+commit.py builds the request for each attempt. It adds one case: an in-doubt commit that must reach
+the replicas is repeated even if the read shows it.
 """
 
 from __future__ import annotations

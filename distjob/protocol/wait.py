@@ -32,7 +32,7 @@ RETRY_DELAY = 0.25
 PROBE_DELAY = 0.005
 """Seconds after a session's expected expiry at which it is probed, so that it has expired."""
 FIRST_PROBE_DELAY = 0.5
-"""Seconds for which a waiter at the end of a long queue postpones its first probe.
+"""Seconds for which a waiter far back in a long queue postpones its first probe.
 
 Under contention these probes would be a third of all requests, and would delay the holder's end.
 A dead client's jobs may outlast its session by one second; this delay uses half of that time.
@@ -75,7 +75,7 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
         OutcomeUnknown: A commit that removes an expired session got no reply.
     """
     waiter = state.waiting.register(key, ticket_id)
-    is_far_back = len(snapshot.record.queue) > LONG_QUEUE
+    is_far_back = ticket_id not in [ticket.id for ticket in snapshot.record.queue[:LONG_QUEUE]]
     probed = watched(snapshot.record, ticket_id) if is_far_back else NO_SESSIONS
     probe_at = state.clock.monotonic() + FIRST_PROBE_DELAY if probed else 0.0
     waiter.poll_at = state.clock.monotonic() + state.ttl / 2

@@ -18,7 +18,7 @@ import msgspec
 from distjob.rules.jobs import Job, Mask
 from distjob.rules.labels import copy_labels
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Progress, Ticket, Verdict
+from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
 
 
 def amend(
@@ -65,12 +65,6 @@ def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
     """Return the async job if its current or last owner has this ticket id; "" matches any job."""
     running = record.async_
     return running if running and ticket_id in ("", running.ticket.id) else None
-
-
-def same_job(running: Holder | None, other: AsyncHolder) -> bool:
-    """Return whether ``running`` is the same job as ``other``, even if its owner has changed."""
-    # Adoption replaces the ticket and the token, but keeps the start time.
-    return isinstance(running, AsyncHolder) and running.since == other.since
 
 
 def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobRecord]:

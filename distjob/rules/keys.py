@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypedDict, TypeVar
 
 import msgspec
 
-from distjob._util.keys import VMS, KeySpace
+from distjob._util.keys import KeySpace
+from distjob.rules.fence import Origin
 from distjob.rules.queue import Record
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Holder, Ticket
@@ -20,6 +21,9 @@ from distjob.rules.ticket import Holder, Ticket
 
 class Kind:
     """A kind of stored value, which has its own range of store keys."""
+
+    public_name: ClassVar[Origin] = "vm"
+    """What errors, events and fences of this kind are about."""
 
     def __init__(self, space: KeySpace) -> None:
         self.space = space
@@ -104,7 +108,7 @@ class Key(msgspec.Struct, Generic[K_co], frozen=True, gc=False, cache_hash=True)
     @property
     def fields(self) -> KeyFields:
         """The keyword arguments for an error or an event about this key."""
-        return {"vm": self.name, "resource": self.kind.space is not VMS}
+        return {"vm": self.name, "resource": self.kind.public_name == "resource"}
 
     def __str__(self) -> str:
         """Return the start of a message, such as ``VM 'web-1'``."""

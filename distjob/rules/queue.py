@@ -1,6 +1,6 @@
 """`Record`: the interface of every record that has holders and a queue of waiters.
 
-This is all that the protocol needs to request, wait, withdraw and clean up. A record is immutable:
+The protocol requests, waits, withdraws and cleans up through this class. A record is immutable:
 each change returns the next record, or the same object if nothing changes. A change that removes a
 holder or a waiter also grants the oldest waiters that can then start.
 
@@ -96,8 +96,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         raise NotImplementedError
 
     def to_replicate(self, new: Self) -> AsyncHolder | None:
-        """Return the holder in ``new`` whose change a pause could not cover if it were lost."""
+        """Return the holder in ``new`` whose change must reach the replicas, if there is one."""
         raise NotImplementedError
+
+    def has_holder(self, holder: AsyncHolder) -> bool:
+        """Return whether this holder of an earlier record is still there."""
+        return self.lasting(holder.ticket.id) is not None
 
     def fitting(self) -> Sequence[Ticket]:
         """Return the waiters that can start without any holder leaving, in one or more commits."""

@@ -125,6 +125,10 @@ class JobRecord(
         )
         return after if is_needed else None
 
+    def has_holder(self, holder: AsyncHolder) -> bool:
+        # Adoption replaces the ticket and the token, but keeps the start time.
+        return self.async_ is not None and self.async_.since == holder.since
+
     def holders_to_wake(self, new: Self, author: str) -> list[str]:
         """Return the owner of a job that is asked to abort, and the holders of a new waiter's VM.
 

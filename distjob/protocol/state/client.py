@@ -244,7 +244,8 @@ class ClientState:
     def reconcile(self, key: Key, record: Record) -> None:
         """Schedule the removal of this session's entries in ``record`` that no caller owns.
 
-        A ticket can reappear if the store loses an acknowledged end, or receives a commit twice.
+        A ticket can reappear if the store loses an acknowledged end, or if a proxy delivers a
+        commit twice. No lease refers to such a ticket, so it only blocks others.
         """
         session = self.sessions.current
         if session is None:

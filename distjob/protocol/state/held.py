@@ -9,7 +9,7 @@ from typing import Protocol
 from distjob.hooks import How
 from distjob.protocol.effects import Op, Signal
 from distjob.protocol.state.session import Session
-from distjob.rules.fence import Fence, Origin, fence_of
+from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Job
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
@@ -113,8 +113,7 @@ class HeldJob:
         """The job's fence. It is computed on first use, because many jobs never need it."""
         fence = self._fence
         if not isinstance(fence, Fence):
-            origin: Origin = "resource" if self.key.fields["resource"] else "vm"
-            fence = self._fence = fence_of(fence, self.ticket.id, origin)
+            fence = self._fence = fence_of(fence, self.ticket.id, self.key.kind.public_name)
         return fence
 
     @property
@@ -159,32 +158,32 @@ class Dependency(Protocol):
 
     @property
     def deadline(self) -> float:
-        """The time until which all of them are certain to be held without another renewal."""
+        """The time until which all holdings are certain to be held without another renewal."""
 
     @property
     def expiry(self) -> float:
-        """Like `deadline`, but as if none of them had been evicted."""
+        """Like `deadline`, but as if no holding had been evicted."""
 
     def is_lost(self, now: float) -> bool:
-        """Return whether one of them was lost."""
+        """Return whether a holding was lost."""
 
     def describe_loss(self) -> str:
-        """Name the one that was lost first, and the cause."""
+        """Name the holding that was lost first, and the cause."""
 
     def refresh(self) -> Op[None]:
-        """Check in the store that they still exist."""
+        """Check in the store that the holdings still exist."""
 
     def renew_every(self, seconds: float) -> None:
-        """Renew their sessions at least this often."""
+        """Renew the sessions of the holdings at least this often."""
 
     def release(self, job: HeldJob, *, ended: bool) -> Op[None]:
-        """Note that ``job`` no longer needs them. ``ended``: the store has confirmed its end."""
+        """Note that ``job`` no longer needs the holdings. ``ended``: its end is confirmed."""
 
     def note_interrupted(self, job: HeldJob) -> None:
-        """Release them in the background, because the end of ``job`` has raised."""
+        """Release the holdings in the background, because the end of ``job`` has raised."""
 
     def review(self, job: HeldJob) -> Op[None]:
-        """Act on the loss of ``job`` or of one of them; see `Holdings.to_review`."""
+        """Act on the loss of ``job`` or of a holding; see `Holdings.to_review`."""
 
     def ends_at_close(self, held: HeldJob) -> bool:
-        """Return whether ``held``, the job or one of them, must not outlive a closing client."""
+        """Return whether ``held``, the job or a holding, must not outlive a closing client."""

@@ -26,7 +26,6 @@ from distjob.rules.async_job import (
     find_async_job,
     progress_time,
     request_abort,
-    same_job,
 )
 from distjob.rules.codec import decode, encode
 from distjob.rules.eviction import clear, release_atomically
@@ -274,10 +273,10 @@ def test_ticket_id_no_longer_identifies_the_job_after_adoption():
     assert find_async_job(adopted, async_job.id) is None
     assert find_async_job(adopted, adopter.id) is adopted.async_
     assert find_async_job(JobRecord(), "") is None
-    assert same_job(adopted.async_, record.async_)
+    assert adopted.has_holder(record.async_)
     later = JobRecord().request(ticket(), wall=9.0)[1]
-    assert not same_job(later.async_, record.async_)
-    assert not same_job(None, record.async_)
+    assert not later.has_holder(record.async_)
+    assert not JobRecord().has_holder(record.async_)
 
 
 def test_first_abort_request_is_kept():
