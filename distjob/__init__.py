@@ -90,6 +90,7 @@ if TYPE_CHECKING:
     from distjob.client import Client, connect
     from distjob.history.rules import History, HistoryBlocker, HistoryEntry, HistoryGap, Outcome
     from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
+    from distjob.limits.announcements import PermitWaiter
     from distjob.limits.kind import PermitStatus
     from distjob.limits.status import ResourceStatus
     from distjob.placement.rules import Claim, Placement
@@ -115,6 +116,7 @@ _LAZY_NAMES = {
     "JobStatus": "distjob.rules.status",
     "PermitStatus": "distjob.limits.kind",
     "PlaceStatus": "distjob._compat.permits",
+    "PermitWaiter": "distjob.limits.announcements",
     "ResourceStatus": "distjob.limits.status",
     "VMStatus": "distjob.rules.status",
     "Delay": "distjob.rules.delays",
@@ -175,6 +177,7 @@ __all__ = [
     "OutcomeUnknown",
     "Owner",
     "PermitStatus",
+    "PermitWaiter",
     "PlaceStatus",
     "Placement",
     "Progress",

@@ -21,7 +21,7 @@ from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wai
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
-from distjob.drivers.blocking import Cancellation, Connection, run_plan
+from distjob.drivers.blocking import Cancellation, Connection, Runner, run_plan
 from distjob.errors import BadRequest, DistjobError
 from distjob.history import protocol as history_ops
 from distjob.history.rules import History, HistorySettings
@@ -31,14 +31,14 @@ from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
-from distjob.limits.status import ResourceStatus, resource, resources
+from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
 from distjob.placement.rules import Placement, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import orphans, status, statuses
+from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import (
     AgentJobLike,
@@ -371,8 +371,7 @@ class Client(BaseClient):
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
-        wanted = resource_args.permit_items(limits, self._limits, items[0].request.api)
-        permits = [(self._router.route(item.name).runner, item) for item in wanted]
+        permits = self._route_permits(limits, items[0].request.api)
         leases: dict[str, Lease] = {}
         requests = []
         for item in items:
@@ -393,6 +392,11 @@ class Client(BaseClient):
             drop_unreturned(leases.values())
             raise
         return leases
+
+    def _route_permits(self, limits: Limits | None, api: str) -> Sequence[tuple[Runner, Item]]:
+        """Return the request for each permit in ``limits``, with the runner of its shard."""
+        wanted = resource_args.permit_items(limits, self._limits, api)
+        return [(self._router.route(item.name).runner, item) for item in wanted]
 
     # -- jobs of other controllers -----------------------------------------------------------------
 
@@ -450,6 +454,9 @@ class Client(BaseClient):
         The owner is notified immediately and decides whether to stop. This call needs no slot and
         does not wait, even while a step is running. If the job has no owner, the request is kept
         for the job's next owner. The libvirt equivalent is ``virDomainAbortJob``.
+
+        If no async job is running, this evicts the oldest request for one that waits for a permit.
+        Its call raises JobEvicted, and the result is a `PermitWaiter`.
 
         Args:
             vm: The VM's name.
@@ -525,13 +532,14 @@ class Client(BaseClient):
     # -- inspection and cleanup --------------------------------------------------------------------
 
     def status(self, vm: str) -> VMStatus:
-        """Read the holders and waiters of one VM. This needs no job and takes two round trips.
+        """Read the holders and waiters of one VM. This needs no job.
 
         Args:
             vm: The VM's name.
 
         Returns:
-            A snapshot of the VM's jobs.
+            A snapshot of the VM's jobs. After the VM's own queue, its ``waiters`` have a
+            `PermitWaiter` for each request that waits for a permit.
 
         Raises:
             BadRequest: The name is invalid.
@@ -540,7 +548,7 @@ class Client(BaseClient):
             ClientClosed: The client is closed.
         """
         connection = self._router.route(vm)
-        return connection.runner.run(status(connection.state, check_vm(vm)))
+        return connection.runner.run(vm_status(connection.state, check_vm(vm)))
 
     def history(
         self, vm: str, *, since: TimeLike | None = None, at: TimeLike | None = None
@@ -585,7 +593,7 @@ class Client(BaseClient):
             RecordError: The store as a whole is damaged.
             ClientClosed: The client is closed.
         """
-        return self._run_on_all_shards(statuses)
+        return self._run_on_all_shards(vm_statuses)
 
     def orphans(self) -> Sequence[VMStatus]:
         """Find the VMs whose async job has no owner, and can be adopted or discarded.

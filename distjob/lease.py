@@ -11,10 +11,12 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
-from distjob._validation import Seconds, check_label, check_wait
+from distjob._util import clock
+from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Cancellation, Runner, run_plan
 from distjob.errors import DistjobError
+from distjob.limits import protocol as limits_ops
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
 from distjob.protocol.begin_many import end_many
@@ -186,6 +188,38 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         request = arguments.nested_request(self._held, api)
         self._held.used = True
         return Lease(self._runner, self)._begin(self.vm, request, wait, hold, cancel)
+
+    def add_limits(
+        self, limits: Limits, wait: Seconds | None = None, *, cancel: threading.Event | None = None
+    ) -> None:
+        """Take permits for this job, waiting until all are granted.
+
+        The permits then belong to the job as if they had been given to `Client.begin_async`. Those
+        that the job has already are skipped, whatever their limits, so an adopter can repeat the
+        call. If this raises, the job has no new permit, and is still held unless it was lost.
+
+        Args:
+            limits: The resources, as for `Client.begin`.
+            wait: The timeout, as for `Client.begin`.
+            cancel: An event that cancels the wait, as for `Client.begin`.
+
+        Raises:
+            JobTimeout: A permit was not granted in time.
+            JobEvicted: The job was asked to abort, or an operator removed the request.
+            LeaseLost: The job was lost.
+            NotOwner: The job was ended.
+            BadRequest: An argument is invalid, another call is adding limits to this job, or the
+                job shares permits with other jobs of one `Client.begin_many`.
+            DistjobError: Any other error of `Client.begin`.
+        """
+        started, runner, held = clock.monotonic(), self._runner, self._held
+        timeout = runner.state.wait if wait is None else check_wait(wait)
+        permits = cast("Any", self._parent)._route_permits(limits, held.ticket.api)
+        text = f"{held.key}: adding limits was cancelled by its caller; the job is still held"
+        run_plan(
+            limits_ops.add_limits(runner, held, permits, started, timeout),
+            None if cancel is None else Cancellation(cancel, text, job=self.job, **held.key.fields),
+        )
 
     def allow(self, *jobs: JobLike) -> None:
         """Replace the mask, which lists the sync jobs that others can begin during this job.

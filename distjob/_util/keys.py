@@ -61,6 +61,7 @@ VMS = KeySpace("VM")
 RESOURCES = KeySpace("resource", "resource:", "012345678")
 PLACEMENTS = KeySpace("the placement of VM", "placement:")
 HISTORIES = KeySpace("the history of VM", "history:", "ABCDEFGH")
+ANNOUNCEMENTS = KeySpace("the waiting requests of VM", "waiting:", "IJKLMNOP")
 
 
 def is_reserved(key: str) -> bool:
@@ -70,7 +71,7 @@ def is_reserved(key: str) -> bool:
 
 def describe_key(key: str) -> str:
     """Name a store key in a message, as in ``VM 'web-1'`` or ``resource 'host-a/out'``."""
-    for space in (RESOURCES, PLACEMENTS, HISTORIES):
+    for space in (RESOURCES, PLACEMENTS, HISTORIES, ANNOUNCEMENTS):
         if (name := space.name_of(key)) is not None:
             return f"{space.noun} {name!r}"
     return f"VM {key!r}"

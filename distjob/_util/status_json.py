@@ -37,7 +37,7 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     alive: Annotated[bool, msgspec.Meta(description="Whether the job's session is alive.")]
     ticket: Annotated[str, msgspec.Meta(description="The id for `distjob evict --ticket`.")]
     place: Annotated[
-        int | None, msgspec.Meta(description="Position in the queue, from 1; null for a holder.")
+        int | None, msgspec.Meta(description="Position in its queue, from 1; null for a holder.")
     ]
     waits_for: Annotated[
         list[str] | None,
@@ -54,6 +54,9 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     # "detached": the owner gave the job up. "orphaned": the owner's session ended.
     left: Annotated[Left | None, msgspec.Meta(description="Why an async job has no owner.")]
     labels: dict[str, str] = {}
+    resource: Annotated[
+        str | None, msgspec.Meta(description="The resource in whose queue a VM's waiter is.")
+    ] = None
 
 
 class VMData(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,13 +126,14 @@ def resource_data(status: ResourceStatus) -> ResourceData:
 
 def _fields(job: JobStatus, place: int | None) -> dict[str, Any]:
     fields = msgspec.structs.asdict(job)
+    fields.pop("resource_ticket", None)
     fields.update(
         token=job.token or None,
         seconds=round(job.seconds, 3),
         progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),
         on_hold=job.on_hold,
         phase=job.phase or None,
-        place=place,
+        place=fields.pop("position", place),
         labels=dict(job.labels),
         waits_for=None if place is None else list(job.waits_for),
     )

@@ -23,7 +23,7 @@ from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
 from distjob.config import Settings, identities_of, load, open_backend_async
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
-from distjob.drivers.aio import AsyncConnection, run_plan
+from distjob.drivers.aio import AsyncConnection, AsyncRunner, run_plan
 from distjob.errors import DistjobError
 from distjob.history import protocol as history_ops
 from distjob.history.rules import History, HistorySettings
@@ -32,14 +32,14 @@ from distjob.hooks import Hook
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
-from distjob.limits.status import ResourceStatus, resource, resources
+from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
 from distjob.placement.rules import Placement, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import orphans, status, statuses
+from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import (
     AgentJobLike,
@@ -237,8 +237,7 @@ class AsyncClient(BaseClient):
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
-        wanted = resource_args.permit_items(limits, self._limits, items[0].request.api)
-        permits = [((await self._router.route(item.name)).runner, item) for item in wanted]
+        permits = await self._route_permits(limits, items[0].request.api)
         leases: dict[str, Lease] = {}
         requests = []
         for item in items:
@@ -255,6 +254,13 @@ class AsyncClient(BaseClient):
             drop_unreturned(leases.values())
             raise
         return leases
+
+    async def _route_permits(
+        self, limits: Limits | None, api: str
+    ) -> Sequence[tuple[AsyncRunner, Item]]:
+        """Return the request for each permit in ``limits``, with the runner of its shard."""
+        wanted = resource_args.permit_items(limits, self._limits, api)
+        return [((await self._router.route(item.name)).runner, item) for item in wanted]
 
     # -- jobs of other controllers -----------------------------------------------------------------
 
@@ -316,9 +322,9 @@ class AsyncClient(BaseClient):
 
     @copy_doc(blocking.Client.status)
     async def status(self, vm: str) -> VMStatus:
-        """Read the holders and waiters of one VM. This needs no job and takes two round trips."""
+        """Read the holders and waiters of one VM. This needs no job."""
         connection = await self._router.route(vm)
-        return await connection.runner.run(status(connection.state, check_vm(vm)))
+        return await connection.runner.run(vm_status(connection.state, check_vm(vm)))
 
     @copy_doc(blocking.Client.history)
     async def history(
@@ -332,7 +338,7 @@ class AsyncClient(BaseClient):
     @copy_doc(blocking.Client.list)
     async def list(self) -> Sequence[VMStatus]:
         """Read the status of every VM that has a holder or a waiter."""
-        return await self._run_on_all_shards(statuses)
+        return await self._run_on_all_shards(vm_statuses)
 
     @copy_doc(blocking.Client.orphans)
     async def orphans(self) -> Sequence[VMStatus]:

@@ -10,11 +10,13 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overloa
 
 from distjob import lease as blocking
 from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
-from distjob._validation import Seconds, check_label, check_wait
+from distjob._util import clock
+from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncRunner, run_plan
 from distjob.errors import DistjobError, LeaseLost
+from distjob.limits import protocol as limits_ops
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol import lease as lease_ops
 from distjob.protocol.begin_many import end_many
@@ -161,6 +163,14 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         request = arguments.nested_request(self._held, api)
         self._held.used = True
         return await Lease(self._runner, self)._begin(self.vm, request, wait, hold)
+
+    @copy_doc(blocking.AsyncJobLease.add_limits)
+    async def add_limits(self, limits: Limits, wait: Seconds | None = None) -> None:
+        """Take permits for this job, waiting until all are granted."""
+        started, runner, held = clock.monotonic(), self._runner, self._held
+        timeout = runner.state.wait if wait is None else check_wait(wait)
+        permits = await cast("Any", self._parent)._route_permits(limits, held.ticket.api)
+        await run_plan(limits_ops.add_limits(runner, held, permits, started, timeout))
 
     @copy_doc(blocking.AsyncJobLease.allow)
     async def allow(self, *jobs: JobLike) -> None:

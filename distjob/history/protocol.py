@@ -118,10 +118,12 @@ class Recorder(HistoryExtension):
             job, by = dict(before.holders())[Slot.ASYNC], self.state.owner
             self.buffer.add(held.key.name, job, Outcome.ADOPTED, held.ticket.asked, by=by)
 
-    def request_failed(self, key: Key, ticket: Ticket, how: Failure, record: Record) -> None:
+    def request_failed(
+        self, key: Key, ticket: Ticket, how: Failure, record: Record, reason: str = ""
+    ) -> None:
         if not _has_history(key):
             return
-        add = partial(self.buffer.add, key.name, ticket, self_reported=True)
+        add = partial(self.buffer.add, key.name, ticket, self_reported=True, reason=reason or None)
         behind = tuple(blocker_of(holder) for _, holder in record.blockers(ticket))
         if how == "timed out":
             add(Outcome.TIMED_OUT, behind=behind)
@@ -171,7 +173,7 @@ def buffer_of(state: ClientState) -> HistoryBuffer | None:
 
 
 def _has_history(key: Key) -> bool:
-    return key.kind is VM and key != SWEEPER
+    return key.kind.public_name == "vm" and key != SWEEPER
 
 
 # -- writing -----------------------------------------------------------------------------------
@@ -336,7 +338,7 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
         state.check_open()
         # An entry moves from the VM's record to the buffer, and from there to the history. Reading
         # them in this order cannot miss it.
-        present = yield from _present_entries(vm)
+        present = yield from _present_entries(state, vm)
         unwritten = buffer.entries(vm) if buffer else []
         gaps: list[HistoryGap] = [buffer.gap] if buffer and buffer.gap else []
         stored = yield from _read_stored(vm)
@@ -373,15 +375,18 @@ def _closed(entry: HistoryEntry) -> HistoryEntry:
     return entry if entry.ended else msgspec.structs.replace(entry, ended=entry.updated)
 
 
-def _present_entries(vm: str) -> Op[list[HistoryEntry]]:
-    """Return an entry for each holder and waiter in the record of ``vm``."""
+def _present_entries(state: ClientState, vm: str) -> Op[list[HistoryEntry]]:
+    """Return an entry for each holder and waiter of ``vm``."""
+    elsewhere: list[Ticket] = []
+    for extension in state.extensions:
+        elsewhere += yield from extension.waiting_elsewhere(vm)
     stored = yield from perform(Read(Key(VM, vm)))
     record = codec.decode(vm, stored.version, stored.value)
-    sessions = record.sessions()
+    sessions = record.sessions().union(ticket.session for ticket in elsewhere)
     remaining = (yield from perform(Remaining(sessions))) if sessions else {}
     entries = []
     jobs: list[Holder | Ticket] = [holder for _, holder in record.holders()]
-    jobs += record.queue
+    jobs += (*record.queue, *elsewhere)
     for job in jobs:
         ticket = job if isinstance(job, Ticket) else job.ticket
         if isinstance(job, AsyncHolder) and job.owner_gone:

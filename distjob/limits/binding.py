@@ -27,7 +27,7 @@ class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
     job: str
     """The job's id."""
     resources: tuple[str, ...]
-    """The names of the resources."""
+    """The names of the resources. A permit may be missing: evicted, or not added after all."""
     joint: bool = False
     """The permits are also for other jobs of the same ``begin_many`` call."""
 
@@ -53,11 +53,11 @@ def find_job(record: JobRecord, job_id: str) -> AsyncHolder | None:
     return running if job_id == (binding.job if binding else running.ticket.id) else None
 
 
-def bind_job(record: JobRecord, binding: Binding) -> JobRecord:
-    """Record the permits of a new async job, and only now let the job outlive its owner."""
-    running = record.owned(binding.job)
-    if running is None or binding_of(running.more):
+def bind_job(record: JobRecord, ticket_id: str, binding: Binding) -> JobRecord:
+    """Record the permits of an async job, and only now let a new job outlive its owner."""
+    running = record.owned(ticket_id)
+    if running is None or binding_of(running.more) == binding:
         return record
     fields = msgspec.json.decode(running.more, type=dict[str, msgspec.Raw]) if running.more else {}
     more = msgspec.Raw(msgspec.json.encode({**fields, "limits": binding}))
-    return confirm(record.with_lasting(running, replace(running, more=more)), binding.job)
+    return confirm(record.with_lasting(running, replace(running, more=more)), ticket_id)

@@ -1,8 +1,4 @@
-"""`RESOURCE`: the stored format of a resource's record, and the messages about it.
-
-The record never has log entries, because releases that know no resources would take them for the
-waiters of a VM.
-"""
+"""`RESOURCE`: the stored format of a resource's record, and the messages about it."""
 
 from __future__ import annotations
 
@@ -12,7 +8,14 @@ import msgspec
 from msgspec.structs import asdict
 
 from distjob._util.keys import RESOURCES
-from distjob.limits.rules import MAX_PERMITS, Permit, ResourceRecord, smallest_limit, terms_of
+from distjob.limits.rules import (
+    MAX_PERMITS,
+    Permit,
+    ResourceRecord,
+    caller_of,
+    smallest_limit,
+    terms_of,
+)
 from distjob.rules import codec
 from distjob.rules.keys import RecordKind
 from distjob.rules.messages import owner_name, shown
@@ -20,6 +23,7 @@ from distjob.rules.packed import PackedQueue, pack, unpack
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
+from distjob.rules.tail import wrapped_entry_for
 from distjob.rules.ticket import NO_EXTENSION, Eviction, Holder, Ticket
 
 MAX_NAMED_HOLDERS = 5
@@ -38,7 +42,7 @@ class PermitStatus(JobStatus, frozen=True, kw_only=True):
     limit: int | None
     """The limit of this request; None if it has none, or is exclusive."""
     vms: tuple[str, ...] = ()
-    """The VMs of the async jobs that keep the permit taken even if its owner dies."""
+    """The VMs of the call with ``limits=``. Once async jobs have begun, only the VMs of those."""
 
 
 class _Stored(
@@ -69,7 +73,10 @@ class _ResourceKind(RecordKind):
     def decode(self, name: str, version: int, value: bytes | None) -> ResourceRecord:
         if value is None:
             return ResourceRecord()
-        return codec.parse(RESOURCES, name, version, value, _unwrap)
+        return codec.parse(RESOURCES, name, version, value, lambda r, _: as_resource(r), _unwrap)
+
+    def log_entry(self, old: Record, new: Record, author: str, _max_queued: int) -> bytes | None:
+        return wrapped_entry_for(old, new, author)
 
     def job_name(self, ticket: Ticket) -> str:
         return "shared" if terms_of(ticket).shared else "exclusive"
@@ -90,9 +97,8 @@ class _ResourceKind(RecordKind):
 
     def add_details(self, status: JobStatus, holder: Holder, wall: float) -> PermitStatus:  # noqa: ARG002
         terms = terms_of(holder.ticket)
-        vms = tuple(vm for vm, _ in holder.bound) if isinstance(holder, Permit) else ()
         return PermitStatus(
-            **asdict(status), shared=terms.shared, limit=terms.limit or None, vms=vms
+            **asdict(status), shared=terms.shared, limit=terms.limit or None, vms=_vms_of(holder)
         )
 
     def _describe(self, record: Record, ticket: Ticket, wall: float) -> list[str]:
@@ -120,8 +126,8 @@ class _ResourceKind(RecordKind):
             f"{owner_name(ticket.owner)}, {self.job_name(ticket)} for {seconds:.1f} s,"
             f" api {shown(ticket.api)}, token {permit.token}"
         )
-        if permit.bound:
-            text += f", for VM {', '.join(repr(vm) for vm, _ in permit.bound)}"
+        if vms := _vms_of(permit):
+            text += f", for VM {', '.join(map(repr, vms))}"
         if permit.owner_gone:
             text += f", {permit.owner_gone}: adopt or discard that job"
         return text
@@ -133,6 +139,12 @@ RESOURCE: RecordKind = _ResourceKind(RESOURCES)
 def as_resource(record: Record) -> ResourceRecord:
     """Return the record of a key of the kind `RESOURCE`, with its type."""
     return cast("ResourceRecord", record)
+
+
+def _vms_of(holder: Holder) -> tuple[str, ...]:
+    if isinstance(holder, Permit) and holder.bound:
+        return tuple(vm for vm, _ in holder.bound)
+    return caller.vms if (caller := caller_of(holder.ticket)) else ()
 
 
 def _unwrap(wrapper: JobRecord, version: int) -> ResourceRecord:

@@ -37,6 +37,7 @@ class PermitSet:
         "_state",
         "_states",
         "_watches",
+        "adding",
         "beginning",
         "bound",
         "permits",
@@ -61,6 +62,8 @@ class PermitSet:
         """The permits are bound to an async job, and stay taken while that job exists."""
         self.beginning = beginning
         """The begin call is still running, so its jobs must not become orphans."""
+        self.adding = False
+        """A call of ``add_limits`` is running."""
         self.permits: tuple[HeldJob, ...] = ()
         self.running: set[HeldJob] = set()
         """The jobs that still need the permits."""

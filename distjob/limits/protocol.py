@@ -1,73 +1,81 @@
-"""Request a permit; begin jobs together with permits, all or none; adopt a job with its permits.
+"""Request a permit; begin jobs together with permits, all or none; add permits to a job; adopt one.
 
-A call with limits has several *items*: each permit, and the jobs (protocol/begin_many.py). If it
-took them in a global order, the requests that wait for one busy host would fill a cluster-wide
-resource. So a request waits for one item while it holds nothing, and then takes the other permits
-without waiting. If one is full, the request releases everything and waits for that one. It never
-waits for a permit while it holds a job. Three rules keep it from starving:
+**A call takes its permits one by one, the smallest limit first, and keeps each.** It then begins
+its jobs (protocol/begin_many.py). So it holds no job while it waits for a permit, and the requests
+for one busy host do not fill a resource of the whole cluster. While a call waits for a permit, its
+VMs have an announcement (announcements.py). A call releases its permits early in two cases:
 
-1. It rejoins each queue by the time of its first request, so the oldest request is always first.
-2. A resource is *scarce* for a request that has waited for it before. The first waiter of a scarce
-   resource keeps its permits in other scarce resources. It does so only for those that come earlier
-   in the order of names, which prevents deadlocks.
-3. It waits for the jobs for `JOB_WAIT` while it holds the permits, and twice as long each time.
+- It is in a deadlock (deadlock.py), which needs a caller with another order. It starts again with
+  the resource that it was waiting for.
+- It has waited too long for its jobs. It waits on without permits. When the jobs are granted, it
+  takes the permits if all are free, or else ends the jobs and starts again.
 
-When all items are held, the permits are bound to the async jobs (binding.py). Only then can a
-job outlive its owner. permit_set.py releases the permits.
+Each time, the call doubles the wait after which it does so again. Therefore it cannot starve.
+
+When all is held, the permits are bound to the async jobs (binding.py). Only then can a new job
+outlive its owner. permit_set.py releases the permits.
 """
 
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic
+from typing import Any, Generic, cast
 
 from msgspec.structs import replace
 
 from distjob.errors import (
     BackendUnavailable,
+    BadRequest,
     DistjobError,
+    JobEvicted,
     JobTimeout,
     LeaseLost,
     NotOwner,
     OutcomeUnknown,
     WrongJob,
 )
+from distjob.limits.announcements import Announcement, called_off
 from distjob.limits.binding import Binding, bind_job, binding_of
-from distjob.limits.kind import RESOURCE
+from distjob.limits.deadlock import is_deadlocked, read_resource
+from distjob.limits.kind import RESOURCE, as_resource
 from distjob.limits.permit_set import PermitSet
 from distjob.limits.rules import (
+    Caller,
     ResourceRecord,
     Terms,
     adopt_permit,
     bind,
+    decode_terms,
     encode_terms,
-    request_permit,
 )
 from distjob.limits.stale import StaleCheck
 from distjob.protocol import begin, lease
 from distjob.protocol.begin_many import Held, Item, Plan, R, begin_many, roll_back, set_hold_limit
 from distjob.protocol.effects import Op
-from distjob.protocol.requests import AdoptRequest, Request
-from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session
+from distjob.protocol.requests import AdoptRequest, JobRequest, Request
+from distjob.protocol.retry import ENDED_BY_STORE, GRACE, STORE_ERRORS, SessionEnded, lose_session
 from distjob.protocol.shards import on_shard
-from distjob.protocol.state import ClientState, HeldJob, Session
-from distjob.protocol.update import read_record, update_record
-from distjob.rules.keys import Key
+from distjob.protocol.state import ClientState, HeldJob, Waiter
+from distjob.protocol.state.extension import Failure
+from distjob.protocol.update import update_record
+from distjob.protocol.wait import Supervisor
 from distjob.rules.queue import Record
-from distjob.rules.ticket import Owner, Ticket, Verdict
+from distjob.rules.ticket import Ticket, Verdict
 
 JOB_WAIT = 0.5
-"""Seconds for which a request that holds its permits first waits for its jobs."""
-SCARCE_AFTER = 0.5
-"""Seconds of waiting for a resource after which it counts as scarce."""
-MIN_WAIT = 0.1
-"""The least that a wait counts for. Two requests that keep exchanging permits never wait long."""
-
-_RETRIED = (JobTimeout, LeaseLost, BackendUnavailable, OutcomeUnknown)
-"""The errors of a brief attempt after which a request goes on to wait until its deadline."""
+"""The least time, in seconds, for which a call keeps its permits while it waits for its jobs."""
+MAX_JOB_WAIT = 5.0
+"""Up to this time, it keeps them for twice as long as it has waited for them."""
+DEADLOCK_CHECK = 0.5
+"""A waiter with permits looks for a deadlock at an interval from this to twice this, in seconds."""
+RECEIVER_CHECK = 0.25
+"""Seconds after which an ``add_limits`` that receives the client's messages looks at its job."""
+MAX_NAMED_VMS = 16
+"""A permit's ticket names this many VMs of its call."""
 
 
 class PermitRequest(Request, frozen=True, gc=False):
@@ -76,17 +84,13 @@ class PermitRequest(Request, frozen=True, gc=False):
     record_kind = RESOURCE
     blocker_check = StaleCheck
 
-    asked: float | None = None
-    """If the caller has waited for the resource before, the wall-clock time of its call."""
-
-    def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
-        return super().ticket(session, owner, wall if self.asked is None else self.asked)
-
     def edit(
         self, state: ClientState, record: ResourceRecord, ticket: Ticket, *, wait: bool
     ) -> tuple[Verdict, Record]:
-        wall, senior = state.clock.wall(), self.asked is not None
-        return request_permit(record, ticket, wall=wall, wait=wait, senior=senior)
+        verdict, new = record.request(ticket, wall=state.clock.wall(), wait=wait)
+        if ticket.id in new.appended:  # commit the log entry, which 0.3.0 would drop unnoticed
+            new = replace(new, appended=frozenset())
+        return verdict, new
 
     def needs_room(self, verdict: Verdict) -> bool:  # noqa: ARG002
         return True  # every holder enlarges the record, too
@@ -136,135 +140,209 @@ def begin_limited(
     # Several jobs must not outlive their owner until all are held, which `bind` ensures.
     if not permits and (len(items) == 1 or not any(item.request.may_orphan for _, item in items)):
         return (yield from begin_many(items, started_at, wait, hold))
-    call = _LimitedCall(permits, items, started_at + wait)
-    try:
-        try:
-            while not ((yield from call.take_all()) and (yield from call.bind())):
-                yield from call.release()
-            for runner, job in call.jobs if hold < math.inf else ():
-                yield runner, set_hold_limit(runner.state, job, hold)
-        except GeneratorExit:
-            raise
-        except BaseException as error:
-            yield from call.release()
-            if isinstance(error, DistjobError) and permits:
-                error.add_note(call.failure_note(started_at))
-            raise
-    except BaseException:  # the release may not have run; the leases' finalizers end the jobs
-        call.drop_permits()
-        raise
+    call = _BeginCall(permits, items, started_at, wait)
+    yield from call.run(call.begin(hold))
     return call.jobs
 
 
-class _LimitedCall(Generic[R]):
-    """One call with limits. An item is the index of a permit, or `jobs_item` for all the jobs."""
+def add_limits(
+    runner: R, job: HeldJob, permits: Sequence[tuple[R, Item]], started_at: float, wait: float
+) -> Plan[R, None]:
+    """Take the ``permits`` that an async job lacks. After any error, the job has no new permit."""
+    ticket = job.ticket
+    request = JobRequest(ticket.api, ticket.more, job=ticket.job, kind=ticket.kind)
+    call = _AddCall(permits, [(runner, Item(job.key.name, request))], started_at, wait)
+    call.job = job
+    try:
+        yield runner, call.start(runner.state, job)
+        if call.order:
+            yield from call.run(call.add(runner, job))
+    finally:
+        if call.permit_set is not None:
+            call.permit_set.adding = False
+
+
+class _Deadlock(Exception):
+    """The call must release its permits and start again."""
+
+
+class _Call(Generic[R]):
+    """Takes the permits of one call with limits."""
+
+    job: HeldJob | None = None
+    """The job for which the permits are taken, if it is held already."""
+    permit_set: PermitSet | None = None
 
     def __init__(
-        self, permits: Sequence[tuple[R, Item]], items: Sequence[tuple[R, Item]], deadline: float
+        self,
+        permits: Sequence[tuple[R, Item]],
+        items: Sequence[tuple[R, Item]],
+        started_at: float,
+        wait: float,
     ) -> None:
-        self.wanted = permits
-        # A job must not outlive its owner before its permits do, so `bind` confirms it.
-        self.items = [(r, Item(vm, replace(request, confirms=False))) for r, (vm, request) in items]
-        self.deadline = deadline
+        self.wanted = {item.name: (runner, item.request) for runner, item in permits}
+        self.order = sorted(
+            self.wanted, key=lambda n: decode_terms(self.wanted[n][1].more).capacity
+        )
+        """The names of the resources, in the order in which they are taken."""
+        self.items = items
+        self.started_at, self.deadline = started_at, started_at + wait
         self.clock = items[0][0].state.clock
         self.asked = self.clock.wall()
-        self.jobs_item = len(permits)
-        self.first = 0
-        """The item to wait for in the next round."""
-        self.waited = [0.0] * len(permits)
-        self.job_wait = JOB_WAIT
-        self.permits: dict[int, Held[R]] = {}
-        self.jobs: list[Held[R]] = []
-        self.permit_set: PermitSet | None = None
+        self.announcements = [
+            (runner, Announcement(runner.state, vm, replace(request, asked=self.asked)))
+            for runner, (vm, request) in items
+        ]
+        self.permits: dict[str, Held[R]] = {}
+        self.waited: dict[str, float] = {}
+        """The seconds that the call has spent in the queue of each resource."""
+        self.patience = 0.0
+        """For how long the same holders must block the call before it believes in a deadlock."""
 
-    def take_all(self) -> Plan[R, bool]:
-        """Wait for `first` and take the other items. If one is busy, make it the next `first`."""
-        yield from self.wait_for(self.first)
-        scarce_first = sorted(range(self.jobs_item), key=lambda item: not self.is_scarce(item))
-        for item in (*scarce_first, self.jobs_item):
-            if item == self.first:
-                continue
-            if self.time_left() and (yield from self.try_take(item)):
-                continue
-            # After the deadline, the request does not wait, and its error names the holders.
-            if self.time_left() and not (yield from self.may_keep_permits(item)):
-                self.first = item
-                return False
-            yield from self.wait_for(item)
-        return True
-
-    def wait_for(self, item: int) -> Plan[R, None]:
-        """Take an item, waiting until the deadline."""
-        now = self.clock.monotonic()
-        if item == self.jobs_item:
-            self.jobs = yield from begin_many(self.items, now, self.time_left())
-            return
-        runner, name, request = self.permit_request(item)
-        yield runner, begin.begin(runner.state, name, request, self.time_left())
-        self.waited[item] += max(MIN_WAIT, self.clock.monotonic() - now)
-
-    def try_take(self, item: int) -> Plan[R, bool]:
-        """Take a permit if it is free, or the jobs after a short wait. Return whether it worked."""
+    def run(self, plan: Plan[R, None]) -> Plan[R, None]:
+        """Run ``plan``, and release everything if it fails."""
         try:
-            if item != self.jobs_item:
-                runner, name, request = self.permit_request(item)
-                return (yield runner, begin.begin_now(runner.state, name, request)) is not None
-            wait, self.job_wait = min(self.job_wait, self.time_left()), 2 * self.job_wait
-            brief = wait < self.time_left()
-            items = [
-                (r, Item(vm, replace(request, brief=brief))) for r, (vm, request) in self.items
-            ]
-            self.jobs = yield from begin_many(items, self.clock.monotonic(), wait)
-        except _RETRIED:
-            if not self.time_left():
+            try:
+                yield from plan
+            except GeneratorExit:
                 raise
-            return False
-        return True
+            except BaseException as error:
+                yield from self.release()
+                how = _FAILURES.get(type(error), "gave up")
+                for runner, announcement in self.announcements:
+                    yield runner, announcement.fail(how, error)
+                if isinstance(error, DistjobError) and self.wanted:
+                    error.add_note(self.failure_note())
+                raise
+        except BaseException:  # the release may not have run; the leases' finalizers end the jobs
+            for runner, permit in self.permits.values():
+                if runner.state.drop(permit):
+                    runner.state.outbox.callback_wakeup.set()
+            for _, announcement in self.announcements:
+                announcement.drop()
+            raise
 
-    def permit_request(self, item: int) -> tuple[R, str, Request]:
-        """Return the runner, the resource's name and the request for a permit."""
-        runner, (name, request) = self.wanted[item]
+    def take_permits(self) -> Plan[R, None]:
+        """Take all permits in their order, waiting until the deadline."""
+        while name := next((name for name in self.order if name not in self.permits), None):
+            runner, request = self.request(name)
+            if not (yield runner, _PermitWait(self, name).begin(runner.state, request)):
+                self.order.sort(key=lambda other: other != name)
+                self.patience = max(2 * self.patience, 2 * DEADLOCK_CHECK)
+                yield from self.release()
 
-        def on_granted(permit: HeldJob) -> None:
-            self.permits[item] = runner, permit
+    def finish_announcements(self, wait: float) -> Plan[R, None]:
+        """Remove the announcements, or raise if an operator has called the request off."""
+        for runner, announcement in self.announcements if self.waited else ():
+            yield runner, announcement.finish(max(wait, GRACE))
 
-        # The first request joins the end of the queue, whatever the clocks of the others say.
-        asked = self.asked if any(self.waited) else None
+    def request(self, name: str) -> tuple[R, Request]:
+        """Return the runner and the request for a permit, whose grant adds it to `permits`."""
+        runner, request = self.wanted[name]
+        vms = tuple(item.name for _, item in self.items[:MAX_NAMED_VMS])
+        more = encode_terms(decode_terms(request.more), {}, Caller(vms, self.holds()))
+        return runner, replace(request, more=more, on_granted=partial(self.on_granted, runner))
+
+    def on_granted(self, runner: R, permit: HeldJob) -> None:
+        self.permits[permit.key.name] = runner, permit
+
+    def holds(self) -> dict[str, str]:
+        """Return the ticket of each permit that the call or its job has, by resource."""
+        earlier = self.permit_set.permits if self.permit_set else ()
+        held = (*earlier, *(permit for _, permit in self.permits.values()))
+        return {permit.key.name: permit.ticket.id for permit in held if not permit.ended}
+
+    def bind_permits(self, jobs: tuple[tuple[str, str], ...]) -> Plan[R, None]:
+        """Bind all permits to ``jobs``, each a VM and a job id."""
+        for _, (runner, permit) in sorted(self.permits.items()):
+            change = partial(bind, ticket_id=permit.ticket.id, jobs=jobs)
+            yield runner, _change(runner.state, permit, change, self.deadline)
+
+    def note_waits(self, job: HeldJob) -> None:
+        """Have the history say how long ``job`` has waited for which permits."""
+        waits = (f"waited {time:.1f} s for resource {name!r}" for name, time in self.waited.items())
+        job.end_note = ", ".join(filter(None, (job.end_note, *waits)))
+
+    def release(self) -> Plan[R, None]:
+        """Release what the call has taken."""
+        yield from roll_back(list(self.permits.values()))
+        self.permits = {}
+
+    def time_left(self) -> float:
+        return max(0.0, self.deadline - self.clock.monotonic())
+
+    def failure_note(self) -> str:
+        """Describe the whole request, for a note on the error about one of its parts."""
+        vms = ", ".join(repr(part.name) for _, part in self.items)
+        names = ", ".join(map(repr, sorted(self.order)))
+        elapsed = self.clock.monotonic() - self.started_at
         return (
-            runner,
-            name,
-            PermitRequest(request.api, request.more, on_granted=on_granted, asked=asked),
+            f"the request for VM {vms} with permits in {names} failed after {elapsed:.1f} s;"
+            f" none of {'these permits' if self.job else 'them'} is held"
         )
 
-    def is_scarce(self, item: int) -> bool:
-        return item != self.jobs_item and self.waited[item] >= SCARCE_AFTER
 
-    def may_keep_permits(self, item: int) -> Plan[R, bool]:
-        """Return whether the request may wait for ``item`` with the permits that it holds."""
-        if self.jobs or not self.is_scarce(item):
-            return False
-        if not all(other < item and self.is_scarce(other) for other in self.permits):
-            return False
-        runner, (name, _) = self.wanted[item]
-        is_oldest: bool = yield runner, _is_oldest(runner.state, name, self.asked)
-        return is_oldest
+class _BeginCall(_Call[R]):
+    """A call that begins jobs together with their permits."""
+
+    jobs: list[Held[R]] = []  # noqa: RUF012  it is replaced, never changed
+
+    def begin(self, hold: float) -> Plan[R, None]:
+        job_wait = 0.0
+        while True:
+            started_at = self.clock.monotonic()
+            yield from self.take_permits()
+            waited = self.clock.monotonic() - started_at
+            job_wait = max(JOB_WAIT, min(2 * waited, MAX_JOB_WAIT), 2 * job_wait)
+            if self.permits and job_wait < self.time_left():
+                try:
+                    yield from self.take_jobs(job_wait, brief=True)
+                except (JobTimeout, LeaseLost, BackendUnavailable, OutcomeUnknown):
+                    yield from self.release()
+            if not self.jobs:
+                yield from self.take_jobs(self.time_left(), brief=False)
+            if (yield from self.take_free_permits()) and (yield from self.bind()):
+                break
+            yield from self.release()
+        for runner, job in self.jobs:
+            self.note_waits(job)
+            if hold < math.inf:
+                yield runner, set_hold_limit(runner.state, job, hold)
+
+    def take_jobs(self, wait: float, *, brief: bool) -> Plan[R, None]:
+        now, asked = self.clock.monotonic(), self.asked if self.waited else None
+        yield from self.finish_announcements(wait)
+        # A job must not outlive its owner before its permits do, so `bind` confirms it.
+        items = [
+            (runner, Item(vm, replace(request, confirms=False, brief=brief, asked=asked)))
+            for runner, (vm, request) in self.items
+        ]
+        self.jobs = yield from begin_many(items, now, wait)
+
+    def take_free_permits(self) -> Plan[R, bool]:
+        """Take the permits again, if they were released. Return False if one is not free."""
+        for name in self.order:
+            if name not in self.permits:
+                runner, request = self.request(name)
+                with suppress(JobTimeout, *STORE_ERRORS):  # the next round waits, or raises
+                    yield runner, begin.begin_now(runner.state, name, request)
+                if name not in self.permits:
+                    return False
+        return True
 
     def bind(self) -> Plan[R, bool]:
         """Link the jobs and their permits. Return False if one of them was lost in the meantime."""
-        permits = [self.permits[item] for item in sorted(self.permits)]
         async_jobs = [(runner, job) for runner, job in self.jobs if job.is_async]
-        names = tuple(permit.key.name for _, permit in permits)
+        names = tuple(sorted(self.permits))
         permit_set = PermitSet(self.jobs[0][0].state, names, bound=bool(async_jobs), beginning=True)
         for runner, job in self.jobs:
             permit_set.add_job(runner.state, job)
-        for runner, permit in permits:
+        for runner, permit in self.permits.values():
             permit_set.add_permit(runner.state, permit)
         self.permit_set = permit_set  # only now, so that `release` finds all permits
-        ids = tuple((job.key.name, job.ticket.id) for _, job in async_jobs)
         try:
-            for runner, permit in permits if ids else ():
-                change = partial(bind, ticket_id=permit.ticket.id, jobs=ids)
-                yield runner, _change(runner.state, permit, change, self.deadline)
+            if ids := tuple((job.key.name, job.ticket.id) for _, job in async_jobs):
+                yield from self.bind_permits(ids)
             for runner, job in async_jobs:
                 # `distjob run` begins a job that may orphan together with a twin that may not.
                 joint = any(
@@ -273,7 +351,7 @@ class _LimitedCall(Generic[R]):
                     if other is not job
                 )
                 binding = Binding(job.ticket.id, names, joint=joint)
-                link = partial(bind_job, binding=binding)
+                link = partial(bind_job, ticket_id=job.ticket.id, binding=binding)
                 yield runner, _change(runner.state, job, link, self.deadline)
             for runner, job in self.jobs:
                 lease.require_held(runner.state, job)
@@ -294,7 +372,7 @@ class _LimitedCall(Generic[R]):
                 yield runner, _remove_if_orphaned(runner.state, job)
         jobs_ended = yield from roll_back(self.jobs)
         if self.permit_set is None:
-            yield from roll_back([self.permits[item] for item in sorted(self.permits)])
+            yield from super().release()
         else:
             if jobs_ended and all(job.ended and job.session.alive for _, job in self.jobs):
                 self.permit_set.unconfirmed.clear()
@@ -302,24 +380,157 @@ class _LimitedCall(Generic[R]):
             yield runner, self.permit_set.release_all()
         self.jobs, self.permits, self.permit_set = [], {}, None
 
-    def drop_permits(self) -> None:
-        """Have the permits released in the background. Like a finalizer, this takes no lock."""
-        for runner, permit in self.permits.values():
-            if runner.state.drop(permit):
-                runner.state.outbox.callback_wakeup.set()
 
-    def time_left(self) -> float:
-        return max(0.0, self.deadline - self.clock.monotonic())
+class _AddCall(_Call[R]):
+    """A call that adds permits to an async job."""
 
-    def failure_note(self, started_at: float) -> str:
-        """Describe the whole request, for a note on the error about one of its items."""
-        vms = ", ".join(repr(part.name) for _, part in self.items)
-        names = ", ".join(repr(part.name) for _, part in self.wanted)
-        elapsed = self.clock.monotonic() - started_at
-        return (
-            f"the request for VM {vms} with permits in {names} failed after {elapsed:.1f} s;"
-            " none of them is held"
-        )
+    def start(self, state: ClientState, job: HeldJob) -> Op[None]:
+        """Leave in `order` only the permits that the job lacks, and give the job a `PermitSet`."""
+        yield from ()  # a generator without effects, which the driver runs atomically
+        lease.require_held(state, job)
+        permit_set, binding = cast("PermitSet | None", job.dependency), binding_of(job.more)
+        if binding and binding.joint and binding.resources:
+            if not set(self.order) <= set(binding.resources):
+                raise BadRequest(
+                    f"{job.key}: cannot add limits to a job that shares its permits with other"
+                    " jobs; pass all limits to begin_many, or none"
+                )
+            self.order = []
+            return
+        if permit_set is not None and permit_set.adding:
+            raise BadRequest(f"{job.key}: another add_limits of this job is running; wait for it")
+        if permit_set is None or not permit_set.resources:
+            permit_set = PermitSet(state, (), bound=True)
+            permit_set.add_job(state, job)
+            for held in state.holdings.by_key[job.key]:
+                if held.ticket.parent == job.ticket.id:
+                    held.dependency = permit_set
+        self.permit_set, permit_set.adding, job.used = permit_set, True, True
+        self.order = [name for name in self.order if name not in self.holds()]
+
+    def add(self, runner: R, job: HeldJob) -> Plan[R, None]:
+        permit_set = cast("PermitSet", self.permit_set)
+        job_id = binding.job if (binding := binding_of(job.more)) else job.ticket.id
+        while True:
+            # An attempt that lost its session may have left a permit that is bound to the job.
+            for name in sorted(set(self.order).intersection(permit_set.resources)):
+                shard = self.wanted[name][0]
+                on_granted = partial(self.on_granted, shard)
+                yield shard, _adopt_permit(shard.state, name, job, job_id, on_granted)
+            yield from self.take_permits()
+            yield from self.finish_announcements(self.time_left())
+            # The job may outlive its owner already, so it must name a permit before that is bound.
+            permit_set.resources = tuple(sorted({*permit_set.resources, *self.order}))
+            binding = Binding(job_id, permit_set.resources)
+            link = partial(bind_job, ticket_id=job.ticket.id, binding=binding)
+            yield runner, _change(runner.state, job, link, self.deadline)
+            try:
+                yield from self.bind_permits(((job.key.name, job_id),))
+                for shard, permit in self.permits.values():
+                    lease.require_held(shard.state, permit)
+                break
+            except LeaseLost:
+                lease.require_held(runner.state, job)
+                yield from self.release()
+        for shard, permit in self.permits.values():
+            permit_set.add_permit(shard.state, permit)
+        lease.require_held(runner.state, job)  # an end before this line may have missed the permits
+        self.note_waits(job)
+
+
+_FAILURES: dict[type, Failure] = {JobTimeout: "timed out", JobEvicted: "evicted"}
+
+
+class _PermitWait(Supervisor):
+    """Announces a wait for a permit, and ends it at a deadlock or if the call's job must stop."""
+
+    def __init__(self, call: _Call[Any], name: str) -> None:
+        self._call, self._name = call, name
+        self._waiter: Waiter | None = None
+        self._announced = ""
+        """The ticket that the announcements name."""
+        self._retry_at = self._check_at = self._search_at = -math.inf
+        self._holders: list[str] = []
+        """The resource's holders at the last check."""
+        self._unchanged_since = math.inf
+
+    def begin(self, state: ClientState, request: Request) -> Op[bool]:
+        """Take the permit, or return False at a deadlock. Changes of the call's job call `set`."""
+        call, started_at = self._call, state.clock.monotonic()
+        if call.job is not None:
+            call.job.watchers += (self,)
+        try:
+            yield from begin.begin(
+                state, self._name, replace(request, supervisor=self), call.time_left()
+            )
+        except _Deadlock:
+            return False
+        finally:
+            if call.job is not None:
+                call.job.watchers = tuple(each for each in call.job.watchers if each is not self)
+            if self._waiter is not None:
+                waited = state.clock.monotonic() - started_at
+                call.waited[self._name] = call.waited.get(self._name, 0.0) + waited
+        return True
+
+    def set(self) -> None:
+        if self._waiter is not None:
+            self._waiter.wake()
+
+    def clear(self) -> None:
+        """Do nothing: the waiter clears its own signal."""
+
+    def due_at(self, state: ClientState, waiter: Waiter) -> float:
+        self._waiter, job, now = waiter, self._call.job, state.clock.monotonic()
+        if job is not None and (job.abort or not job.is_valid(now)):
+            return -math.inf
+        due = self._check_at if self._call.permits else math.inf
+        if self._must_announce(waiter.ticket_id):
+            due = min(due, self._retry_at)
+        if job is not None and state.waiting.receiver is None:  # `set` cannot end a receive
+            due = min(due, now + RECEIVER_CHECK)
+        return due
+
+    def run(self, state: ClientState, record: Record, ticket_id: str) -> Op[None]:
+        call, now = self._call, state.clock.monotonic()
+        if call.job is not None:
+            lease.require_held(state, call.job)
+            if abort := call.job.abort:
+                raise called_off(self._name, "aborted", abort.by, abort.reason)
+        with suppress(*STORE_ERRORS):  # another shard may be down; the request keeps its turn
+            if self._must_announce(ticket_id) and now >= self._retry_at:
+                self._retry_at = now + GRACE
+                for _, each in call.announcements:
+                    write = partial(each.write, resource=self._name, ticket_id=ticket_id)
+                    yield from on_shard(state, each.key.name, write)
+                self._announced, self._retry_at = ticket_id, -math.inf
+            elif call.permits and now >= self._check_at:
+                # The jitter keeps two calls from giving way to each other at the same moment.
+                self._check_at = now + DEADLOCK_CHECK * (1 + zlib.crc32(ticket_id.encode()) / 2**32)
+                if self._holders:
+                    record = yield from read_resource(state, self._name)
+                yield from self._check(state, as_resource(record), ticket_id, now)
+
+    def _must_announce(self, ticket_id: str) -> bool:
+        return self._announced != ticket_id or any(a.expired for _, a in self._call.announcements)
+
+    def _check(
+        self, state: ClientState, record: ResourceRecord, ticket_id: str, now: float
+    ) -> Op[None]:
+        """Raise `_Deadlock` if the resource has kept its holders, and they wait for this call."""
+        holders = [permit.ticket.id for permit in record.permits]
+        if holders != self._holders or not record.waits(ticket_id) or record.due():
+            self._holders, self._unchanged_since = holders, now
+            self._search_at = now + state.ttl / 2
+            return
+        # A job that has begun waits only in ``add_limits``, so look for that less often.
+        if any(permit.bound for permit in record.permits) and now < self._search_at:
+            return
+        self._search_at = now + state.ttl / 2
+        if now >= self._unchanged_since + self._call.patience and (
+            yield from is_deadlocked(state, self._call.holds(), record.permits)
+        ):
+            raise _Deadlock
 
 
 def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:
@@ -328,16 +539,6 @@ def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:
     if job.may_orphan:
         lease.end_later(state, job)
         state.schedule_cleanup(job.key, job.ticket.id, may_orphan=True)
-
-
-def _is_oldest(state: ClientState, name: str, asked: float) -> Op[bool]:
-    """Return whether a request made at ``asked`` would be the first waiter of a resource."""
-    state.set_deadline(state.clock.monotonic() + GRACE)
-    try:
-        queue = (yield from read_record(state, Key(RESOURCE, name))).record.queue
-    except BackendUnavailable:
-        return False
-    return all(ticket.asked >= round(asked, 3) for ticket in queue)
 
 
 def _change(
@@ -354,7 +555,9 @@ def _change(
     except SessionEnded:
         yield from lose_session(state, held.session, ENDED_BY_STORE)
     else:
-        if not update.snapshot.record.owned(held.ticket.id):
+        if holder := update.snapshot.record.owned(held.ticket.id):
+            held.more = holder.more
+        else:
             state.holdings.mark_missing(held)
     lease.require_held(state, held)
 
@@ -369,14 +572,9 @@ def adopt(state: ClientState, vm: str, request: AdoptRequest) -> Op[HeldJob]:
     if (binding := binding_of(job.more)) is None:
         return job
     permit_set = PermitSet(state, binding.resources, bound=True)
-    # The permit keeps its terms. Those given here only name the request in messages.
-    terms = encode_terms(Terms(shared=True), {})
-    adoption = _PermitAdoption(request.api, terms, for_job=job, bound_to=(vm, binding.job))
 
     def adopt_in(shard: ClientState, name: str) -> Op[None]:
-        on_granted = partial(permit_set.add_permit, shard)
-        with suppress(WrongJob):
-            yield from begin.begin(shard, name, adoption.with_on_granted(on_granted), None)
+        return _adopt_permit(shard, name, job, binding.job, partial(permit_set.add_permit, shard))
 
     try:
         permit_set.add_job(state, job)
@@ -390,3 +588,14 @@ def adopt(state: ClientState, vm: str, request: AdoptRequest) -> Op[HeldJob]:
         permit_set.release_later(job)
         raise
     return job
+
+
+def _adopt_permit(
+    state: ClientState, name: str, job: HeldJob, job_id: str, on_granted: Callable[[HeldJob], None]
+) -> Op[None]:
+    """Become the owner of the permit in the resource ``name`` that is bound to ``job``, if any."""
+    # The permit keeps its terms. Those given here only name the request in messages.
+    terms, bound_to = encode_terms(Terms(shared=True), {}), (job.key.name, job_id)
+    adoption = _PermitAdoption(job.ticket.api, terms, for_job=job, bound_to=bound_to)
+    with suppress(WrongJob):
+        yield from begin.begin(state, name, adoption.with_on_granted(on_granted), None)

@@ -54,24 +54,40 @@ class Permit(AsyncHolder, frozen=True, gc=False, omit_defaults=True, forbid_unkn
     """The VM and the id of each async job that the permit is bound to."""
 
 
+class Caller(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The call with ``limits=`` that has requested a permit. Releases before 0.4.0 store none."""
+
+    vms: tuple[str, ...]
+    holds: dict[str, str] = {}
+    """The ticket of each permit that the call held at that time, by the name of its resource."""
+
+
 class _Extension(msgspec.Struct, omit_defaults=True):
     resource: Terms
     labels: dict[str, str] = {}
+    caller: Caller | None = None
 
 
-def encode_terms(terms: Terms, labels: Mapping[str, str]) -> msgspec.Raw:
+def encode_terms(
+    terms: Terms, labels: Mapping[str, str], caller: Caller | None = None
+) -> msgspec.Raw:
     """Return the extension data of a ticket with these terms and labels."""
-    return msgspec.Raw(msgspec.json.encode(_Extension(terms, dict(labels)), order="sorted"))
+    return msgspec.Raw(msgspec.json.encode(_Extension(terms, dict(labels), caller), order="sorted"))
 
 
 def decode_terms(more: msgspec.Raw) -> Terms:
     """Return the terms in a ticket's extension data. Raises `msgspec.DecodeError` without them."""
-    return _decode_terms(bytes(more))
+    return _decode(bytes(more)).resource
 
 
 @lru_cache(maxsize=4 * MAX_PERMITS)  # each admission looks at the terms of all holders
-def _decode_terms(more: bytes) -> Terms:
-    return msgspec.json.decode(more, type=_Extension).resource
+def _decode(more: bytes) -> _Extension:
+    return msgspec.json.decode(more, type=_Extension)
+
+
+def caller_of(ticket: Ticket) -> Caller | None:
+    """Return the call of a resource's ticket. None means that it may hold any other permits."""
+    return _decode(bytes(ticket.more)).caller
 
 
 def terms_of(ticket: Ticket) -> Terms:
@@ -103,6 +119,8 @@ class ResourceRecord(Record, frozen=True, gc=False):
     """The holders, oldest first."""
     suspended: bool = False
     """The store pauses grants; see rules/queue.py. This field is not stored."""
+    appended: frozenset[str] = frozenset()
+    """The ids of the waiters that are only in log entries so far. This field is not stored."""
 
     # -- queries -------------------------------------------------------------------------------
 
@@ -173,7 +191,12 @@ class ResourceRecord(Record, frozen=True, gc=False):
         return None
 
     def at(self, version: int) -> Self:
-        return replace(self, permits=tuple(permit.minted(version) for permit in self.permits))
+        permits = tuple(permit.minted(version) for permit in self.permits)
+        return replace(self, permits=permits, appended=frozenset())
+
+    def with_log(self, queue: tuple[Ticket, ...]) -> Self:
+        appended = {ticket.id for ticket in queue}.difference(ticket.id for ticket in self.queue)
+        return replace(self, queue=queue, appended=frozenset(appended))
 
     def promote(self, wall: float) -> Self:
         """Grant the first waiter its permit if it can start."""
@@ -192,22 +215,6 @@ class ResourceRecord(Record, frozen=True, gc=False):
 
     def grant(self, ticket: Ticket, wall: float) -> Self:
         return replace(self, permits=(*self.permits, Permit(ticket, wall)))
-
-
-def request_permit(
-    record: ResourceRecord, ticket: Ticket, *, wall: float, wait: bool, senior: bool = False
-) -> tuple[Verdict, ResourceRecord]:
-    """Grant, queue or refuse a request, as `Record.request` does.
-
-    A ``senior`` request has waited before, and joins the queue ahead of those that asked later.
-    """
-    verdict, new = record.request(ticket, wall=wall, wait=wait)
-    if senior and verdict is Verdict.WAITING and new is not record:
-        queue = record.queue
-        index = next((i for i, other in enumerate(queue) if other.asked > ticket.asked), len(queue))
-        new = replace(record, queue=(*queue[:index], ticket, *queue[index:])).promote(wall)
-        verdict = Verdict.GRANTED if new.owned(ticket.id) else verdict
-    return verdict, new
 
 
 def bind(

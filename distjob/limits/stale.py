@@ -12,13 +12,14 @@ that does not find the job is enough. After an error of the store, the permit st
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import NamedTuple, cast
 
 from distjob.errors import BackendUnavailable, RecordError
+from distjob.limits.announcements import ANNOUNCEMENT, abort, call_off
 from distjob.limits.binding import binding_of, find_job
 from distjob.limits.kind import RESOURCE, as_resource
 from distjob.protocol.effects import Op, Remaining, Scanned, perform
@@ -30,8 +31,8 @@ from distjob.protocol.wait import PROBE_DELAY, BlockerCheck
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
-from distjob.rules.status import VMStatus
-from distjob.rules.ticket import Holder
+from distjob.rules.status import JobStatus, VMStatus
+from distjob.rules.ticket import Holder, Ticket
 from distjob.rules.vm import VM
 
 
@@ -152,12 +153,23 @@ def clean_resource(state: ClientState, name: str, gone: tuple[str, str] | None =
 
 
 class Resources(Extension):
-    """Adds the kind `RESOURCE`, and frees the permits of jobs that this client finds gone."""
+    """Adds the kinds of records, and frees the permits of jobs that this client finds gone."""
 
-    kinds = (RESOURCE,)
+    kinds = (RESOURCE, ANNOUNCEMENT)
 
     def __init__(self, state: ClientState) -> None:
         self._state = state
+
+    def waiting_elsewhere(self, vm: str) -> Op[Sequence[Ticket]]:
+        return (yield from read_record(self._state, Key(ANNOUNCEMENT, vm))).record.queue
+
+    def evict_elsewhere(
+        self, vm: str, tickets: Collection[str], reason: str
+    ) -> Op[list[JobStatus]]:
+        return call_off(self._state, vm, tickets, reason)
+
+    def abort_elsewhere(self, vm: str, ticket: str, reason: str) -> Op[JobStatus | None]:
+        return abort(self._state, vm, ticket, reason)
 
     def jobs_removed(self, key: Key, jobs: Sequence[Holder], *_: object) -> Op[None]:
         for binding in filter(None, (binding_of(job.more) for job in jobs)):

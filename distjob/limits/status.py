@@ -1,15 +1,21 @@
-"""Read-only queries about resources. They raise as those in `distjob.protocol.status` do."""
+"""Read-only queries about resources and VMs. They raise as in `distjob.protocol.status`."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import cast
 
 import msgspec
+from msgspec.structs import replace
 
+from distjob.errors import BackendUnavailable, RecordError
+from distjob.limits.announcements import ANNOUNCEMENT, PermitWaiter
 from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.protocol.effects import Op
+from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import busy, scan, status, statuses
+from distjob.protocol.status import busy, scan, status, statuses, unreadable_status
+from distjob.rules.keys import Key
 from distjob.rules.status import VMStatus
 from distjob.rules.vm import VM
 
@@ -51,10 +57,50 @@ def resources(state: ClientState) -> Op[list[ResourceStatus]]:
     return list(map(_convert, (yield from statuses(state, RESOURCE))))
 
 
+def vm_status(state: ClientState, vm: str) -> Op[VMStatus]:
+    """Return the status of one VM, including its requests that wait for permits."""
+    # A request moves from its announcement to the VM's record, so read them in this order.
+    announced = yield from status(state, vm, ANNOUNCEMENT)
+    return (yield from _with_waiters(state, (yield from status(state, vm)), announced, {}))
+
+
+def vm_statuses(state: ClientState) -> Op[list[VMStatus]]:
+    """Return the status of every VM that has a holder or a waiter of any kind, sorted by name."""
+    _, found = yield from scan(state, lambda key: key.kind is not RESOURCE)
+    return (yield from _busy_vms(state, found))
+
+
 def overview(state: ClientState) -> Op[tuple[list[VMStatus], list[ResourceStatus]]]:
     """Return the busy VMs and the busy resources from one scan."""
     _, found = yield from scan(state)
-    return busy(found, VM), list(map(_convert, busy(found, RESOURCE)))
+    return (yield from _busy_vms(state, found)), list(map(_convert, busy(found, RESOURCE)))
+
+
+def _busy_vms(state: ClientState, found: dict[Key, VMStatus]) -> Op[list[VMStatus]]:
+    for announced in busy(found, ANNOUNCEMENT):
+        key = Key(VM, announced.vm)
+        own = found.get(key) or VMStatus(vm=key.name, version=0, holders=(), waiters=(), mask=None)
+        found[key] = yield from _with_waiters(state, own, announced, found)
+    return busy(found, VM)
+
+
+def _with_waiters(
+    state: ClientState, own: VMStatus, announced: VMStatus, known: dict[Key, VMStatus]
+) -> Op[VMStatus]:
+    """Add the ``announced`` requests to a VM's status. Read the resources not ``known``."""
+    waiters = []
+    for job in cast("tuple[PermitWaiter, ...]", announced.waiters):
+        if (key := Key(RESOURCE, job.resource)) not in known:
+            try:
+                read = partial(status, name=key.name, kind=RESOURCE)
+                known[key] = yield from on_shard(state, key.name, read)
+            except (BackendUnavailable, RecordError) as error:  # the VM's own jobs are still known
+                known[key] = unreadable_status(key.name, RecordError(str(error)))
+        queue = enumerate(known[key].waiters, 1)
+        position = next((n for n, other in queue if other.ticket == job.resource_ticket), None)
+        waiters.append(replace(job, position=position))
+    unreadable = own.unreadable or announced.unreadable
+    return replace(own, waiters=(*own.waiters, *waiters), unreadable=unreadable)
 
 
 def _convert(record: VMStatus) -> ResourceStatus:

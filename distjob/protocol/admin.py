@@ -50,6 +50,9 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     )
     wall = state.clock.wall()
     if (target := read.result) is None:
+        for extension in state.extensions:
+            if waiter := (yield from extension.abort_elsewhere(vm, ticket, reason)):
+                return waiter
         raise WrongJob(absent_text(vm, _jobs(read).async_, ticket, "abort", wall))
     # `state.owner` identifies this client, not the job's owner.
     request = AbortRequest(state.owner, round(wall, 3), reason)
@@ -180,7 +183,11 @@ def evict(
     for holder, _ in evicted.values():
         state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
     yield from _notify(state, key, [holder for holder, _ in evicted.values()], "evicted", reason)
-    return [status for _, status in evicted.values()]
+    statuses = [status for _, status in evicted.values()]
+    if kind is VM and (rest := [ticket for ticket in tickets if ticket not in evicted]):
+        for extension in state.extensions:
+            statuses += yield from extension.evict_elsewhere(name, rest, reason)
+    return statuses
 
 
 def _notify(

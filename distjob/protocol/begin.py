@@ -213,6 +213,7 @@ class _Attempt:
                 snapshot,
                 deadline=self.deadline,
                 check=self.blocker_check,
+                supervisor=self.request.supervisor,
             )
             if snapshot.record.waits(self.ticket.id):
                 snapshot = yield from self.withdraw_on_timeout(snapshot.record)
@@ -494,7 +495,7 @@ class _Attempt:
         )
         return OutcomeUnknown(
             f"{self.key}: outcome of the {name} request is unknown: {cause}. Treat the job"
-            f" as not held. The request is withdrawn when the store responds, or {fallback}",
+            f" as not held. The request is withdrawn in the background, or {fallback}",
             **self.key.fields,
             job=name,
         )

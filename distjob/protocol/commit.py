@@ -6,7 +6,8 @@
 rules/queue.py. On such a store, a commit says whether it grants, and whether it needs the replicas.
 
 **Contention.** After repeated conflicts, a change that only joins or leaves the queue is appended
-to the record as a log entry, which needs no version check; see rules/tail.py.
+to the record as a log entry, which needs no version check; see rules/tail.py. A commit that would
+only grant the waiters that are due is given up, because their own clients send it too.
 
 **Size limit.** A record that is too large for the store must not block its VM. So the commit is
 repeated without the newest waiters, which then request their jobs again. Only a change that adds a
@@ -24,7 +25,7 @@ from distjob.protocol.state import ClientState, Snapshot
 from distjob.rules.codec import sessions_to_notify
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
-from distjob.rules.tail import count_entries, log_entry_for
+from distjob.rules.tail import count_entries
 from distjob.rules.ticket import AsyncHolder, Ticket
 from distjob.rules.wakeups import woken
 from distjob.store import Marked, Reply, Stale, Versioned
@@ -93,10 +94,14 @@ class CommitBuilder:
         wall = self.wall = self.state.clock.wall()
         paused = self.state.paused()
         old = snapshot.record.with_pause(paused=True) if paused else snapshot.record
+        if self.conflicts > 2 and not (ended or self.appended or maybe_applied) and old.due():
+            new, result = edit(old)
+            if new is old:
+                return None, result
         record = old.evict(ended, wall=wall) if ended else old
         new, result = edit(record.promote(wall) if record.queue else record)
         if new is old and not (maybe_applied and self._must_rewrite(old)):
-            must_notify = self.appended and sessions_to_notify(snapshot.value)
+            must_notify = self.appended and sessions_to_notify(snapshot.value, self.key.kind.decode)
             if not must_notify:
                 return None, result
         new = new.with_pause(paused=False) if paused else new
@@ -126,20 +131,17 @@ class CommitBuilder:
 
     def _request(self, snapshot: Snapshot, new: Record, ended: frozenset[str]) -> Append | Commit:
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
-        due = new.due() if new.queue else ()  # these waiters must be woken to commit their grants
-        if (
-            len(new.queue) != len(snapshot.record.queue)
-            and not due
-            and self._may_append(snapshot, new)
-            and (log_entry := log_entry_for(snapshot.record, new, self.author))
+        kind = self.key.kind
+        if self._may_append(snapshot, new) and (
+            log_entry := kind.log_entry(snapshot.record, new, self.author, self.state.max_queued)
         ):
             self.appended = True
             return Append(self.key, log_entry, self.author)
         wake = woken(snapshot.record, new, self.author)
         if snapshot.value:
-            wake |= sessions_to_notify(snapshot.value)
-        if due:
-            wake |= {ticket.session for ticket in due}
+            wake |= sessions_to_notify(snapshot.value, kind.decode)
+        if new.queue:  # the waiters that are due must commit their own grants
+            wake |= {ticket.session for ticket in new.due()}
         if self._dropped:
             dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
@@ -153,10 +155,9 @@ class CommitBuilder:
         So waiters join by append only up to half the size limit. The other half is for the appends
         that other clients send at the same time.
         """
-        # Only a commit can enforce ``max_queued``.
-        if self._dropped or self.state.max_queued or not self.is_contended(snapshot):
+        if self._dropped or not self.is_contended(snapshot):
             return False
-        joins = len(new.queue) > len(snapshot.record.queue)
+        joins = new.count() > snapshot.record.count()
         return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
 
     def is_contended(self, snapshot: Snapshot) -> bool:

@@ -160,6 +160,10 @@ def callback_loop(state: ClientState) -> Op[None]:
         expire_hold_limits(state)
         while state.holdings.dropped:
             end_later(state, state.holdings.dropped.popleft())
+        while state.cleanup.dropped:
+            key, ticket_id = state.cleanup.dropped.popleft()
+            state.cleanup.finish_begin(key, ticket_id)
+            state.schedule_cleanup(key, ticket_id)
         to_review = state.holdings.to_review
         for held in dict.fromkeys([to_review.popleft() for _ in range(len(to_review))]):
             if held.dependency is not None:

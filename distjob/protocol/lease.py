@@ -229,7 +229,7 @@ def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) 
     )
     return OutcomeUnknown(
         f"{held.key}: {problem}: {cause}. Treat the job as not held. The client ends it"
-        f" when the store responds, or {fallback}",
+        f" in the background, or {fallback}",
         **held.key.fields,
         job=job,
     )

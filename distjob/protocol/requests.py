@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Self
 import msgspec
 
 from distjob.protocol.state import ClientState, HeldJob, Session
-from distjob.protocol.wait import BlockerCheck
+from distjob.protocol.wait import NO_SUPERVISOR, BlockerCheck, Supervisor
 from distjob.rules.async_job import adopt
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.keys import RecordKind
@@ -45,6 +45,9 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     """See `HeldJob.detaches_on_error`."""
     on_granted: Callable[[HeldJob], None] = lambda _: None
     """Hands the job to its lease as soon as it is held, with no yield in between."""
+    supervisor: Supervisor = NO_SUPERVISOR
+    asked: float | None = None
+    """The wall-clock time of the call, if it has waited for something else first. For display."""
 
     @property
     def may_orphan(self) -> bool:
@@ -61,7 +64,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         """Return a ticket with a new id. ``wall`` is the wall-clock time of the request."""
-        ticket_id, asked = session.next_ticket_id(), round(wall, 3)
+        ticket_id, asked = session.next_ticket_id(), round(self.asked or wall, 3)
         return Ticket(
             self.api, more=self.more, id=ticket_id, session=session.id, owner=owner, asked=asked
         )
@@ -106,7 +109,7 @@ class JobRequest(Request, frozen=True, gc=False):
             session=session.id,
             owner=owner,
             api=self.api,
-            asked=round(wall, 3),
+            asked=round(self.asked or wall, 3),
             job=self.job,
             agent=self.agent,
             kind=self.kind,

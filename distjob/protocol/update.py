@@ -18,6 +18,7 @@ the replicas is repeated even if the read shows it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import msgspec
@@ -154,7 +155,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
                 raise
         except (BackendUnavailable, ClientClosed) as error:
             builder.note_reply(None)
-            yield from retry.back_off(error)
+            yield from retry.back_off(error, builder.conflicts)
             continue
         except RecordError as error:  # raised again unless a smaller commit can succeed
             builder.make_room(error, from_store=from_store)
@@ -166,6 +167,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
         builder.note_reply(reply)
         if isinstance(reply, Stale | Versioned):  # a conflict, or the record after our append
             snapshot, from_store = _decode(key, reply), True
+            retry.answered_at = state.clock.monotonic()
             state.observe(key, snapshot)
             yield from interrupt_if_needed(state)
         elif isinstance(reply, Paused):  # the next attempt makes the same change without a grant
@@ -180,7 +182,16 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
 class _Retry(Generic[R]):
     """The requests of one `update_record` call that have failed, and whether one may be applied."""
 
-    __slots__ = ("deadline", "failures", "key", "maybe_applied", "session", "state", "unanswered")
+    __slots__ = (
+        "answered_at",
+        "deadline",
+        "failures",
+        "key",
+        "maybe_applied",
+        "session",
+        "state",
+        "unanswered",
+    )
 
     def __init__(self, state: ClientState, session: Session, key: Key, deadline: float) -> None:
         self.state = state
@@ -189,6 +200,8 @@ class _Retry(Generic[R]):
         self.deadline = deadline
         self.failures = 0
         """How often the store was unreachable."""
+        self.answered_at = -inf
+        """When the store last reported a conflict."""
         self.unanswered: tuple[int, R] | None = None
         """The expected version and the edit's result of a commit without a reply, until a read."""
         self.maybe_applied: tuple[R, ...] = ()
@@ -214,7 +227,7 @@ class _Retry(Generic[R]):
             self.maybe_applied += (self.unanswered[1],)
         self.unanswered = None
 
-    def back_off(self, error: BackendUnavailable | ClientClosed) -> Op[None]:
+    def back_off(self, error: BackendUnavailable | ClientClosed, conflicts: int) -> Op[None]:
         """Sleep before the next attempt, or raise after the deadline or on a closed or full store.
 
         The first failure is always retried at once, because a pooled connection may be dead.
@@ -223,9 +236,16 @@ class _Retry(Generic[R]):
             self.failures += 1
             if self.failures == 1:
                 return
-            if self.state.clock.monotonic() < self.deadline and not error.full:
+            now = self.state.clock.monotonic()
+            if now < self.deadline and not error.full:
                 yield from perform(Wait(backoff(self.failures)))
                 return
+            if conflicts > 2 and now < self.answered_at + GRACE and not error.full:
+                # The caller's deadline has cut off the last request to a store that answers.
+                error = BackendUnavailable(
+                    f"time ran out after {conflicts} attempts, because other clients kept changing"
+                    " the record first"
+                )
         if self.unanswered or self.maybe_applied:
             raise OutcomeUnknown(f"{self.key}: {error}", **self.key.fields) from error
         raise error
@@ -261,10 +281,14 @@ def _note_removed(commit: CommitBuilder, old: Record, ended: frozenset[str]) -> 
 
 
 def update_with_any_session(
-    state: ClientState, key: Key, edit: Edit[R], ended: frozenset[str] = NO_SESSIONS
+    state: ClientState,
+    key: Key,
+    edit: Edit[R],
+    ended: frozenset[str] = NO_SESSIONS,
+    timeout: float = GRACE,
 ) -> Op[UpdateResult[R]]:
     """Run `update_record` with the current session; if that ends, repeat with the next one."""
-    deadline = state.clock.monotonic() + GRACE
+    deadline = state.clock.monotonic() + timeout
     state.set_deadline(deadline + GRACE)
     maybe_applied: tuple[R, ...] = ()
     while True:

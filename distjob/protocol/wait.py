@@ -19,7 +19,7 @@ from distjob.errors import BackendUnavailable, ClientClosed, RecordError
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
 from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, perform
-from distjob.protocol.retry import SessionEnded
+from distjob.protocol.retry import GRACE, SessionEnded
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session, Snapshot, Waiter
 from distjob.protocol.update import NO_SESSIONS, no_edit, read_record, update_record
 from distjob.rules.keys import Key
@@ -56,7 +56,24 @@ class BlockerCheck:
         return None
 
 
-def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
+class Supervisor:
+    """Does other work of a call while one of its requests waits. This one has none."""
+
+    __slots__ = ()
+
+    def due_at(self, state: ClientState, waiter: Waiter) -> float:  # noqa: ARG002
+        """Return when to call `run`, on the local clock. It is asked again at every wake-up."""
+        return inf
+
+    def run(self, _state: ClientState, _record: Record, _ticket_id: str, /) -> Op[None]:
+        """Do the work. Any exception but `BackendUnavailable` withdraws the request."""
+        yield from ()
+
+
+NO_SUPERVISOR = Supervisor()
+
+
+def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason to wake up
     state: ClientState,
     session: Session,
     key: Key,
@@ -65,6 +82,7 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
     *,
     deadline: float,
     check: BlockerCheck,
+    supervisor: Supervisor = NO_SUPERVISOR,
 ) -> Op[Snapshot]:
     """Wait until the ticket has left the queue or ``deadline`` passes. Return the last snapshot.
 
@@ -115,8 +133,14 @@ def wait_in_queue(  # noqa: C901  one branch for each reason to wake up
             if now >= claim_at:  # no other client will commit this grant
                 snapshot = yield from _advance_queue(state, session, key, NO_SESSIONS, deadline)
                 continue
+            if now >= (work_at := supervisor.due_at(state, waiter)):
+                try:
+                    yield from supervisor.run(state, snapshot.record, ticket_id)
+                finally:
+                    state.set_deadline(deadline + 2 * GRACE)  # the work may have set its own
+                continue
             wake_at = min(deadline, probe_at, waiter.poll_at, session.deadline, claim_at, check_at)
-            yield from _wait_for_wakeup(state, session, waiter, wake_at)
+            yield from _wait_for_wakeup(state, session, waiter, min(wake_at, work_at))
         except (BackendUnavailable, CoalesceTimeout):
             waiter.needs_read = True
             yield from perform(Wait(min(RETRY_DELAY, deadline - now)))

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -32,7 +32,7 @@ from distjob._util.keys import VMS, KeySpace
 from distjob.errors import RecordError
 from distjob.rules.jobs import PLAIN_JOBS, Job
 from distjob.rules.packed import PackedQueue, pack, unpack
-from distjob.rules.queue import MAX_QUEUE_LENGTH
+from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import committed_at, fold, has_leaves, unnotified
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder
@@ -113,12 +113,18 @@ def decode(vm: str, version: int, value: bytes | None) -> JobRecord:
     return JobRecord() if value is None else parse(VMS, vm, version, value, _check_consistency)
 
 
-def parse(
-    space: KeySpace, name: str, version: int, value: bytes, convert: Callable[[JobRecord, int], T]
+def parse(  # noqa: PLR0917
+    space: KeySpace,
+    name: str,
+    version: int,
+    value: bytes,
+    convert: Callable[[Any, int], T],
+    unwrap: Callable[[JobRecord, int], Record] = lambda record, _: record,
 ) -> T:
     """Decode a value, and return ``convert(record, version of its commit)``. Raises as `decode`.
 
-    ``convert`` raises ValueError or a decoding error of msgspec if the record is invalid.
+    ``unwrap`` returns the record to which the log entries apply. Both functions raise ValueError or
+    a decoding error of msgspec if the record is invalid.
     """
     value, _, tail = value.partition(b"\n")
     head, _, rest = value.partition(b" ")
@@ -139,7 +145,8 @@ def parse(
             record = _decoder.decode(body).to_record(committed)
         else:
             record, tail = _decode_format_1(body, committed), _strip_version_line(tail)
-        return convert(fold(record, tail) if tail else record, committed)
+        inner = unwrap(record, committed)
+        return convert(fold(inner, tail) if tail else inner, committed)
     except msgspec.ValidationError as error:  # the checksum and the JSON syntax are correct
         raise RecordError(
             f"{space.noun} {name!r}: its record (format {FORMAT}) has data from a newer version of"
@@ -173,11 +180,13 @@ def _strip_version_line(tail: bytes) -> bytes:
     return tail if first_line.partition(b" ")[2] else rest
 
 
-def sessions_to_notify(value: bytes | None) -> frozenset[str]:
+def sessions_to_notify(
+    value: bytes | None, decode: Callable[[str, int, bytes], Record] = decode
+) -> frozenset[str]:
     """Return the sessions that a commit must wake when it replaces the log entries of ``value``.
 
     These are the waiters whose predecessor in the queue has left by a log entry. ``value`` must
-    have passed `decode`.
+    have passed ``decode``.
     """
     committed, _, tail = (value or b"").partition(b"\n")
     if not tail or not has_leaves(tail):

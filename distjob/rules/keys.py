@@ -47,6 +47,10 @@ class RecordKind(Kind, ABC):
         """Decode the value that is stored at ``version``. Raises `RecordError`."""
 
     @abstractmethod
+    def log_entry(self, old: Any, new: Any, author: str, max_queued: int, /) -> bytes | None:
+        """Return a log entry that brings ``old`` closer to ``new``, if one can; see tail.py."""
+
+    @abstractmethod
     def job_name(self, ticket: Ticket) -> str:
         """Return what ``ticket`` requests, such as ``modify``."""
 

@@ -107,6 +107,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return the waiters that can start without any holder leaving, in one or more commits."""
         return self.due()
 
+    def with_log(self, queue: tuple[Ticket, ...]) -> Self:
+        """Return this committed record with the ``queue`` that results from its log entries."""
+        return replace(self, queue=queue)
+
     def holders_to_wake(self, new: Self, author: str) -> Iterable[str]:  # noqa: ARG002
         """Return the sessions of holders that stay in ``new``, but must learn of the change."""
         return ()

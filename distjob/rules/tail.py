@@ -9,6 +9,10 @@ An append wakes no client. So if a ticket (a waiter's entry) leaves this way, th
 still watches that ticket's session for expiry. The next commit wakes these waiters (`unnotified`).
 A client that appends and finds any of them sends that commit itself; if that commit conflicts,
 the later writer has the same duty.
+
+Earlier releases apply all entries to the VM's record that wraps a record of another kind
+(codec.py), and that wrapper must stay idle. So a join of such a record also lists its own ticket as
+leaving. Those releases then ignore the entry, and their commits drop it.
 """
 
 from __future__ import annotations
@@ -16,12 +20,15 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator
 from itertools import pairwise
+from typing import TypeVar
 
 import msgspec
 
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket
+
+R = TypeVar("R", bound=Record)
 
 _LEAVE = b'"leave"'
 """Text in each entry that leaves. Other entries may have it, too."""
@@ -39,15 +46,13 @@ _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_Entry)
 
 
-def log_entry_for(old: Record, new: Record, author: str) -> bytes | None:
+def log_entry_for(old: JobRecord, new: JobRecord, author: str) -> bytes | None:
     """Encode the change from ``old`` to ``new`` as a log entry; None if it needs a commit.
 
     ``author`` is the session that writes. A commit is needed to change a slot or an eviction
     notice, to remove a ticket of another session (which must be woken), and to queue a nested job
-    (whose async job must still be running). Only the record of a VM has a log.
+    (whose async job must still be running).
     """
-    if not (isinstance(old, JobRecord) and isinstance(new, JobRecord)):
-        return None
     if not (old.sync is new.sync and old.agent is new.agent and old.async_ is new.async_):
         return None
     if old.evicted != new.evicted:
@@ -66,6 +71,23 @@ def log_entry_for(old: Record, new: Record, author: str) -> bytes | None:
     return _encode_entry(_Entry(leave=tuple(ticket.id for ticket in leaving)))
 
 
+def wrapped_entry_for(old: Record, new: Record, author: str) -> bytes | None:
+    """Like `log_entry_for`, for a wrapped record. The entry may be only a part of the change.
+
+    A new ticket joins the queue even if ``new`` grants it, so that any client's commit can do so.
+    """
+    if old.idle or old.evicted != new.evicted:
+        return None
+    before = {ticket.id for ticket in old.tickets_of(author)}
+    after = {ticket.id: ticket for ticket in new.tickets_of(author)}
+    for ticket in after.values():
+        holder = new.lasting(ticket.id)
+        if ticket.id not in before and not (holder and holder.outlives):  # not an adoption
+            return _encode_entry(_Entry(joins=ticket, leave=(ticket.id,)))
+    leaving = tuple(t.id for t in old.queue if t.session == author and t.id not in after)
+    return _encode_entry(_Entry(leave=leaving)) if leaving else None
+
+
 def count_entries(value: bytes | None) -> int:
     """Return the number of log entries in a stored value."""
     return value.count(b"\n") if value else 0
@@ -76,8 +98,8 @@ def committed_at(tail: bytes) -> int:
     return int(tail.partition(b" ")[0])
 
 
-def fold(record: JobRecord, tail: bytes) -> JobRecord:
-    """Apply the log entries to ``record``, granting nothing; `JobRecord.promote` does that.
+def fold(record: R, tail: bytes) -> R:
+    """Apply the log entries to ``record``, granting nothing; `Record.promote` does that.
 
     A joining ticket is ignored if the record already has it or the queue is full.
 
@@ -95,7 +117,7 @@ def fold(record: JobRecord, tail: bytes) -> JobRecord:
             queue.setdefault(joining.id, joining)
         for ticket_id in entry.leave:
             queue.pop(ticket_id, None)
-    return msgspec.structs.replace(record, queue=tuple(queue.values()))
+    return record.with_log(tuple(queue.values()))
 
 
 def has_leaves(tail: bytes) -> bool:
@@ -103,7 +125,7 @@ def has_leaves(tail: bytes) -> bool:
     return _LEAVE in tail
 
 
-def unnotified(committed: JobRecord, tail: bytes) -> frozenset[str]:
+def unnotified(committed: Record, tail: bytes) -> frozenset[str]:
     """Return the sessions of the waiters whose predecessor the tail removes from the queue."""
     order = list(committed.queue)
     left: set[str] = set()
@@ -124,7 +146,8 @@ def _entries(tail: bytes) -> Iterator[_Entry]:
         if crc != b"%08x" % zlib.crc32(body):
             msg = "the checksum of a log entry is wrong"
             raise ValueError(msg)
-        yield _decoder.decode(body)
+        entry = _decoder.decode(body)
+        yield _Entry(joins=entry.joins) if entry.joins and entry.leave else entry
 
 
 def _encode_entry(entry: _Entry) -> bytes:

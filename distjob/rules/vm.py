@@ -10,6 +10,7 @@ from distjob.rules.async_job import progress_time
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
+from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import AsyncHolder, Holder
 
 
@@ -22,6 +23,12 @@ class _VMKind(RecordKind):
     timeout_text = staticmethod(messages.timeout_text)
     full_text = staticmethod(messages.full_text)
     libvirt_text = staticmethod(messages.libvirt_text)
+
+    def log_entry(
+        self, old: JobRecord, new: JobRecord, author: str, max_queued: int
+    ) -> bytes | None:
+        # Only a commit can enforce ``max_queued``, or wake a waiter that is due.
+        return None if max_queued or new.due() else log_entry_for(old, new, author)
 
     def add_details(self, status: JobStatus, holder: Holder, wall: float) -> JobStatus:
         if not isinstance(holder, AsyncHolder):

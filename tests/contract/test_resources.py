@@ -14,7 +14,7 @@ from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, RecordError
 from distjob._util.keys import RESOURCES
 from distjob.hooks import Begun, Ended, Evicted, JobEvent, Lost, TimedOut, Waiting
 from distjob.limits.kind import RESOURCE
-from distjob.limits.rules import Terms, encode_terms, request_permit
+from distjob.limits.rules import Terms, encode_terms
 from distjob.protocol.commit import CommitBuilder
 from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
@@ -66,7 +66,7 @@ def add_foreign_request(store, ttl=LONG, **terms):
         more=encode_terms(Terms(**terms), {}),
     )
     old = RESOURCE.decode("pool", stored.version, stored.value)
-    _, new = request_permit(old, ticket, wall=0.0, wait=True)
+    _, new = old.request(ticket, wall=0.0, wait=True)
     store.commit(KEY, stored.version, RESOURCE.encode(new), session, ())
     return session
 

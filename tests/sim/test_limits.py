@@ -24,7 +24,7 @@ CASES: list[tuple[Mutant, str, str]] = [
     (resources.permits_end_with_session, "permit kept", "crash"),
     (resources.permits_of_sync_jobs_kept, "no leaks", "calm"),
     (resources.permits_of_discarded_jobs_kept, "no leaks", "crash"),
-    (resources.permits_kept_while_waiting, "liveness", "calm"),
+    (resources.deadlocks_not_broken, "liveness", "calm"),
     (resources.history_reports_ends_as_losses, "history", "calm"),
     (resources.history_not_merged, "history", "calm"),
 ]
@@ -82,20 +82,3 @@ def test_mutant_violates_the_expected_invariant(
 ) -> None:
     seed, violation = find_violation(mutant, invariant, lambda seed: run(seed, profile), MAX_SEEDS)
     assert f"--limits --seed {seed}" in str(violation)  # the message says how to replay the run
-
-
-class BusySimulation(LimitsSimulation):
-    """A run in which a request without priority is likely to starve."""
-
-    controllers = (5, 5)
-    patient_runs = 1.0
-
-
-@pytest.mark.second_tier
-@pytest.mark.timeout(900)
-def test_request_starves_only_if_it_never_gains_priority() -> None:
-    def run_busy(seed: int) -> None:
-        BusySimulation(seed, PROFILES["calm"]).run()
-
-    seed, _ = find_violation(resources.requests_never_gain_priority, "served", run_busy, seeds=60)
-    run_busy(seed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from math import inf
 from typing import NamedTuple
@@ -38,6 +39,8 @@ class Cleanup:
 
         The value is True for an adoption, whose job is detached again if the client closes.
         """
+        self.dropped: deque[tuple[Key, str]] = deque()
+        """Tickets in `in_flight` whose calls were interrupted. Any thread appends, unlocked."""
         self.interrupt_needed = False
         """There is new work that the loop does not notice while it is blocked in a receive."""
         self.sweep_at = inf

@@ -11,7 +11,7 @@ from distjob.protocol.effects import Op, Scanned
 from distjob.protocol.state.held import HeldJob
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.queue import Record
-from distjob.rules.status import VMStatus
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Holder, Ticket
 
 Failure: TypeAlias = Literal["timed out", "retried", "evicted", "gave up"]
@@ -42,8 +42,27 @@ class Extension:
     def job_adopted(self, held: HeldJob, before: Record) -> None:
         """Note that this client has adopted a job that had no owner in the record ``before``."""
 
-    def request_failed(self, key: Key, ticket: Ticket, how: Failure, record: Record) -> None:
+    def request_failed(
+        self, key: Key, ticket: Ticket, how: Failure, record: Record, reason: str = ""
+    ) -> None:
         """Note that a request of this client was not granted. ``record`` shows the cause."""
+
+    def waiting_elsewhere(self, vm: str) -> Op[Sequence[Ticket]]:
+        """Read the requests for jobs of ``vm`` that have not reached its record yet."""
+        yield from ()
+        return ()
+
+    def evict_elsewhere(
+        self, vm: str, tickets: Collection[str], reason: str
+    ) -> Op[list[JobStatus]]:
+        """Evict those of `waiting_elsewhere` that have one of these tickets, and describe them."""
+        yield from ()
+        return []
+
+    def abort_elsewhere(self, vm: str, ticket: str, reason: str) -> Op[JobStatus | None]:
+        """Evict the one of `waiting_elsewhere` that an abort is meant for, and describe it."""
+        yield from ()
+        return None
 
     def sessions_removed(
         self, key: Key, record: Record, sessions: Collection[str], wall: float

@@ -104,7 +104,7 @@ class HeldJob:
         self.part_of: Dependency | None = None
         """The dependency of other jobs to which this one belongs."""
         self.more = holder.more
-        """The holder's extension data at the time of the grant."""
+        """The holder's extension data at the time of the grant, unless a feature updates it."""
         if isinstance(holder, AsyncHolder):
             self.phase, self.progress, self.abort = holder.phase, holder.progress, holder.abort
 

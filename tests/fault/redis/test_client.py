@@ -194,7 +194,7 @@ def test_end_during_an_outage_is_completed_in_the_background(make_client, proxy,
     a, b = make_client(proxy.port, "a", ttl=6.0), make_client(redis_server.port, "b")
     lease = a.begin("vm", Job.MODIFY)
     proxy.refuse()
-    with pytest.raises(OutcomeUnknown, match=r"'vm'.*ends it when the store responds"):
+    with pytest.raises(OutcomeUnknown, match=r"'vm'.*ends it in the background"):
         lease.end()
     assert b.try_begin("vm", Job.MODIFY) is None
     proxy.accept()

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from math import inf
-
 from msgspec.structs import replace
 
 from distjob.history.rules import Outcome, merge
-from distjob.limits import protocol as limits
 from distjob.limits.binding import find_job
+from distjob.limits.deadlock import is_deadlocked
 from distjob.limits.permit_set import PermitSet
-from distjob.limits.rules import ResourceRecord, request_permit, terms_of
+from distjob.limits.rules import ResourceRecord, terms_of
 from distjob.limits.stale import find_stale
 from support.mutants.mutation import Mutation
 
@@ -99,31 +97,14 @@ def permits_of_discarded_jobs_kept(patch: Mutation) -> None:
     patch.replace(find_stale, find_none)
 
 
-def permits_kept_while_waiting(patch: Mutation) -> None:
-    """Keep all permits while waiting for another one, in any order, which can deadlock."""
+def deadlocks_not_broken(patch: Mutation) -> None:
+    """Keep all permits while waiting for another one, even if requests disagree about the order."""
 
-    def may_keep_permits(self, item):
+    def never(*args):
         yield from ()
-        return True
+        return False
 
-    original = limits._LimitedCall.__init__
-
-    def init(self, *args):
-        original(self, *args)
-        self.first = round(self.asked * 1000) % self.jobs_item
-
-    patch.setattr(limits._LimitedCall, "may_keep_permits", may_keep_permits)
-    patch.setattr(limits._LimitedCall, "__init__", init)
-
-
-def requests_never_gain_priority(patch: Mutation) -> None:
-    """Make a request for several resources give all of them back whenever one is taken."""
-    patch.setattr(limits, "SCARCE_AFTER", inf)
-
-    def join_at_the_end(*args, senior, **kwargs):
-        return request_permit(*args, senior=False, **kwargs)
-
-    patch.replace(request_permit, join_at_the_end)
+    patch.replace(is_deadlocked, never)
 
 
 def history_reports_ends_as_losses(patch: Mutation) -> None:

@@ -63,6 +63,7 @@ ALWAYS_ALLOWED = {"close"}
 LEASE_CALLS: dict[str, Callable[[Any], object]] = {
     "end": lambda lease: lease.end(),
     "nested": lambda lease: lease.nested(),
+    "add_limits": lambda lease: lease.add_limits({"pool": 1}),
     "allow": lambda lease: lease.allow("query"),
     "set_phase": lambda lease: lease.set_phase("copy"),
     "set_labels": lambda lease: lease.set_labels({"name": "web"}),

@@ -105,48 +105,43 @@ def test_round_trips_without_contention(job: str, at_begin: int) -> None:
 # -- fairness --------------------------------------------------------------------------------------
 
 
-def test_request_for_two_saturated_resources_does_not_starve(jobs: Client, pool: Any) -> None:
-    """Each resource always has a holder and another waiter, so the two are never free together."""
-    holders = {name: jobs.acquire(name) for name in "ab"}
-    both = pool.submit(jobs.begin, "vm", "modify", api="both", limits={"a": 1, "b": 1})
+def test_request_for_two_saturated_resources_does_not_starve(
+    jobs: Client, pool: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each resource always has a holder and another waiter, which could be a deadlock."""
+    monkeypatch.setattr(limit_ops, "DEADLOCK_CHECK", 0.005)
+    done = threading.Event()
 
-    def queued_at() -> list[str]:
-        return [r.name for r in jobs.resources() if any(w.api == "both" for w in r.waiters)]
+    def saturate(name: str) -> None:
+        while not done.is_set():
+            with jobs.acquire(name):
+                done.wait(0.05)
 
-    for _ in range(3 * round(limit_ops.SCARCE_AFTER / limit_ops.MIN_WAIT)):
-        seen: list[str] = []
-        until(lambda seen=seen: both.done() or seen.extend(queued_at()[:1]) or seen)
-        if both.done():
-            break
-        rival = pool.submit(jobs.acquire, name := seen[0])
-        until(lambda name=name: len(jobs.resource(name).waiters) == 2)
-        holders.pop(name).end()
-        until(lambda name=name, rival=rival: rival.done() or both.done() or keeps(jobs, name))
-        holders[name] = rival if not rival.done() else rival.result()
-    both.result(0).end()
-    for holder in holders.values():
-        (holder.result() if hasattr(holder, "result") else holder).end()
-
-
-def keeps(jobs: Client, name: str) -> bool:
-    """Return whether the request "both" holds ``name`` while it waits for another resource."""
-    waits = any(w.api == "both" for r in jobs.resources() if r.name != name for w in r.waiters)
-    return waits and [permit.api for permit in jobs.resource(name).holders] == ["both"]
+    rivals = [pool.submit(saturate, name) for name in "aabb"]
+    try:
+        until(lambda: [bool(each.waiters) for each in jobs.resources()] == [True, True])
+        jobs.begin("vm", "modify", limits={"a": 1, "b": 1}).end()
+    finally:
+        done.set()
+        for rival in rivals:
+            rival.result()
 
 
-def test_request_rejoins_a_queue_ahead_of_later_requests(jobs: Client, pool: Any) -> None:
-    a, b = jobs.acquire("a"), jobs.acquire("b")
-    both = pool.submit(jobs.begin, "vm", "modify", api="both", limits={"a": 1, "b": 1})
-    until(lambda: jobs.resource("a").waiters)
-    until(lambda: jobs.resource("a").waiters[0].seconds > 0.002)  # times are stored in milliseconds
-    later = pool.submit(jobs.acquire, "b", api="later")
-    until(lambda: jobs.resource("b").waiters)
-    a.end()
-    until(lambda: len(jobs.resource("b").waiters) == 2)
-    assert [waiter.api for waiter in jobs.resource("b").waiters] == ["both", "later"]
-    b.end()
-    both.result().end()
-    later.result().end()
+def test_request_keeps_its_permits_for_a_vm_that_it_awaits_no_longer_than_them(
+    jobs: Client, pool: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limit_ops, "JOB_WAIT", 0.0)
+    permit, busy = jobs.acquire("a"), jobs.begin("vm", "modify")
+    waiting = pool.submit(jobs.begin, "vm", "modify", api="both", limits={"a": 1})
+    until(lambda: any(waiter.seconds > 1 for waiter in jobs.resource("a").waiters))
+    rival = pool.submit(jobs.acquire, "a")
+    until(lambda: len(jobs.resource("a").waiters) == 2)
+    permit.end()
+    until(lambda: any(waiter.waits_for for waiter in jobs.status("vm").waiters))
+    busy.end()
+    with waiting.result():
+        assert not rival.done()
+    rival.result().end()
 
 
 def test_overlapping_requests_all_finish_within_their_limits(shards: Shards) -> None:

@@ -129,16 +129,14 @@ def test_permit_that_reappears_stays_taken_while_its_job_exists() -> None:
 
 
 def test_cancel_works_after_a_shard_has_failed_briefly() -> None:
-    shards, cancel, failures = Shards(2), threading.Event(), []
+    shards, cancel = Shards(2), threading.Event()
     first, second = sorted((shards.vm(0), shards.vm(1)))
 
     def hook(event: Event) -> None:
         if isinstance(event, StoreFailed):
-            failures.append(event)
+            shards.dead = set()
         elif isinstance(event, Waiting):
             cancel.set()
-        elif failures and getattr(event, "vm", "") == first:  # the request gives its permit back
-            shards.dead = set()
 
     with sharded_client(shards.opens, hooks=[hook], ttl=60.0) as jobs, jobs.acquire(second):
         shards.dead = {int(second == shards.vm(1))}

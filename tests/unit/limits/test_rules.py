@@ -23,7 +23,6 @@ from distjob.limits.rules import (
     bind,
     configured_limit,
     encode_terms,
-    request_permit,
 )
 from distjob.rules import codec
 from distjob.rules.eviction import clear
@@ -55,7 +54,7 @@ def committed(record: ResourceRecord) -> ResourceRecord:
 def with_requests(record: ResourceRecord | None = None, **requests: Terms) -> ResourceRecord:
     record = record or ResourceRecord()
     for name, terms in requests.items():
-        record = committed(request_permit(record, ticket(name, terms), wall=0.0, wait=True)[1])
+        record = committed(record.request(ticket(name, terms), wall=0.0, wait=True)[1])
     return record
 
 
@@ -107,11 +106,11 @@ def test_the_first_waiter_watches_all_holders_and_is_woken_when_they_change() ->
 
 def test_a_pause_grants_nothing_but_lets_holders_and_waiters_come_and_go() -> None:
     paused = ResourceRecord().with_pause(paused=True)
-    assert request_permit(paused, ticket("a", SHARED), wall=0.0, wait=False) == (
+    assert paused.request(ticket("a", SHARED), wall=0.0, wait=False) == (
         Verdict.BUSY,
         paused,
     )
-    assert names(request_permit(paused, ticket("a", SHARED), wall=0.0, wait=True)[1]) == ("", "a")
+    assert names(paused.request(ticket("a", SHARED), wall=0.0, wait=True)[1]) == ("", "a")
     record = with_requests(a=EXCLUSIVE, b=SHARED).with_pause(paused=True).end("a", wall=0.0)
     assert names(record) == ("", "b")
     assert names(record.with_pause(paused=False).promote(0.0)) == ("b", "")
@@ -153,7 +152,7 @@ def test_random_changes_keep_the_limits_the_order_and_distinct_tokens(seed: int)
         if choose([True, False]) or not record.count():
             terms = choose(list(capacities))
             capacity_of[str(number)] = capacities[terms]
-            record = request_permit(record, ticket(str(number), terms), wall=0.0, wait=True)[1]
+            record = record.request(ticket(str(number), terms), wall=0.0, wait=True)[1]
         else:
             name = choose(sorted(record.sessions()))
             record = choose([record.drop(name, wall=0.0), record.evict({name}, wall=0.0)])

@@ -1,0 +1,53 @@
+"""Find out whether a call that holds permits waits for itself.
+
+A waiter's ticket lists the permits that its call holds (`Caller`). The search starts at the permits
+of the call itself, and collects those of all waiters behind them, recursively. None of these can be
+released before the call proceeds. If they include all holders of the resource that the call waits
+for, it reports a deadlock.
+
+The ticket of an ``acquire``, or of an earlier release, has no such list. If the search meets one,
+every holder without an async job counts as blocked. A false report costs the call only its turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from distjob.limits.kind import RESOURCE, as_resource
+from distjob.limits.rules import Permit, ResourceRecord, caller_of
+from distjob.protocol.effects import Op
+from distjob.protocol.retry import GRACE
+from distjob.protocol.shards import on_shard
+from distjob.protocol.state import ClientState
+from distjob.protocol.update import read_record
+from distjob.rules.keys import Key
+
+
+def read_resource(state: ClientState, name: str) -> Op[ResourceRecord]:
+    """Read a resource on the shard of ``state``. Raises `BackendUnavailable` or `RecordError`."""
+    state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+    return as_resource((yield from read_record(state, Key(RESOURCE, name))).record)
+
+
+def is_deadlocked(state: ClientState, held: Iterable[str], holders: Iterable[Permit]) -> Op[bool]:
+    """Return whether all ``holders`` may be waiting for a call with permits in ``held``."""
+    names = list(held)
+    blocked: set[str] = set()
+    sessions: set[str] = set()
+    unknown = False
+    for name in names:  # the list grows
+        for ticket in (yield from on_shard(state, name, partial(read_resource, name=name))).queue:
+            sessions.add(ticket.session)
+            if (caller := caller_of(ticket)) is None:
+                unknown = True
+                continue
+            blocked.update(caller.holds.values())
+            names += [other for other in caller.holds if other not in names]
+
+    def is_blocked(permit: Permit) -> bool:
+        # A waiter's list lacks the permits that its program has taken with ``acquire``.
+        is_nested = caller_of(permit.ticket) is None and permit.ticket.session in sessions
+        return permit.ticket.id in blocked or (not permit.bound and (unknown or is_nested))
+
+    return all(map(is_blocked, holders))

@@ -1,0 +1,233 @@
+"""How a request waits for permits, on every store and with both APIs.
+
+``clients(name)`` opens a client. All have a long TTL, so no waiter is helped by a poll.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, NotOwner, Outcome, WrongJob
+from distjob.testing.replay import EVENT_TIMEOUT
+from support.wait import until
+
+OUT = "migration out"
+TTL = 10 * EVENT_TIMEOUT
+LIMITS = {"cluster": 2, "host/out": 1}
+
+
+@pytest.fixture
+def a(clients):
+    return clients("a", ttl=TTL, wait=EVENT_TIMEOUT)
+
+
+@pytest.fixture
+def b(clients):
+    return clients("b", ttl=TTL, wait=EVENT_TIMEOUT, history=True)
+
+
+def waiter_of(jobs, vm, resource="host/out"):
+    """Wait until a request of ``vm`` is in the queue of ``resource``, and return its status."""
+    found = []
+    until(
+        lambda: (
+            found.extend(
+                w for w in jobs.status(vm).waiters if getattr(w, "resource", "") == resource
+            )
+            or found
+        )
+    )
+    return found[0]
+
+
+def holders(jobs):
+    return {each.name: [permit.vms for permit in each.holders] for each in jobs.resources()}
+
+
+# -- order and deadlocks ---------------------------------------------------------------------------
+
+
+def test_request_keeps_smaller_limits_and_leaves_larger_ones_free(a, b, pool):
+    with a.acquire("m", limit=2), a.acquire("m", limit=2):
+        waiting = pool.submit(b.begin, "vm", "modify", limits={"a": 3, "m": 2, "z": 1})
+        waiter_of(a, "vm", "m")
+        assert holders(a) == {"m": [(), ()], "z": [("vm",)]}
+    waiting.result().end()
+
+
+def test_requests_that_disagree_about_the_order_both_finish(a, b, pool):
+    def run(jobs, vm, limits):
+        jobs.begin_async(vm, OUT, limits=limits).end()
+
+    with a.acquire("x"), a.acquire("y"):
+        first = pool.submit(run, a, "vm1", {"x": 1, "y": 2})
+        second = pool.submit(run, b, "vm2", {"x": "shared", "y": "exclusive"})
+        waiter_of(a, "vm1", "x"), waiter_of(a, "vm2", "y")
+    first.result(), second.result()
+    assert (a.resources(), a.list()) == ([], [])
+
+
+def test_request_gives_way_to_acquire_calls_that_are_nested_by_name(a, b, pool):
+    with a.acquire("cluster"):
+        waiting = pool.submit(b.begin, "vm", "modify", limits=LIMITS)
+        waiter_of(a, "vm", "cluster")
+        a.acquire("host/out").end()
+    waiting.result().end()
+
+
+def test_request_gives_way_to_a_job_that_adds_its_permit(clients, a, pool):
+    with a.begin_async("vm1", OUT, limits={"cluster": 1}) as job:
+        waiting = pool.submit(clients("c", ttl=4).begin, "vm2", "modify", limits=LIMITS, wait=TTL)
+        waiter_of(a, "vm2", "cluster")
+        job.add_limits({"host/out": 1})
+    waiting.result().end()
+
+
+# -- status and cancellation -----------------------------------------------------------------------
+
+
+def test_waiting_request_is_shown_on_its_vm_and_does_not_block_it(a, b, pool):
+    def migrate(vm):
+        b.begin_async(vm, OUT, api="evacuate", labels={"to": "b"}, limits=LIMITS).end()
+
+    with a.acquire("host/out"):
+        first = pool.submit(migrate, "vm1")
+        waiter_of(a, "vm1")
+        second = pool.submit(migrate, "vm2")
+        job = waiter_of(a, "vm2")
+        assert (job.job, job.api, job.labels) == (f"async {OUT}", "evacuate", {"to": "b"})
+        assert (job.position, job.controller, job.alive) == (2, "b", True)
+        queue = a.resource("host/out").waiters
+        assert [each.vms for each in queue] == [("vm1",), ("vm2",)]
+        assert queue[1].ticket == job.resource_ticket
+        assert [(s.vm, s.waiters[0].position) for s in a.list()] == [("vm1", 1), ("vm2", 2)]
+        assert [entry.outcome for entry in a.history("vm2").entries] == [Outcome.WAITING]
+        a.begin_async("vm2", "backup", wait=0).end()
+    first.result(), second.result()
+    assert a.list() == []
+    [entry] = b.history("vm2").entries
+    assert entry.granted - entry.requested >= job.seconds - 0.01
+    assert "for resource 'host/out'" in entry.reason
+
+
+@pytest.mark.parametrize("own", [False, True], ids=["other client", "same client"])
+@pytest.mark.parametrize("how", ["abort", "evict"])
+def test_waiting_request_is_called_off_by_the_name_of_its_vm(a, b, pool, how, own):
+    operator = b if own else a
+    with a.acquire("host/out"), a.acquire("cluster") as cluster:
+        waiting = pool.submit(b.begin_async, "vm", OUT, limits=LIMITS | {"a": 1}, wait=TTL)
+        job = waiter_of(a, "vm")
+        cluster.end()
+        if how == "abort":
+            removed = operator.abort("vm", reason="stays")
+        else:
+            [removed] = operator.evict("vm", [job.ticket], reason="stays")
+        assert removed.ticket == job.ticket
+        with pytest.raises(JobEvicted, match="stays"):
+            waiting.result(EVENT_TIMEOUT)
+        assert (holders(a), a.list()) == ({"host/out": [()]}, [])
+    [entry] = b.history("vm").entries
+    assert (entry.outcome, entry.reason) == (Outcome.EVICTED, "stays")
+
+
+def test_ticket_of_a_waiting_request_stays_valid_in_its_next_queue(a, b, pool):
+    with a.acquire("cluster"):
+        with a.acquire("host/out"):
+            waiting = pool.submit(b.begin_many, {"vm": OUT, "vm2": "modify"}, limits=LIMITS)
+            job = waiter_of(a, "vm2")
+        waiter_of(a, "vm2", "cluster")
+        with pytest.raises(WrongJob):  # only an async job can be aborted without its ticket
+            a.abort("vm2")
+        a.evict("vm2", [job.ticket])
+        with pytest.raises(JobEvicted):
+            waiting.result()
+        assert (holders(a), a.list()) == ({"cluster": [()]}, [])
+
+
+def test_timeout_in_the_queue_of_a_resource_is_in_the_history(a, b):
+    with a.acquire("host/out"), pytest.raises(JobTimeout):
+        b.begin_async("vm", OUT, limits=LIMITS, wait=1.0)
+    [entry] = b.history("vm").entries
+    assert entry.summary == "timed out: in the queue of resource 'host/out'"
+    assert a.list() == []
+
+
+# -- add_limits ------------------------------------------------------------------------------------
+
+
+def test_added_permits_follow_the_job_and_are_not_taken_twice(a, b):
+    job = a.begin_async("vm", OUT, limits={"cluster": 2})
+    job.add_limits(LIMITS)
+    job.add_limits(LIMITS, wait=0)
+    job.detach()
+    b.sweep()
+    with b.adopt("vm", OUT) as job:
+        job.add_limits(LIMITS | {"target": 1}, wait=0)
+        assert holders(a) == {name: [("vm",)] for name in (*LIMITS, "target")}
+        assert {each.holders[0].controller for each in a.resources()} == {"b"}
+    assert a.resources() == []
+
+
+def test_permits_that_an_adopter_adds_outlive_it(a, b):
+    b.begin_async("vm", OUT, on_owner_loss="orphan").detach()
+    job = b.adopt("vm", OUT)
+    job.add_limits(LIMITS)
+    b.close()
+    with pytest.raises(JobTimeout):
+        a.acquire("host/out", wait=0)
+    a.adopt("vm", OUT).end()
+    assert a.resources() == []
+
+
+def test_add_limits_waits_for_its_turn(a, b, pool):
+    with b.begin_async("vm", OUT) as job:
+        with a.acquire("host/out"):
+            waiting = pool.submit(job.add_limits, LIMITS)
+            assert waiter_of(a, "vm").position == 1
+            with pytest.raises(BadRequest, match="another add_limits"):
+                job.add_limits(LIMITS)
+        waiting.result()
+        assert not a.status("vm").waiters
+    assert a.resources() == []
+
+
+def test_timeout_of_add_limits_leaves_the_job_without_new_permits(a, b):
+    with a.acquire("cluster"), b.begin_async("vm", OUT, limits={"old": 1}) as job:
+        with pytest.raises(JobTimeout):
+            job.add_limits(LIMITS, wait=0.1)
+        job.check(ask=True)
+        assert holders(a) == {"cluster": [()], "old": [("vm",)]}
+
+
+@pytest.mark.parametrize(
+    ("how", "error"), [("abort", JobEvicted), ("evict", LeaseLost), ("end", NotOwner)]
+)
+def test_add_limits_stops_waiting_when_its_job_must_stop(a, b, pool, how, error):
+    job = b.begin_async("vm", OUT)
+    with a.acquire("cluster"):
+        waiting = pool.submit(job.add_limits, LIMITS, wait=TTL)
+        waiter_of(a, "vm", "cluster")
+        ticket = a.status("vm").long.ticket
+        {"abort": lambda: a.abort("vm"), "evict": lambda: a.evict("vm", [ticket]), "end": job.end}[
+            how
+        ]()
+        with pytest.raises(error):
+            waiting.result(EVENT_TIMEOUT)
+        assert holders(a) == {"cluster": [()]}
+    if how == "abort":
+        job.end()
+
+
+def test_job_and_its_running_step_are_lost_with_an_added_permit(a, b):
+    job = b.begin_async("vm", OUT)
+    step = job.nested()
+    job.add_limits(LIMITS)
+    a.evict_resource("cluster", [a.resource("cluster").holders[0].ticket])
+    until(lambda: job.lost and step.lost)
+
+
+def test_job_that_shares_its_permits_cannot_add_others(a):
+    with a.begin_many({"vm": OUT, "vm2": OUT}, limits=LIMITS) as leases:
+        leases["vm"].add_limits(LIMITS)
+        with pytest.raises(BadRequest, match="shares its permits"):
+            leases["vm"].add_limits({"other": 1})
