@@ -333,7 +333,7 @@ class _BeginCall(_Call[R]):
     def bind(self) -> Plan[R, bool]:
         """Link the jobs and their permits. Return False if one of them was lost in the meantime."""
         async_jobs = [(runner, job) for runner, job in self.jobs if job.is_async]
-        names = tuple(sorted(self.permits))
+        names = tuple(self.order)  # the last one is released first, because its waiters are ready
         permit_set = PermitSet(self.jobs[0][0].state, names, bound=bool(async_jobs), beginning=True)
         for runner, job in self.jobs:
             permit_set.add_job(runner.state, job)
@@ -420,7 +420,7 @@ class _AddCall(_Call[R]):
             yield from self.take_permits()
             yield from self.finish_announcements(self.time_left())
             # The job may outlive its owner already, so it must name a permit before that is bound.
-            permit_set.resources = tuple(sorted({*permit_set.resources, *self.order}))
+            permit_set.resources = tuple(dict.fromkeys((*permit_set.resources, *self.order)))
             binding = Binding(job_id, permit_set.resources)
             link = partial(bind_job, ticket_id=job.ticket.id, binding=binding)
             yield runner, _change(runner.state, job, link, self.deadline)

@@ -24,6 +24,7 @@ import distjob
 from compat.releases import RELEASES, WITH_FEATURES, environment_for
 from distjob import Job
 from distjob._util import clock
+from distjob._util.keys import RESOURCES
 from distjob.placement.host import Host
 from distjob.rules import codec
 from distjob.testing.campaign.outcome import check
@@ -191,6 +192,72 @@ def test_release_neither_shows_nor_changes_a_resource(
             assert output == f"{released}/distjob/__init__.py [] [] []\n"
             assert contents() == before
             lease.check(ask=True)
+        waiting.result(TIMEOUT).end()
+
+
+@pytest.mark.parametrize("kind", STORES)
+def test_release_tolerates_a_waiter_that_joins_a_resource_by_a_log_entry(
+    kind, released, request, tmp_path, fresh_namespace, pool, monkeypatch
+) -> None:
+    """The release runs while the entry is in the record. A commit of 0.3.0 drops the entry."""
+    settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    script = """if True:
+        import json, sys, distjob
+        with distjob.connect(json.loads(sys.argv[1])) as jobs:
+            assert (list(jobs.sweep()), list(jobs.list())) == ([], [])
+            if hasattr(jobs, "acquire"):
+                assert len(jobs.resource("pool").holders) == 1
+                with jobs.acquire("pool", limit=2, wait=0):
+                    try:
+                        jobs.acquire("pool", limit=2, wait=0)
+                    except distjob.JobTimeout:
+                        sys.exit()
+                sys.exit("the limit was exceeded")
+    """
+    command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+    key, runs = RESOURCES.key_of("pool"), []
+    with distjob.connect(settings) as near, distjob.connect(settings) as far:
+        commit = far._store.commit
+
+        def commit_too_late(name: str, *args: Any) -> Any:
+            if name == key and not runs:
+                if b"\n" in near._store.read(key).value:
+                    runs.append(subprocess.run(command, env=environment_for(released), check=False))
+                else:
+                    near.acquire("pool", limit=2).end()
+            return commit(name, *args)
+
+        monkeypatch.setattr(far._store, "commit", commit_too_late)
+        with near.acquire("pool", limit=2):
+            waiting = pool.submit(far.begin, "vm", "modify", limits={"pool": 1}, wait=TIMEOUT)
+            until(lambda: near.status("vm").waiters, TIMEOUT)
+            assert runs[0].returncode == 0
+            # The release must also leave the VM's announcement and the waiter's ticket alone.
+            monkeypatch.undo()
+            command[3] = script.partition("            if hasattr")[0]
+            subprocess.run(command, env=environment_for(released), check=True)
+            assert near.status("vm").waiters[0].position == 1
+        waiting.result(TIMEOUT).end()
+
+
+@pytest.mark.parametrize("released", WITH_FEATURES, ids=lambda r: r.version, indirect=True)
+def test_deadlock_with_a_release_is_broken(released, start, tmp_path, pool) -> None:
+    """The release takes its permits in the order of the names, and the tree in the opposite one."""
+    settings = {"sqlite": {"path": str(tmp_path / "jobs.db")}, "session": {"ttl": TTL}}
+    script = """if True:
+        import json, sys, distjob
+        with distjob.connect(json.loads(sys.argv[1])) as jobs, jobs.acquire("a"):
+            sys.stdin.readline()
+            jobs.begin("other", "modify", limits={"b": 1}, wait=60).end()
+    """
+    command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+    process = start(command, stdin=subprocess.PIPE, env=environment_for(released))
+    with distjob.connect(settings) as jobs:
+        until(lambda: jobs.resource("a").holders, TIMEOUT)
+        waiting = pool.submit(jobs.begin, "vm", "modify", limits={"a": 2, "b": 1}, wait=TIMEOUT)
+        until(lambda: jobs.resource("a").waiters)
+        process.stdin.close()
+        assert process.wait(TIMEOUT) == 0
         waiting.result(TIMEOUT).end()
 
 

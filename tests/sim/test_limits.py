@@ -25,6 +25,7 @@ CASES: list[tuple[Mutant, str, str]] = [
     (resources.permits_of_sync_jobs_kept, "no leaks", "calm"),
     (resources.permits_of_discarded_jobs_kept, "no leaks", "crash"),
     (resources.deadlocks_not_broken, "liveness", "calm"),
+    (resources.permits_kept_while_the_vm_is_busy, "served", "calm"),
     (resources.history_reports_ends_as_losses, "history", "calm"),
     (resources.history_not_merged, "history", "calm"),
 ]
@@ -54,7 +55,7 @@ def run(seed: int, profile: str) -> LimitsSimulation:
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invariants_hold_with_and_without_history(profile: str) -> None:
-    assert sum(run(seed, profile).stats["permits"] for seed in (1000, 1001))
+    assert sum(run(seed, profile).stats["permits"] for seed in (1000, 1001, 1004))
 
 
 @pytest.mark.second_tier

@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from distjob.errors import JobCancelled
+from distjob.errors import DistjobError, JobCancelled
 from distjob.testing.campaign import worker
 from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.worker import WorkerConfig
@@ -25,6 +26,7 @@ from distjob.testing.limits.workload import (
     acquire_arguments,
     describe_history,
     describe_status,
+    split_limits,
 )
 from distjob.testing.sync_adapter import BlockingWrapper
 
@@ -101,6 +103,16 @@ class Caller:
             options |= {
                 key: call[key] for key in ("limits", "hold", "on_owner_loss") if key in call
             }
+        if "late" in call:
+            options["limits"], late = split_limits(call)
+            lease = self._jobs.begin_async(*args, **options)
+            try:
+                lease.add_limits(late, call["wait"])
+            except DistjobError:
+                with suppress(DistjobError):
+                    lease.end()
+                raise
+            return lease
         if "cancel" not in call:
             return getattr(self._jobs, how)(*args, **options)
         if isinstance(self._jobs, BlockingWrapper):

@@ -6,6 +6,8 @@ key ``what`` selects the call, and ``vm`` names its VM or resource:
     request     ``how`` is acquire, begin, begin_async or begin_many. ``name`` is unique, and is
                 passed as ``api``. ``jobs`` has the job for each VM, and ``limits`` is as in the
                 API. The call is cancelled after ``cancel`` seconds. Returns ``tokens`` by ``vm``.
+                The limits named in ``late`` are passed to ``add_limits`` once the job is held; if
+                that fails, the job is ended.
     adopt       Adopts the job ``ticket``, with ``name`` as ``api``. Returns ``tokens``.
     check, end, detach
                 Act on a lease of the request or adoption ``of``.
@@ -56,6 +58,12 @@ def acquire_arguments(request: Entry) -> dict[str, Any]:
     limit = request["limits"][request["vm"]]
     number = limit if isinstance(limit, int) else None
     return {"limit": number, "shared": limit == "shared", "hold": request.get("hold")}
+
+
+def split_limits(request: Entry) -> tuple[dict[str, Limit], dict[str, Limit]]:
+    """Return the limits of a request for its begin call, and those for ``add_limits``."""
+    late = {name: request["limits"][name] for name in request.get("late", ())}
+    return {name: n for name, n in request["limits"].items() if name not in late}, late
 
 
 def describe_status(holders: Sequence[JobStatus], waiters: Sequence[JobStatus]) -> Entry:
@@ -112,6 +120,15 @@ class User:
         for request in requests:
             yield from self._request({**request, "wait": wait, "patient": True})
 
+    def served_round(self, wait: float) -> Script[None]:
+        """Make a random request that is neither cancelled nor allowed to time out."""
+        yield from self._sleep(0.1)
+        request = self._random_request() | {"wait": wait, "patient": True}
+        request.pop("cancel", None)
+        if "late" in request:  # jobs that have permits and add others can wait for each other
+            request["late"] = list(request["limits"])
+        yield from self._request(request)
+
     def discard_ownerless(self) -> Script[None]:
         """Discard all orphaned and detached jobs."""
         for vm in VMS:
@@ -144,6 +161,9 @@ class User:
         elif roll < 0.85:
             request = self._begin("begin_async", {vm: KIND}, limits)
             request["on_owner_loss"] = rng.choice(("orphan", "orphan", "release"))
+            # An orphan from before ``add_limits`` would rightly lack the permits.
+            if request["on_owner_loss"] == "release" and rng.random() < 0.6:
+                request["late"] = names[rng.randrange(len(names)) :]
         else:
             jobs = {name: rng.choice(("modify", KIND)) for name in (vm, other)}
             request = self._begin("begin_many", jobs, limits)

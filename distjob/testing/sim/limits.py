@@ -1,7 +1,8 @@
 """Simulation runs of concurrency limits and shared locks, under the faults of any profile.
 
 The workload and most checks are those of `distjob.testing.limits`. Every other seed also records
-and checks the history. Virtual time allows these further checks:
+and checks the history. In every fifth, no request may time out. Virtual time allows these further
+checks:
 
     liveness            a call overran its timeout, or requests waited while nothing was held
     failure reporting   a call failed without a fault, an eviction or a hold limit
@@ -53,10 +54,6 @@ class LimitsSimulation(Simulation):
     """A run in which random users compete for resources."""
 
     max_steps = 600_000
-    controllers = (2, 4)
-    """The least and the most controllers at the start of a run."""
-    patient_runs = 0.3
-    """The share of runs in which a request for everything must get past all other users."""
 
     def __init__(self, seed: int, profile: Profile, *, full_trace: bool = False) -> None:
         super().__init__(seed, profile, full_trace=full_trace)
@@ -65,6 +62,8 @@ class LimitsSimulation(Simulation):
         self.history = HistorySettings(keep=1000) if seed % 2 else None
         self._calls: list[Entry] = []
         self._threads: list[Thread] = []
+        self._all_patient = seed % 5 == 4
+        """Every request of every user must be granted, unless a fault interrupts it."""
         self._working = True
         self._progress_at = 0.0
 
@@ -74,7 +73,7 @@ class LimitsSimulation(Simulation):
         return f"python -m distjob.testing.sim.world {options}"
 
     def run_scenario(self) -> None:
-        for _ in range(self.rng.randint(*self.controllers)):
+        for _ in range(self.rng.randint(2, 4)):
             self._start_controller(self.rng.randint(1, 3))
         schedule_faults(
             self, start_controller=self._start_controller, close_client=workload.close_client
@@ -87,7 +86,7 @@ class LimitsSimulation(Simulation):
         # A new controller discards ownerless jobs. In some runs it must first get past all users.
         helper = workload.start_client(self)
         settled_at = max(self.now, self.disturbed_until) + 2.2 * self.ttl + 4.0
-        if self.rng.random() < self.patient_runs:
+        if self.rng.random() < 0.3:
             self._start_thread(helper, "janitor", self._discard_while_working)
             self._finish(
                 self._start_thread(helper, PATIENT, partial(User.patient_round, wait=PATIENCE))
@@ -122,6 +121,8 @@ class LimitsSimulation(Simulation):
         machine, settings = workload.start_client(self), random_settings(self.rng)
         for number in range(threads):
             self._start_thread(machine, f"w{number}", self._work, settings)
+        if self._all_patient:
+            self._start_thread(machine, "janitor", self._discard_while_working)
         if self.profile.sweeps:
             machine.spawn("sweep", self._sweep_while_working(machine.state))
 
@@ -137,13 +138,18 @@ class LimitsSimulation(Simulation):
         return self._threads[-1]
 
     def _work(self, user: User) -> Script[None]:
+        while self._working and self._all_patient:
+            yield from user.served_round(PATIENCE)
         while self._working:
             if self.seed % 3 == 2:  # Some races need several evictions in a short time.
                 yield from user.evict_something()
             yield from user.random_round()
 
     def _discard_while_working(self, user: User) -> Script[None]:
-        while self._working:
+        while self._working or any(
+            thread.running and thread.call and thread.call.get("patient")
+            for thread in self._threads
+        ):
             yield from user.discard_ownerless()
             yield {"what": "sleep", "seconds": 0.5}
 
@@ -174,6 +180,7 @@ class LimitsSimulation(Simulation):
         if (
             not any(call["what"] == "request" for call in calls)
             or any(thread.leases for thread in threads)
+            or any("late" in call for call in calls)  # it may hold its job already
             or any(self._is_ownerless(record) for record in records)
         ):
             self._progress_at = self.now

@@ -11,7 +11,7 @@ from distjob.drivers import arguments
 from distjob.errors import DistjobError
 from distjob.history import protocol as history
 from distjob.limits import arguments as resources
-from distjob.limits.protocol import adopt, begin_limited
+from distjob.limits.protocol import add_limits, adopt, begin_limited
 from distjob.limits.status import resource as resource_status
 from distjob.protocol import async_job, status
 from distjob.protocol import lease as lease_ops
@@ -27,6 +27,7 @@ from distjob.testing.limits.workload import (
     acquire_arguments,
     describe_history,
     describe_status,
+    split_limits,
 )
 from distjob.testing.sim.faults import maybe_disrupt_owner
 from distjob.testing.sim.machine import Machine, Task
@@ -163,15 +164,22 @@ class Thread:
                 )
             else:
                 jobs = [(self, part.with_on_granted(attach(part.name))) for part in _jobs(call)]
-                permits = resources.permit_items(call["limits"], call["settings"], api)
+                permits, late = (
+                    [(self, part) for part in resources.permit_items(limits, call["settings"], api)]
+                    for limits in split_limits(call)
+                )
+                started_at = state.clock.monotonic()
                 plan = begin_limited(
-                    [(self, part) for part in permits],
+                    permits,
                     jobs,
-                    state.clock.monotonic(),
+                    started_at,
                     call["wait"],
                     call.get("hold", math.inf),
                 )
                 yield from _run_plan(plan)
+                if late:
+                    adding = add_limits(self, granted[vm], late, started_at, call["wait"])
+                    yield from _run_plan(adding)
         except (DistjobError, Cancelled):
             for held in granted.values():
                 self._drop(held)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from msgspec.structs import replace
 
 from distjob.history.rules import Outcome, merge
+from distjob.limits import protocol as limits
 from distjob.limits.binding import find_job
 from distjob.limits.deadlock import is_deadlocked
 from distjob.limits.permit_set import PermitSet
@@ -105,6 +108,11 @@ def deadlocks_not_broken(patch: Mutation) -> None:
         return False
 
     patch.replace(is_deadlocked, never)
+
+
+def permits_kept_while_the_vm_is_busy(patch: Mutation) -> None:
+    """Never release the permits, although the job that holds the VM may be adding them."""
+    patch.setattr(limits, "JOB_WAIT", inf)
 
 
 def history_reports_ends_as_losses(patch: Mutation) -> None:

@@ -8,7 +8,16 @@ from typing import Any
 
 import pytest
 
-from distjob import Client, ClientClosed, JobCancelled, JobTimeout, LeaseLost
+from distjob import (
+    BackendUnavailable,
+    Client,
+    ClientClosed,
+    JobCancelled,
+    JobTimeout,
+    LeaseLost,
+    OutcomeUnknown,
+)
+from distjob._util import deadline
 from distjob._util.keys import RESOURCES
 from distjob.hooks import Event, StoreFailed, TimedOut, Waiting
 from distjob.store import ABSENT
@@ -191,3 +200,70 @@ def test_adopter_that_has_lost_the_job_takes_no_permit_on_another_shard(
             jobs.adopt(vm, "backup")
         with taken[0] as job:
             job.check(ask=True)
+
+
+class DistantStore(MemoryStore):
+    """A store whose commits of the resource "pool" all come after a change by ``rival``."""
+
+    rival: Callable[[], object] | None = None
+    requests = 0
+
+    def commit(self, vm: str, *args: Any) -> Any:
+        if vm == RESOURCES.key_of("pool") and self.rival:
+            self.requests += 1
+            self.rival()
+        return super().commit(vm, *args)
+
+
+@pytest.mark.parametrize("max_queued", [0, 1])
+def test_client_that_loses_every_commit_still_gets_a_free_permit(max_queued: int) -> None:
+    server = MemoryServer()
+    with (
+        Client(MemoryStore(server)) as near,
+        Client(store := DistantStore(server), max_queued=max_queued) as far,
+        near.acquire("pool", shared=True),
+    ):
+        store.rival = lambda: store.requests < 20 and near.acquire("pool", shared=True).end()
+        with far.acquire("pool", shared=True):
+            store.rival = None
+        assert store.requests <= 3
+
+
+def test_client_that_loses_every_commit_joins_and_leaves_the_queue() -> None:
+    server, seen = MemoryServer(), []
+    with (
+        Client(MemoryStore(server)) as near,
+        Client(store := DistantStore(server), controller="far") as far,
+        near.acquire("pool"),
+    ):
+
+        def join_and_leave() -> None:
+            seen.extend(waiter.controller for waiter in near.resource("pool").waiters)
+            with pytest.raises(JobTimeout):
+                near.acquire("pool", wait=0)
+
+        store.rival = join_and_leave
+        with pytest.raises(JobTimeout):
+            far.acquire("pool", wait=0.2)
+        assert "far" in seen
+        assert store.requests <= 6
+        assert not near.resource("pool").waiters
+
+
+def test_call_that_runs_out_of_time_in_conflicts_does_not_blame_the_store() -> None:
+    server = MemoryServer()
+    with Client(MemoryStore(server)) as near, Client(store := DistantStore(server), ttl=2) as far:
+        lease = far.acquire("pool", shared=True)
+
+        def change_until_the_deadline() -> None:
+            if deadline.left(1.0) <= 0:  # as a backend does
+                raise BackendUnavailable("the store did not answer in time")
+            with deadline.suspended():
+                near.acquire("pool", shared=True).end()
+
+        store.rival = change_until_the_deadline
+        with pytest.raises(OutcomeUnknown, match="other clients kept changing") as raised:
+            lease.end()
+        store.rival = None
+        assert "store" not in str(raised.value)
+        until(lambda: near.resource("pool").idle)
