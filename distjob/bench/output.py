@@ -15,6 +15,8 @@ from distjob.bench.results import JSON_NAMES, Report, ResultRow, Spread
 
 _MAX_PANELS = 4
 """The maximum number of panels in one plot. Each panel shows one metric."""
+_NOT_PLOTTED = ("evacuation",)
+"""The measures whose cases differ in more than their size."""
 
 
 def terminal_table(rows: Sequence[ResultRow], title: str) -> Table:
@@ -90,7 +92,7 @@ def plot(rows: Sequence[ResultRow], titles: Mapping[str, str], folder: Path) -> 
     files = []
     for measure, group in groupby(rows, lambda row: row.measure):
         measured = [row for row in group if row.figures]
-        if len({row.size for row in measured}) < 2:
+        if measure in _NOT_PLOTTED or len({row.size for row in measured}) < 2:
             continue
         metrics = dict.fromkeys(
             metric for row in measured for metric in row.figures if metric != BASELINE_RATIO

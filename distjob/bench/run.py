@@ -27,6 +27,7 @@ from distjob.bench.locks.registry import PEERS, importable
 from distjob.bench.measures import (
     burst,
     contention,
+    evacuation,
     features,
     held,
     idle,
@@ -60,6 +61,7 @@ MEASURES: Mapping[str, Measure] = {
     "burst": Measure("many sessions request one VM at the same time", burst.comparisons),
     "waiters": Measure("queued sessions get the job one after another", waiters.comparisons),
     "together": Measure("many calls time out or are cancelled at once", together.comparisons),
+    "evacuation": Measure("migrations wait for the limits of hosts", evacuation.comparisons),
     "held": Measure("one client holds many jobs", held.comparisons),
     "idle": Measure("CPU use of a process that waits for a job", idle.comparisons),
     "kill": Measure("a process is killed while it holds a job", kill.comparisons),
