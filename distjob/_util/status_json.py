@@ -37,7 +37,8 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     alive: Annotated[bool, msgspec.Meta(description="Whether the job's session is alive.")]
     ticket: Annotated[str, msgspec.Meta(description="The id for `distjob evict --ticket`.")]
     place: Annotated[
-        int | None, msgspec.Meta(description="Position in its queue, from 1; null for a holder.")
+        int | None,
+        msgspec.Meta(description="Position in its queue, from 1; null for a holder or if unknown."),
     ]
     waits_for: Annotated[
         list[str] | None,
@@ -66,7 +67,10 @@ class VMData(msgspec.Struct, frozen=True, kw_only=True):
     # The version of the VM's record in the store, not of the output format.
     version: int
     holders: list[JobData]
-    waiters: Annotated[list[JobData], msgspec.Meta(description="Oldest first.")]
+    waiters: Annotated[
+        list[JobData],
+        msgspec.Meta(description="The VM's queue, oldest first; then those that wait for permits."),
+    ]
     mask: Annotated[
         list[Job] | None, msgspec.Meta(description="Job types that the running async job allows.")
     ]
@@ -81,7 +85,7 @@ class PermitData(JobData, frozen=True, kw_only=True):
     shared: Annotated[bool, msgspec.Meta(description="One permit, or else the whole resource.")]
     limit: Annotated[int | None, msgspec.Meta(description="The limit of this request.")]
     vms: Annotated[
-        tuple[str, ...], msgspec.Meta(description="The VMs whose async jobs keep the permit taken.")
+        tuple[str, ...], msgspec.Meta(description="The VMs for whose jobs it is held or requested.")
     ]
 
 

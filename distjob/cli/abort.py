@@ -6,8 +6,9 @@ import click
 
 from distjob.cli.names import resolve
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
-from distjob.cli.output import exit_on_signals, mute_controller_warnings, printable
+from distjob.cli.output import exit_on_signals, mute_controller_warnings, mute_evictions, printable
 from distjob.client import connect
+from distjob.limits.announcements import PermitWaiter
 from distjob.rules.messages import owner_name
 from distjob.rules.status import JobStatus
 
@@ -27,9 +28,12 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     not even for a running step of the job. Only the first request is recorded. If the job has no
     owner, the request is kept for its next owner (see "distjob adopt").
 
-    Exit codes: 0 on success; 1 if no async job is running, or --ticket names another job; 75 if the
-    job's mask does not allow an abort, or the store is unreachable.
+    If no async job is running, this cancels the oldest request for one that waits for a permit.
+
+    Exit codes: 0 on success; 1 if there is no such job or request, or --ticket names another job;
+    75 if the job's mask does not allow an abort, or the store is unreachable.
     """
+    mute_evictions()
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
         vm = resolve(client, vm)
@@ -48,11 +52,13 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
 
 def _describe_result(job: JobStatus) -> str:
     """Describe the outcome, given the job's status from before the abort request."""
+    owner = f"{job.controller} ({job.host}, pid {job.pid})"
+    if isinstance(job, PermitWaiter):
+        return f"{job.job} of {owner} was cancelled while it waited for resource {job.resource!r}"
     name = f"{job.job} (token {job.token})"
     if job.abort is not None:
         reason = f": {job.abort.reason}" if job.abort.reason else ""
         return f"{name} was already asked to abort by {owner_name(job.abort.by)}{reason}"
-    owner = f"{job.controller} ({job.host}, pid {job.pid})"
     # ``left`` is None if the job has an owner. Otherwise it is "detached" (the owner gave up the
     # job without ending it) or "orphaned" (the owner's session ended).
     if job.left:

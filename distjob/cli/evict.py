@@ -22,6 +22,7 @@ from distjob.cli.output import (
 )
 from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
+from distjob.limits.announcements import PermitWaiter
 from distjob.rules.jobs import Slot
 from distjob.rules.status import JobStatus, VMStatus
 
@@ -60,6 +61,8 @@ def evict(
     can. The holder is notified immediately that its lease is lost. Evicting an async job also
     evicts its steps. An evicted waiter gets an error that says who evicted it and why. A job whose
     session has ended needs no eviction: the next request removes it.
+
+    --ticket and --all also cancel the VM's requests that wait for a permit.
 
     With --resource, VM is the name of a resource. The holder of an evicted permit loses its lease,
     and with it the job that it began together with that permit.
@@ -105,7 +108,12 @@ def evict(
         click.echo(printable(f"evicted: {description}"))
     for job in selected:
         if job.ticket not in evicted_tickets:
-            print_message(f"{subject}: {job.job} (ticket {job.ticket}) had already ended")
+            # A request that has got its permits asks for its job with a new ticket.
+            moved = isinstance(job, PermitWaiter)
+            fate = (
+                "no longer waits for a permit, and may be running" if moved else "had already ended"
+            )
+            print_message(f"{subject}: {job.job} (ticket {job.ticket}) {fate}")
     if not evicted:
         fail(f"{subject}: nothing was evicted", 1)
 

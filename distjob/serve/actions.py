@@ -76,7 +76,7 @@ class ActionHandlers:
         return JSONResponse({"name": self._authenticate(request)})
 
     async def abort(self, request: Request) -> Response:
-        """Ask the VM's async job to stop. Its owner sees the user's name in the reason."""
+        """Ask the VM's async job to stop, or cancel a request that waits for a permit."""
 
         async def action(client: AsyncClient, user: str, body: Abort) -> list[JobStatus]:
             reason = _reason(user, body)

@@ -15,6 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from distjob._util import clock
+from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import JobStatus
 from distjob.serve.poller import Poller
@@ -53,7 +54,8 @@ class _PollerCollector(Collector):
         vms = [entry.status for entry in snapshot.vms.values()]
         # A job that holds two slots is listed twice, but counts once.
         held = [job for vm in vms for job in {job.ticket: job for job in vm.holders}.values()]
-        waiting = [job for vm in vms for job in vm.waiters]
+        # A request that waits for a permit counts in the gauges of its resource.
+        waiting = [job for vm in vms for job in vm.waiters if not isinstance(job, PermitWaiter)]
         unreadable = sum(bool(vm.unreadable) for vm in vms)
         unowned = sum(job.needs_owner for job in held)
         aborting = sum(bool(job.abort) for job in held)

@@ -14,6 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 import msgspec
 
 from distjob._util.status_json import resource_data, vm_data
+from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import JobStatus, VMStatus
 
@@ -252,8 +253,12 @@ def _encode_vm(status: VMStatus, history: Sequence[tuple[float, VMState]], now: 
 def _change_key(status: VMStatus | ResourceStatus) -> tuple[object, ...]:
     """Return a value that changes when the status does, ignoring the jobs' ages.
 
-    The record's version is not enough: a session can end without a change to the record.
+    The record's version is not enough: a session can end without a change to the record, and the
+    requests that wait for permits are in other records.
     """
     jobs: tuple[JobStatus, ...] = (*status.holders, *status.waiters)
     liveness = (*(job.alive for job in jobs), *(job.left for job in jobs))
-    return (status.version, status.unreadable, *liveness)
+    elsewhere = (
+        (job.ticket, job.resource, job.position) for job in jobs if isinstance(job, PermitWaiter)
+    )
+    return (status.version, status.unreadable, *liveness, *elsewhere)

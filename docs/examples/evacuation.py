@@ -52,6 +52,7 @@ def controller(jobs: distjob.Client, name: str, host: Hypervisor) -> None:
     started, done = itertools.count(1), threading.Event()
 
     def migrate(vm: str) -> None:
+        # While this call waits, `distjob status VM` shows its position; `distjob abort VM` ends it.
         with jobs.begin_async(vm, OUT, on_owner_loss="orphan", limits=LIMITS, wait=300):
             if vm in host.vms("moved"):
                 return

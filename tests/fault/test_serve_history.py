@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
-from distjob import Client, JobTimeout, connect
+from distjob import Client, JobEvicted, JobTimeout, connect
 from distjob._util import clock
 from distjob._util.keys import HISTORIES
 from distjob.config import load, open_backend
@@ -543,4 +543,32 @@ def test_page_shows_resources_and_evicts_a_holder(
         waiter.result(60).end()
         until(lambda: permits[0].lost)
         until(lambda: text(page, "#notice") == "Resource hv1/out: evicted: shared of ctl-a")
+    until(lambda: not texts(page, "#vms > li"))
+
+
+def test_page_shows_requests_that_wait_for_a_permit_and_cancels_one(
+    page: Any, server: ServeProcess, jobs: Client
+) -> None:
+    set_screen(page, 1400, 900)
+    name = "<b>hv1</b>/out"
+    with ThreadPoolExecutor(2) as pool, jobs.acquire(name, limit=1, api="evacuate"):
+        page.get(server.url + "?sort=name")
+        sign_in(page, TOKEN)
+        calls = []
+        for count, vm in enumerate(("web-1", "<i>web-2"), 1):
+            labels = {"source": "hv1", "target": "hv2"}
+            options: Any = {"limits": {name: 1}, "labels": labels, "wait": 120}
+            calls.append(pool.submit(jobs.begin_async, vm, "migration out", **options))
+            until(lambda count=count: f"(position {count})" in text(page, "#vms"))  # type: ignore[misc]
+        assert text(page, "#count") == "2 VMs, 1 resource, 2 waiting"
+        assert "for <i>web-2" in texts(page, ".waiters .hosts")
+        until(lambda: len(texts(page, "[data-key=abort]")) == 2)
+        save_screenshot(page, "permit-waiters")
+        find(page, "[data-row='vm web-1'] [data-key=abort]").click()
+        find(page, "#confirm").click()
+        assert isinstance(calls[0].exception(60), JobEvicted)
+        until(lambda: text(page, "#notice") == "VM web-1: cancelled: async migration out of ctl-a")
+        row = "[data-row='vm <i>web-2']"
+        until(lambda: f"waits for resource {name} (position 1)" in text(page, row))
+    calls[1].result().end()
     until(lambda: not texts(page, "#vms > li"))

@@ -17,6 +17,7 @@ from itertools import groupby
 
 from distjob._util import clock
 from distjob.cli.output import printable
+from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Slot
@@ -64,6 +65,7 @@ EXTRA_COLUMNS = (
     "limit",
     "vms",
     "taken",
+    "waits_in",
 )
 """The columns that tab-separated output has only if ``--columns`` names them."""
 ON_HOLD = "held by a person"
@@ -107,6 +109,8 @@ def describe_job(job: JobStatus) -> str:
     where = "waits" if job.slot is None else f"holds the {job.slot} slot"
     if isinstance(job, PermitStatus) and job.slot:
         where = "holds a permit" + "".join(f" for VM {vm!r}" for vm in job.vms)
+    elif isinstance(job, PermitWaiter):
+        where = f"waits for resource {job.resource!r}"
     state = job.left or ("session alive" if job.alive else "session ended")
     return (
         f"{job.job} of {job.controller} ({job.host}, pid {job.pid}), api {job.api}, {where},"
@@ -149,28 +153,26 @@ def _vm_rows(status: VMStatus) -> list[Row]:
         return [_unreadable_row(status)]
     mask = ", ".join(status.mask) if status.mask is not None else ""
     names = {job.ticket: f"{job.controller}'s {job.job}" for job in status.holders}
+
+    def waiter_row(job: JobStatus, place: int) -> Row:
+        if isinstance(job, PermitWaiter):
+            position, waits_for = str(job.position or ""), f"resource {job.resource}"
+            return _job_row(status, job, place=position, waits_for=waits_for, waits_in=job.resource)
+        waits_for = ", ".join(names[ticket] for ticket in job.waits_for)
+        return _job_row(status, job, place=str(place), waits_for=waits_for)
+
     return [
         *(_job_row(status, job, lets_in=mask) for job in status.holders),
-        *(
-            _job_row(
-                status,
-                job,
-                place=str(place),
-                waits_for=", ".join(names[ticket] for ticket in job.waits_for),
-            )
-            for place, job in enumerate(status.waiters, 1)
-        ),
+        *(waiter_row(job, place) for place, job in enumerate(status.waiters, 1)),
     ]
 
 
-def _job_row(
-    status: Status, job: JobStatus, *, lets_in: str = "", place: str = "", **more: str
-) -> Row:
+def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) -> Row:
     started = datetime.fromtimestamp(max(0.0, clock.wall() - job.seconds)).astimezone()
     progress = job.progress
     values = {
         "vm": name_of(status),
-        "state": "waits" if place else "holds",
+        "state": "waits" if job.slot is None else "holds",
         "slot": job.slot or "",
         "job": job.job,
         "token": str(job.token or ""),
@@ -187,7 +189,6 @@ def _job_row(
         "left": ON_HOLD if job.on_hold else job.left or "",
         "on_owner_loss": job.on_owner_loss or "",
         "ticket": job.ticket,
-        "place": place,
         "name": domain_name(status),
         "source": job.labels.get("source", ""),
         "target": job.labels.get("target", ""),
@@ -252,4 +253,4 @@ def row_color(row: Row) -> str:
         return "yellow"
     if row["unreadable"] != "-" or row["left"] != "-" or row["session"] == "ended":
         return "red"
-    return "dim" if row["place"] != "-" else ""
+    return "dim" if row["state"] == "waits" else ""

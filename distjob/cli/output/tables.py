@@ -176,7 +176,7 @@ def _status_cells(row: Row, *, wide: bool) -> Row:
         return {**row, **blank, "slot": "?", "job": "unreadable"}
     controller = row["controller"] + (f" ({row['host']}, pid {row['pid']})" if wide else "")
     held = row["slot"] if row["taken"] == "-" else row["taken"]
-    slot = f"waits {row['place']}" if row["place"] != "-" else held
+    slot = f"waits {row['place']}".removesuffix(" -") if row["state"] == "waits" else held
     return {**row, "slot": slot, "controller": controller}
 
 
@@ -194,8 +194,9 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
     hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
     if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
         hidden.add("on_owner_loss")
-    # abort, adopt and discard need only the async job's ticket, and evict that of a permit.
-    if row["slot"] not in (Slot.ASYNC, "resource"):
+    # abort, adopt and discard need only the async job's ticket, and evict that of a permit or of
+    # a request for one.
+    if row["slot"] not in (Slot.ASYNC, "resource") and row["waits_in"] == "-":
         hidden.add("ticket")
     for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:
@@ -303,8 +304,9 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
         yield "session ended"
     if row["abort"] != "-":
         yield "abort requested"
-    if row["place"] != "-":
-        yield f"waits #{row['place']}" + (f" for {row['waits_for']}" * (row["waits_for"] != "-"))
+    if row["state"] == "waits":
+        waits = f"waits #{row['place']}".removesuffix(" #-")
+        yield waits + f" for {row['waits_for']}" * (row["waits_for"] != "-")
     if row["target"] != "-":
         hosts = (_format_host(row[end], short=short) for end in ("source", "target"))
         yield ("->" if short else " -> ").join(hosts)

@@ -80,16 +80,18 @@ function signIn() {
   showDialog("Sign in", "Sign in", [element("label", {}, "Token ", input)], () => authenticate(input.value.trim()));
 }
 
-async function runAction(path, body, resultPrefix) {
+async function runAction(path, body, resultPrefix, noResult = "the selected jobs had already ended") {
   const { jobs } = await callApi(path, sessionStorage.getItem(TOKEN_KEY), body);
-  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${body.vm}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : "the selected jobs had already ended"}`);
+  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${body.vm}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : noResult}`);
 }
 
 function abort(vm, job) {
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
-  const text = `${job.job} of ${job.controller} will be asked to stop. Its owner sees that ${userName} sent the request, and decides whether to stop.`;
-  showDialog(`Abort on ${displayName(vm)}`, "Ask to abort", [element("p", {}, text), element("label", {}, "Reason ", reason)], () =>
-    runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, "asked to abort:"),
+  const [text, confirmLabel, result] = job.resource
+    ? [`waits for resource ${job.resource}, and will be cancelled. Its caller gets an error that names ${userName}.`, "Cancel the request", "cancelled:"]
+    : [`will be asked to stop. Its owner sees that ${userName} sent the request, and decides whether to stop.`, "Ask to abort", "asked to abort:"];
+  showDialog(`Abort on ${displayName(vm)}`, confirmLabel, [element("p", {}, `${job.job} of ${job.controller} ${text}`), element("label", {}, "Reason ", reason)], () =>
+    runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, result),
   );
 }
 
@@ -104,7 +106,7 @@ function evict(vm) {
   const jobs = [...uniqueJobs(vm.holders), ...vm.waiters];
   const boxes = jobs.map((job) => element("input", { type: "checkbox", value: job.ticket }));
   const labels = jobs.map((job, index) =>
-    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : "waits"}`),
+    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : job.resource ? `waits for resource ${job.resource}` : "waits"}`),
   );
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const [title, risk] = isResource(vm)
@@ -115,14 +117,17 @@ function evict(vm) {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
-    await runAction("v1/evict", { vm: vm.vm, resource: vm.resource, tickets, waiting, reason: reason.value }, "evicted:");
+    // A request that has got its permits asks for its job with a new ticket.
+    const mayRun = jobs.some((job) => job.resource && tickets.includes(job.ticket));
+    const noResult = mayRun ? "nothing was evicted: the request no longer waits for a permit, and may be running" : undefined;
+    await runAction("v1/evict", { vm: vm.vm, resource: vm.resource, tickets, waiting, reason: reason.value }, "evicted:", noResult);
   });
 }
 
 // Return the buttons for the actions that the signed-in user can take on this VM or resource.
 export function actionButtons(vm) {
   if (!signedIn() || vm.unreadable) return [];
-  const job = asyncJob(vm);
+  const job = asyncJob(vm) ?? vm.waiters.find((waiter) => waiter.resource && waiter.alive && waiter.job.startsWith("async "));
   const button = (text, key, onclick) => element("button", { type: "button", "data-key": key, "aria-label": `${text} on ${displayName(vm)}`, onclick }, text);
   return [
     job && !job.abort && !job.on_hold && button("Abort", "abort", () => abort(vm, job)),

@@ -113,7 +113,7 @@ const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => j
 
 // Return the lower-case text that the filter searches, cached on the VM.
 function searchText(vm) {
-  vm.searchText ??= [vm.vm, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target, ...(job.vms ?? [])])]
+  vm.searchText ??= [vm.vm, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target, job.resource, ...(job.vms ?? [])])]
     .join("\n")
     .toLowerCase();
   return vm.searchText;
@@ -163,7 +163,9 @@ function renderList(all) {
 }
 
 function renderCounts(all, visible) {
-  const waiting = all.reduce((sum, vm) => sum + vm.waiters.length, 0);
+  // A request that waits for a permit is in the rows of its VM and of its resource, but counts once.
+  const listed = new Set(all.filter(isResource).map((row) => row.resource));
+  const waiting = all.reduce((sum, vm) => sum + vm.waiters.filter((job) => !listed.has(job.resource)).length, 0);
   const countResources = (rows) => rows.filter(isResource).length;
   const [resources, totalResources] = [countResources(all), countResources([...vms.values()])];
   const totalVms = vms.size - totalResources;

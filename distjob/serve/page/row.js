@@ -103,13 +103,18 @@ function holder(vm, job) {
     { class: isLost(job) ? "job ownerless" : "job" },
     element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${place}token ${job.token}`)),
     element("p", { class: "owner" }, ...owner(job)),
-    job.vms?.length > 0 && element("p", { class: "hosts" }, "for ", ...job.vms.flatMap((name, index) => [index > 0 && ", ", element("a", { href: historyUrl(name) }, name)])),
+    permitVms(job),
     hosts(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job),
     job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
     maskText && element("p", {}, note(maskText)),
   );
+}
+
+// Show the VMs for whose jobs a permit is held or requested.
+function permitVms({ vms }) {
+  return vms?.length > 0 && element("p", { class: "hosts" }, "for ", ...vms.flatMap((name, index) => [index > 0 && ", ", element("a", { href: historyUrl(name) }, name)]));
 }
 
 // Show where libvirt does the work: the source and target of a migration, or a single host.
@@ -152,11 +157,14 @@ function waiter(vm, job) {
     .filter(Boolean)
     .map((other) => `${other.job} of ${other.controller}`);
   const blockers = isResource(vm) && names.length ? (job.shared ? "a permit" : plural(names.length, "holder")) : names.join(" and ");
+  const permit = job.resource && `resource ${job.resource}${job.place ? ` (position ${job.place})` : ""}`;
   return element(
     "li",
     { class: job.alive ? "job" : "job ownerless" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${blockers || "earlier waiters"} since ${startTime(job.since)}`)),
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${permit || blockers || "earlier waiters"} since ${startTime(job.since)}`)),
     element("p", { class: "owner" }, ...owner(job)),
+    permitVms(job),
+    hosts(job),
   );
 }
 

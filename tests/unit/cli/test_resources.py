@@ -7,20 +7,22 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import jsonschema
 import pytest
+from msgspec.structs import replace
 
-from distjob import errors
+from distjob import AsyncJobLease, errors
 from distjob._util.keys import RESOURCES
 from distjob.cli.output.rows import job_rows
 from distjob.cli.output.tables import print_table
 from distjob.client import Client
 from distjob.config import load
-from support.cli import invoke
+from support.cli import invoke, process
 from support.leases import keep
 from support.wait import until
 
@@ -165,3 +167,91 @@ def test_config_and_init_accept_limits_and_history(config: Path) -> None:
     printed = config.with_name("printed.yaml")
     printed.write_text(invoke("config", "check").stdout)
     assert (load(printed).limits, load(printed).history) == ({"*/out": 2}, load(config).history)
+
+
+@pytest.fixture
+def queued(client: Client) -> Iterator[Future[AsyncJobLease]]:
+    """Provide the call of a migration of "vm", which is second in the queue of "out"."""
+    with ThreadPoolExecutor(2) as pool, client.acquire("out"):
+        calls = []
+        for vm in ("earlier", "vm"):
+            begin = partial(client.begin_async, vm, "migration out", limits={"out": 1}, wait=60)
+            calls.append(pool.submit(begin))
+            until(partial(has_waiters, client, vm))
+        yield calls[1]
+        for status in client.list():
+            client.evict(status.vm, [job.ticket for job in status.waiters])
+        wait(calls)
+
+
+def has_waiters(client: Client, vm: str) -> bool:
+    return bool(client.status(vm).waiters)
+
+
+@pytest.mark.usefixtures("queued")
+@pytest.mark.parametrize("command", ["status", "ls"])
+def test_vm_shows_the_resource_and_position_of_its_waiting_request(command: str) -> None:
+    columns = "state,place,waits_for,waits_in,resource"
+    assert output(command, "vm", "--columns", columns) == [
+        ["waits", "2", "resource out", "out", "-"]
+    ]
+    printed = json.loads(invoke(command, "vm", "--json").stdout)
+    jsonschema.validate(printed, json.loads(invoke("schema", "status").stdout))
+    [waiter] = printed["vms"][0]["waiters"]
+    assert (waiter["resource"], waiter["place"], waiter["waits_for"]) == ("out", 2, [])
+
+
+@pytest.mark.usefixtures("queued")
+@pytest.mark.parametrize(
+    ("brief", "position", "expected"),
+    [
+        (True, 2, "waits #2 for resource out"),
+        (True, None, "waits for resource out"),
+        (False, 2, "vm waits 2 async"),
+        (False, None, "vm waits async"),
+        (False, 2, "waits for resource out; ticket"),
+    ],
+)
+def test_terminal_shows_a_request_that_waits_for_a_permit(
+    client: Client,
+    brief: bool,
+    position: int | None,
+    expected: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    status = client.status("vm")
+    status = replace(status, waiters=(replace(status.waiters[0], position=position),))
+    print_table(job_rows([status]), brief=brief)
+    assert expected in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        (("abort", "vm"), "was cancelled while it waited for resource 'out'"),
+        (("evict", "vm", "--all", "--yes"), "waits for resource 'out'"),
+    ],
+)
+def test_command_cancels_a_waiting_request_by_the_name_of_its_vm(
+    client: Client, queued: Future[AsyncJobLease], args: tuple[str, ...], message: str
+) -> None:
+    result = process(*args, "--reason", "it stays", capture_output=True)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert message in result.stdout
+    with pytest.raises(errors.JobEvicted, match="it stays"):
+        queued.result(30)
+    assert [job.vms for job in client.resource("out").waiters] == [("earlier",)]
+
+
+def test_evict_warns_if_the_request_got_its_permit_during_the_question(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        blocker = client.acquire("out")
+        call = pool.submit(client.begin, "vm", "modify", limits={"out": 1}, wait=60)
+        until(partial(has_waiters, client, "vm"))
+        monkeypatch.setattr("distjob.cli.evict._confirm", lambda *_: (blocker.end(), call.result()))
+        result = invoke("evict", "vm", "--all")
+        call.result().end()
+    assert result.exit_code == 1
+    assert "no longer waits for a permit, and may be running" in result.stderr

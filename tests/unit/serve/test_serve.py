@@ -18,6 +18,7 @@ from distjob.cli.output.json_format import status_json
 from distjob.config import load
 from distjob.errors import ConfigError, RecordError
 from distjob.history.rules import History
+from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.protocol.status import unreadable_status
@@ -277,6 +278,32 @@ def test_updates_have_only_the_changed_resources(monkeypatch: Any) -> None:
     assert (sent["gone_resources"], sent["gone"], sent["vms"]) == (["a"], [], [])
     snapshot.update([vm("a")], NOW + 2, [])
     assert changes(snapshot, revision)["whole"]
+
+
+def waiting_vm(**fields: Any) -> VMStatus:
+    """Return a VM whose only request waits for a permit."""
+    fields = {"resource": "out", "resource_ticket": "r", "position": 2} | fields
+    waiter = PermitWaiter(**msgspec.structs.asdict(job(slot=None, token=0)) | fields)
+    return VMStatus(vm="a", version=0, holders=(), waiters=(waiter,), mask=None)
+
+
+@pytest.mark.parametrize("change", [{"position": 1}, {"resource": "in"}, {"ticket": "another"}])
+def test_vm_is_sent_again_when_its_request_for_a_permit_changes(change: dict[str, Any]) -> None:
+    snapshot = NamespaceSnapshot()
+    snapshot.update([waiting_vm()], NOW)
+    revision = snapshot.revision
+    snapshot.update([waiting_vm(seconds=99)], NOW + 1)
+    assert changes(snapshot, revision)["vms"] == []
+    snapshot.update([waiting_vm(**change)], NOW + 2)
+    assert [sent["vm"] for sent in changes(snapshot, revision)["vms"]] == ["a"]
+
+
+def test_metrics_count_a_request_for_a_permit_only_for_its_resource() -> None:
+    poller = Poller(load({}), 0.5)
+    poller.snapshot.update([waiting_vm()], NOW, [resource("out", waiters=1)])
+    text = exposition(poller)
+    assert 'resource_requests{resource="out",state="waits"} 1.0' in text
+    assert "distjob_serve_jobs{" not in text
 
 
 def test_metrics_describe_the_resources_with_the_most_waiters(monkeypatch: Any) -> None:
