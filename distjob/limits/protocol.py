@@ -222,14 +222,16 @@ class _Call(Generic[R]):
                 announcement.drop()
             raise
 
-    def take_permits(self) -> Plan[R, None]:
-        """Take all permits in their order, waiting until the deadline."""
-        while name := next((name for name in self.order if name not in self.permits), None):
+    def take_permits(self) -> Plan[R, bool]:
+        """Take all permits by the deadline. At a deadlock, release them and return False."""
+        for name in [name for name in self.order if name not in self.permits]:
             runner, request = self.request(name)
             if not (yield runner, _PermitWait(self, name).begin(runner.state, request)):
-                self.order.sort(key=lambda other: other != name)
+                self.order = [name, *(other for other in self.order if other != name)]
                 self.patience = max(2 * self.patience, 2 * DEADLOCK_CHECK)
                 yield from self.release()
+                return False
+        return True
 
     def finish_announcements(self, wait: float) -> Plan[R, None]:
         """Remove the announcements, or raise if an operator has called the request off."""
@@ -291,7 +293,8 @@ class _BeginCall(_Call[R]):
         job_wait = 0.0
         while True:
             started_at = self.clock.monotonic()
-            yield from self.take_permits()
+            if not (yield from self.take_permits()):
+                continue
             waited = self.clock.monotonic() - started_at
             job_wait = max(JOB_WAIT, min(2 * waited, MAX_JOB_WAIT), 2 * job_wait)
             if self.permits and job_wait < self.time_left():
@@ -417,7 +420,8 @@ class _AddCall(_Call[R]):
                 shard = self.wanted[name][0]
                 on_granted = partial(self.on_granted, shard)
                 yield shard, _adopt_permit(shard.state, name, job, job_id, on_granted)
-            yield from self.take_permits()
+            if not (yield from self.take_permits()):
+                continue
             yield from self.finish_announcements(self.time_left())
             # The job may outlive its owner already, so it must name a permit before that is bound.
             permit_set.resources = tuple(dict.fromkeys((*permit_set.resources, *self.order)))

@@ -10,12 +10,22 @@ import gc
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import msgspec
 import pytest
 
-from distjob import BackendUnavailable, BadRequest, Client, JobCancelled, JobTimeout, LeaseLost
+from distjob import (
+    BackendUnavailable,
+    BadRequest,
+    Client,
+    JobCancelled,
+    JobEvicted,
+    JobTimeout,
+    LeaseLost,
+)
 from distjob._util.keys import RESOURCES
 from distjob.hooks import Event, TimedOut
 from distjob.limits import protocol as limit_ops
@@ -350,3 +360,61 @@ def test_permits_are_replicated_before_the_job_can_outlive_its_owner() -> None:
         assert replicated == []
         jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1, "b": 1}).end()
         assert replicated == ["a", "b", "vm"]
+
+
+# -- requests that wait ----------------------------------------------------------------------------
+
+
+def test_status_of_a_waiting_request_reads_only_its_vm_and_its_resource(
+    jobs: Client, pool: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with jobs.begin_many({f"vm-{n}": "modify" for n in range(20)}, limits=dict.fromkeys("abcd", 1)):
+        waiting = pool.submit(jobs.begin, "vm", "modify", limits=dict.fromkeys("abcd", 1))
+        until(lambda: jobs.status("vm").waiters)
+        read, readers = jobs._store.read, []
+        monkeypatch.setattr(jobs._store, "scan", None)
+        monkeypatch.setattr(
+            jobs._store, "read", lambda key: readers.append(threading.get_ident()) or read(key)
+        )
+        assert jobs.status("vm").waiters[0].position == 1
+        assert readers.count(threading.get_ident()) == 3
+    waiting.result().end()
+
+
+@pytest.mark.parametrize("held", [False, True], ids=["begin", "add_limits"])
+def test_abort_ends_a_wait_on_another_shard(shards: Shards, pool: Any, held: bool) -> None:
+    vm, name, ttl = shards.vm(0), shards.vm(1), 10 * EVENT_TIMEOUT
+    with (
+        sharded_client(shards.opens, ttl=ttl) as operator,
+        sharded_client(shards.opens, ttl=ttl, wait=ttl) as jobs,
+        operator.acquire(name),
+        jobs.begin_async(vm, OUT) if held else nullcontext() as job,
+    ):
+        call = job.add_limits if held else partial(jobs.begin_async, vm, OUT)
+        waiting = pool.submit(call, limits={name: 1})
+        until(lambda: [w.position for each in operator.list() for w in each.waiters] == [1])
+        operator.abort(vm)
+        with pytest.raises(JobEvicted):
+            waiting.result(EVENT_TIMEOUT)
+
+
+def test_request_that_is_called_off_while_its_resource_is_unreachable_never_begins(
+    shards: Shards, pool: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vm, name = shards.vm(0), shards.vm(1)
+
+    def fail(*_args: Any) -> None:
+        raise BackendUnavailable("the shard is down")
+
+    with sharded_client(shards.opens) as operator, sharded_client(shards.opens) as jobs:
+        with jobs.acquire(name):
+            waiting = pool.submit(jobs.begin_async, vm, OUT, limits={name: 1})
+            until(lambda: operator.status(vm).waiters)
+            with monkeypatch.context() as patch:
+                patch.setattr(operator._router.route(name).store, "read", fail)
+                assert operator.status(vm).waiters[0].position is None
+                operator.abort(vm, reason="stays")
+            assert jobs.resource(name).waiters
+        with pytest.raises(JobEvicted, match="stays"):
+            waiting.result(EVENT_TIMEOUT)
+    assert [list(server.scan()) for server in shards.servers] == [[], []]
