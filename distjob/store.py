@@ -240,6 +240,8 @@ class Guarantees(msgspec.Struct, frozen=True, kw_only=True):
     """
     placement: Literal["rendezvous", "crc32"] = "rendezvous"
     """The hash that assigns VMs to shards. A namespace migrated from 0.1.0 keeps "crc32"."""
+    ranges: bool = False
+    """Whether the store also implements `distjob.ranges.Ranges`."""
 
 
 class Store(Protocol):

@@ -39,6 +39,12 @@ class ForwardingStore:
     remaining = forwarded("remaining")
     receive = forwarded("receive")
     close = forwarded("close")
+    read_range = forwarded("read_range")
+    commit_range = forwarded("commit_range")
+    list_range = forwarded("list_range")
+    read_stage = forwarded("read_stage")
+    older_controllers = forwarded("older_controllers")
+    advance_stage = forwarded("advance_stage")
 
     def interrupt(self) -> None:
         self._async_store.interrupt()

@@ -82,7 +82,7 @@ class StoreConnection(Operations, Protocol):
 
     A connection also implements ``settle``, ``read``, ``commit``, ``append``, ``remaining`` and
     ``scan``, which `distjob.store.Store` documents. `distjob.backend.appending` defines the format
-    of appended entries.
+    of appended entries. With `Guarantees.ranges`, it implements `distjob.ranges.AsyncRanges` too.
     """
 
     async def open(self, ttl: float, owner: str) -> str:

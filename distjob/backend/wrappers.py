@@ -15,7 +15,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from distjob.backend._renamed import old_attribute
 from distjob.backend.connection import StoreConnection, StoreError
@@ -26,6 +26,7 @@ from distjob.backend.runtime import Runtime, run_sync
 from distjob.backend.subscriptions import Listening
 from distjob.backend.threads import broken_off
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
+from distjob.ranges import AsyncRanges, Page, RangeReply, Stage
 from distjob.store import (
     AsyncStore,
     Entry,
@@ -169,6 +170,33 @@ class OpenStore:
                 return
             yield entry
 
+    @property
+    def _ranges(self) -> AsyncRanges:
+        self._lifecycle.check()
+        return cast("AsyncRanges", self.connection)
+
+    async def read_range(self, range_: str, name: str) -> Versioned:
+        return await translate_errors(self._ranges.read_range(range_, name))
+
+    async def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        return await translate_errors(
+            self._ranges.commit_range(range_, name, expected, value, author)
+        )
+
+    async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        return await translate_errors(self._ranges.list_range(range_, cursor, limit))
+
+    async def read_stage(self) -> Stage:
+        return await translate_errors(self._ranges.read_stage())
+
+    async def older_controllers(self) -> Collection[str]:
+        return await translate_errors(self._ranges.older_controllers())
+
+    async def advance_stage(self, stage: Stage) -> Collection[str]:
+        return await translate_errors(self._ranges.advance_stage(stage))
+
     async def close(self) -> None:
         if not self._lifecycle.end():
             return
@@ -219,6 +247,12 @@ class Blocking:
     remaining = _blocking_method("remaining")
     receive = _blocking_method("receive")
     close = _blocking_method("close")
+    read_range = _blocking_method("read_range")
+    commit_range = _blocking_method("commit_range")
+    list_range = _blocking_method("list_range")
+    read_stage = _blocking_method("read_stage")
+    older_controllers = _blocking_method("older_controllers")
+    advance_stage = _blocking_method("advance_stage")
 
     def interrupt(self) -> None:
         self.operations.interrupt()

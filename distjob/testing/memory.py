@@ -11,6 +11,7 @@ changed value. Settling a session makes its writes that have not run yet return 
 
 from __future__ import annotations
 
+import heapq
 import math
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
@@ -27,6 +28,7 @@ from distjob.backend.settling import Settling
 from distjob.backend.tasks import Tasks
 from distjob.backend.threads import Threads
 from distjob.backend.wrappers import Blocking, OpenStore
+from distjob.ranges import Page, RangeReply, Stage
 from distjob.store import (
     ABSENT,
     Committed,
@@ -96,6 +98,9 @@ class MemoryServer:
         self._values: dict[str, Versioned] = {}
         self._sessions: dict[str, _Session] = {}
         self._opened = 0
+        self._ranges: dict[str, dict[str, Versioned]] = {}
+        self.stage = Stage.RANGES
+        """Lower it before the first use to get a namespace as an older release leaves it."""
 
     def open_session(self, ttl: float, owner: str) -> str:
         """Open a session that expires ``ttl`` seconds after its last renewal, and return its id.
@@ -197,6 +202,39 @@ class MemoryServer:
         """Return the name and value of every VM that has a value."""
         return list(self._values.items())
 
+    def read_range(self, range_: str, name: str) -> Versioned:
+        """Return the current value and version of ``name`` in a range."""
+        return self._ranges.get(range_, {}).get(name, _NO_VALUE)
+
+    def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        """Compare-and-set a value in a range; see `distjob.ranges.Ranges.commit_range`."""
+        if self._alive(author) is None:
+            return Gone(sessions=frozenset({author}))
+        current = self.read_range(range_, name)
+        if current.version != expected:
+            return Stale(version=current.version, value=current.value)
+        self._version += 1
+        if value is None:
+            self._ranges.get(range_, {}).pop(name, None)
+        else:
+            self._ranges.setdefault(range_, {})[name] = Versioned(self._version, value)
+        return Committed(version=self._version)
+
+    def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        """Return the first ``limit`` values of a range whose names sort after ``cursor``."""
+        values = self._ranges.get(range_, {})
+        names = heapq.nsmallest(limit, (name for name in values if name > cursor))
+        return Page(
+            [(name, values[name]) for name in names], names[-1] if names[limit - 1 :] else ""
+        )
+
+    def advance_stage(self, stage: Stage) -> Collection[str]:
+        """Raise the stage. No older release can connect to this server, so none prevents that."""
+        self.stage = max(self.stage, stage)
+        return ()
+
     def _alive(self, session: str) -> _Session | None:
         """Return the state of ``session``, or None if it has ended."""
         state = self._sessions.get(session)
@@ -222,6 +260,7 @@ class MemoryStoreConnection:
         ends="told",  # the store sends `Ended` events
         durable=False,
         versions_survive_loss=False,
+        ranges=True,
     )
 
     def __init__(self, server: MemoryServer, runtime: Runtime) -> None:
@@ -286,6 +325,28 @@ class MemoryStoreConnection:
     async def scan(self) -> AsyncIterator[tuple[str, Versioned]]:
         for entry in await self._run_locked(self._server.scan):
             yield entry
+
+    async def read_range(self, range_: str, name: str) -> Versioned:
+        return await self._run_locked(lambda: self._server.read_range(range_, name))
+
+    async def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        return await self._unless_settled(
+            author, lambda: self._server.commit_range(range_, name, expected, value, author)
+        )
+
+    async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        return await self._run_locked(lambda: self._server.list_range(range_, cursor, limit))
+
+    async def read_stage(self) -> Stage:
+        return await self._run_locked(lambda: self._server.stage)
+
+    async def older_controllers(self) -> Collection[str]:
+        return ()
+
+    async def advance_stage(self, stage: Stage) -> Collection[str]:
+        return await self._run_locked(lambda: self._server.advance_stage(stage))
 
     async def feeds(self) -> Collection[Subscription]:
         return (self._subscription,)

@@ -17,11 +17,11 @@ from typing import Any
 
 import click
 import pytest
+from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
 
 from compat.releases import RELEASES, ROOT, environment_for
 from distjob.cli.app import cli
 from distjob.config import load
-from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
 from support.servers import require_libvirt
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
+from distjob.ranges import Stage
 from distjob.store import Ended
 from distjob.testing.contract import EVENT_TIMEOUT, TTL, Connect, StoreContract
 from distjob.testing.memory import MemoryServer, MemoryStore
@@ -11,9 +14,16 @@ from distjob.testing.memory import MemoryServer, MemoryStore
 
 class TestMemory(StoreContract):
     @pytest.fixture
-    def connect(self) -> Connect:
-        server = MemoryServer()
+    def server(self) -> MemoryServer:
+        return MemoryServer()
+
+    @pytest.fixture
+    def connect(self, server: MemoryServer) -> Connect:  # type: ignore[override]
         return lambda: MemoryStore(server)
+
+    @pytest.fixture
+    def make_unmigrated(self, server: MemoryServer) -> Callable[[], None]:  # type: ignore[override]
+        return lambda: setattr(server, "stage", Stage.RESERVED_NAMES)
 
     def test_watcher_receives_ended_when_a_session_closes_or_expires(
         self, connect: Connect

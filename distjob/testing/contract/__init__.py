@@ -21,7 +21,7 @@ some claims need one of the fixtures ``settings``, ``restart``, ``lose``, ``fail
 and ``asked``.
 
     store.py    `StoreContract` and its fixtures
-    values.py, appending.py, sessions.py, settling.py, wakeups.py, claims.py   its tests
+    values.py, appending.py, sessions.py, settling.py, wakeups.py, ranges.py, claims.py   its tests
     faults/     `FaultContract` and its tests
     helpers.py  shared helpers, which a backend's own tests may also use
 """

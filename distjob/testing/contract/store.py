@@ -11,13 +11,14 @@ from distjob.store import Store
 from distjob.testing.contract.appending import Appending
 from distjob.testing.contract.claims import Claims
 from distjob.testing.contract.helpers import SHORT, TTL, Connect
+from distjob.testing.contract.ranges import RangeValues
 from distjob.testing.contract.sessions import Sessions
 from distjob.testing.contract.settling import Settling
 from distjob.testing.contract.values import Values
 from distjob.testing.contract.wakeups import WakeUps
 
 
-class StoreContract(Claims, WakeUps, Settling, Sessions, Appending, Values):
+class StoreContract(Claims, RangeValues, WakeUps, Settling, Sessions, Appending, Values):
     """The tests that every store must pass while its servers are healthy.
 
     Subclass it, override the `connect` fixture, and let pytest collect the subclass. Override the

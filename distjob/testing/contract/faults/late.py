@@ -16,6 +16,7 @@ from distjob.testing.contract.faults.base import DELIVERY_TIME, TTL, Connect, Fa
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.faults.replies import SHORT_TIMEOUT, TARGET_VM
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, try_until
+from distjob.testing.contract.ranges import put, with_ranges
 
 
 class DelayedRequests(FaultFixtures):
@@ -42,6 +43,24 @@ class DelayedRequests(FaultFixtures):
         try_until(lambda: store.commit(TARGET_VM, ABSENT, b"next", session, ()))
         assert try_until(lambda: store.read(TARGET_VM)).value == b"next"
         assert try_until(lambda: store.keep_alive(session))
+
+    def test_delayed_range_commit_arriving_after_settle_is_not_applied(
+        self, connect: Connect, proxy: Proxy
+    ) -> None:
+        store = with_ranges(connect(proxy.address, timeout=SHORT_TIMEOUT))
+        session = store.open_session(TTL, "me")
+        first = put(store, "r", "a", b"one", session)
+        proxy.hold_next_request(holding=b"a late value")
+        error = failed(
+            lambda: store.commit_range("r", "a", first.version, b"a late value", session)
+        )
+        assert error.unanswered
+        assert proxy.holding.is_set(), "the request never reached the proxy"
+        proxy.cut()
+        try_until(lambda: store.settle(session))
+        proxy.release()
+        threading.Event().wait(DELIVERY_TIME)
+        assert try_until(lambda: store.read_range("r", "a")) == first
 
     def test_delayed_append_arriving_after_settle_is_not_applied(
         self, connect: Connect, proxy: Proxy
