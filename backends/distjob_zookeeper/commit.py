@@ -37,6 +37,7 @@ from distjob_zookeeper.layout import (
     MAX_WAKEUP_BYTES,
     Layout,
     Version,
+    decode_name,
     encode_record,
     encode_wakeup,
 )
@@ -57,7 +58,7 @@ class Commit:
 
     Args:
         layout: The namespace's paths.
-        vm: The VM's name.
+        path: The node of the VM, or of a value in a range.
         expected: `ABSENT` or a `Version`.
         value: The new record; None deletes it.
         wake: The sessions to wake.
@@ -70,20 +71,20 @@ class Commit:
     def __init__(
         self,
         layout: Layout,
-        vm: str,
+        path: str,
         expected: int,
         value: bytes | None,
         *,
         wake: Collection[str],
         incarnation: str,
     ) -> None:
-        self.path = layout.vm(vm)
+        self.path = path
         self.wake = {layout.wake(session): session for session in wake}
         self.first_wakeup_index = 0
         """The index of the first wake-up in the multi."""
         self._set_index = 0
         self._layout = layout
-        self._vm = vm
+        self._vm = vm = decode_name(path)
         self._value = value
         self._expected = expected if isinstance(expected, Version) else None
         """None if the VM's node is expected to be absent."""
@@ -134,7 +135,7 @@ class Commit:
         )
 
     def parent_missing(self, failure: MultiFailure) -> bool:
-        """Return whether the multi failed because the parent node of all VMs was deleted."""
+        """Return whether the multi failed because the node's parent does not exist."""
         no_node = isinstance(failure.error, NoNodeError)
         # Operation 0 is the author's check; operation 1 creates the VM's node.
         return no_node and self._expected is None and failure.op_index == 1
@@ -147,7 +148,7 @@ class Commit:
 
         Raises:
             RecordError: The children of the VM's node were changed.
-            StoreError: The parent node of all VMs is missing.
+            StoreError: The node's parent is missing.
         """
         if isinstance(failure.error, NotEmptyError) or current.version == self._expected:
             msg = (
@@ -205,7 +206,7 @@ def compaction_multi(layout: Layout, vm: str, current: Versioned) -> Callable[[A
     return build
 
 
-def trim_multi(layout: Layout, vm: str, version: int) -> Callable[[Any], None] | None:
+def trim_multi(path: str, version: int) -> Callable[[Any], None] | None:
     """Return a multi that deletes the newest log entries, or None if all fit in half a packet.
 
     A commit deletes all entries in one request. If they do not fit, no commit can succeed, however
@@ -213,7 +214,6 @@ def trim_multi(layout: Layout, vm: str, version: int) -> Callable[[Any], None] |
     clients request their jobs again, and remove the requests of ended jobs that reappear in the
     record.
     """
-    path = layout.vm(vm)
     if (
         not isinstance(version, Version)
         or (excess := _deletion_size(path, version) - MAX_PACKET_BYTES // 2) <= 0

@@ -24,10 +24,12 @@ from distjob._util.clock import wall
 from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
+from distjob.ranges import Stage
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.probes import list_servers
 from distjob_zookeeper.client.requests import (
     MultiFailure,
+    create,
     exists,
     get_acls,
     get_children,
@@ -37,10 +39,12 @@ from distjob_zookeeper.client.requests import (
 )
 from distjob_zookeeper.layout import (
     ELECTION_ZXID_STEP,
-    FORMAT,
+    FORMATS,
     LAYOUT_1,
     MAX_PACKET_BYTES,
+    Format,
     Layout,
+    decode_format,
     format_data,
 )
 
@@ -72,7 +76,7 @@ async def prepare(connection: Connection, layout: Layout, identity: Identity, na
     await _create_missing_nodes(connection, layout)
     stored_node, *checks = await connection.request(
         get_data(layout.format),
-        get_children(layout.vms),
+        get_data(layout.vms),  # needs the same permission as a listing
         sync(layout.root),
         multi(partial(_build_permission_test, layout, name)),
         change=True,
@@ -100,8 +104,8 @@ async def ensure_identity(
     if proposal := identity.proposal().encode():
         if isinstance(fetched, NoNodeError):
             await _create_missing_nodes(connection, layout)
-            create = multi(lambda txn: txn.create(layout.identity, proposal))
-            _, fetched = await connection.request(create, read, change=True)
+            write = create(layout.identity, proposal)
+            _, fetched = await connection.request(write, read, change=True)
         if identity.overwrites:
             replace = multi(lambda txn: txn.set_data(layout.identity, proposal))
             _, fetched = await connection.request(replace, read, change=True)
@@ -113,8 +117,15 @@ def check_identity(connection: Connection, identity: Identity, fetched: Any) -> 
     identity.check(None if isinstance(fetched, NoNodeError) else fetched[0], connection.where)
 
 
-def check_format(connection: Connection, layout: Layout, stored_node: Any) -> None:
-    """Load the version base from the result of reading the format node.
+def check_format(connection: Connection, layout: Layout, stored_node: Any) -> Format:
+    """Like `read_format`, and also load the version base."""
+    stored = read_format(connection, layout, stored_node)
+    layout.base = stored.base
+    return stored
+
+
+def read_format(connection: Connection, layout: Layout, stored_node: Any) -> Format:
+    """Decode the result of reading the format node.
 
     Raises:
         OldLayout: The namespace belongs to distjob 0.1.0.
@@ -125,13 +136,15 @@ def check_format(connection: Connection, layout: Layout, stored_node: Any) -> No
     stored = stored_node[0] or b""
     if stored == LAYOUT_1:
         raise OldLayout(connection.where)
-    if not layout.load_format(stored):
+    if (decoded := decode_format(stored)) is None:
         msg = (
             f"{connection.where}: the namespace is stored in format "
-            f"{stored[:40].decode(errors='replace')}, but this version of distjob reads format "
-            f"{FORMAT}"
+            f"{stored[:40].decode(errors='replace')}, but this version of distjob reads formats "
+            f"{min(FORMATS.values())} to {max(FORMATS.values())}"
         )
         raise StoreError(msg, "run the same version on every controller", permanent=True)
+    layout.last_stage = decoded.stage
+    return decoded
 
 
 async def rebase(connection: Connection, layout: Layout, known_version: int) -> None:
@@ -145,12 +158,11 @@ async def rebase(connection: Connection, layout: Layout, known_version: int) -> 
     fetched = await connection.request(get_data(layout.format), get_children(layout.sessions))
     if not any(isinstance(result, NoNodeError) for result in fetched):
         stored_node, sessions = fetched
-        check_format(connection, layout, stored_node)
-        if layout.base > known_version:
+        stage, base = check_format(connection, layout, stored_node)
+        if base > known_version:
             return
-        rebase_multi = multi(
-            partial(_build_rebase, layout, known_version, stored_node[1].version, sessions)
-        )
+        data = format_data(stage, _now_microseconds(), known_version)
+        rebase_multi = multi(partial(_build_rebase, layout, data, stored_node[1].version, sessions))
         (outcome,) = await connection.request(rebase_multi, change=True)
         if not isinstance(outcome, MultiFailure):
             return
@@ -231,10 +243,28 @@ async def _create_missing_nodes(connection: Connection, layout: Layout) -> None:
     missing = [path for path, stat in zip(paths, fetched, strict=True) if stat is None]
     if layout.root in missing:
         await _create_root(connection, layout.root)
-        missing.remove(layout.root)
-    if missing:
-        creates = [multi(partial(_build_create, layout, path)) for path in missing]
+    creates = [create(path) for path in folders if path in missing]
+    if layout.format in missing:
+        creates.append(
+            multi(partial(_build_format, layout, await _infer_stage(connection, layout)))
+        )
+    if creates:
         await connection.request(*creates, change=True)
+
+
+async def _infer_stage(connection: Connection, layout: Layout) -> Stage:
+    """Return a stage that hides no data, for a namespace that is new or has lost its format node.
+
+    No session can be opened without that node, so the answer stays right until it is created.
+    """
+    paths = layout.ranges, layout.vms, layout.sessions
+    ranges, *folders = await connection.request(*map(exists, paths))
+    if ranges is not None:
+        return Stage.MOVING
+    in_use = any(stat and stat.numChildren for stat in folders)
+    if in_use or layout.last_stage is Stage.RESERVED_NAMES:
+        return Stage.RESERVED_NAMES
+    return Stage.RANGES
 
 
 async def _create_root(connection: Connection, root: str) -> None:
@@ -324,25 +354,24 @@ def _build_permission_test(layout: Layout, name: str, txn: Any) -> None:
         txn.delete(f"{folder}/~{name}")
 
 
-def _build_rebase(
-    layout: Layout, known_version: int, version: int, sessions: list[str], txn: Any
-) -> None:
+def _build_rebase(layout: Layout, data: bytes, version: int, sessions: list[str], txn: Any) -> None:
     """Build a multi that deletes all sessions and writes a new version base.
 
     Deleting their parent fails unless it is empty, which detects a session that is not in
-    ``sessions``. ``version`` is the expected data version of the format node; for
-    ``known_version``, see `rebase`.
+    ``sessions``. ``data`` and ``version`` are the format node's new data and expected data version.
     """
     for session in sessions:
         txn.delete(f"{layout.sessions}/{session}")
     txn.delete(layout.sessions)
     txn.create(layout.sessions)
-    txn.set_data(layout.format, format_data(_now_microseconds(), known_version), version)
+    txn.set_data(layout.format, data, version)
 
 
 def _now_microseconds() -> int:
     return round(wall() * 1e6)
 
 
-def _build_create(layout: Layout, path: str, txn: Any) -> None:
-    txn.create(path, format_data(_now_microseconds()) if path == layout.format else b"")
+def _build_format(layout: Layout, stage: Stage, txn: Any) -> None:
+    txn.create(layout.format, format_data(stage, _now_microseconds()))
+    if stage is Stage.RANGES:
+        txn.create(layout.ranges)

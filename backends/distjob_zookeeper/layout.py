@@ -2,7 +2,7 @@
 
 All paths start with ``distjob/<namespace>/``::
 
-    format                    the layout's number and the version base
+    format                    the layout's number, which gives the stage, and the version base
     identity                  a random UUID; see `distjob.backend.identity`
     vm/<name>                 <incarnation>=<record>, including compacted log entries
     vm/<name>/<incarnation>   empty; its data version counts the appended log entries
@@ -11,12 +11,19 @@ All paths start with ``distjob/<namespace>/``::
     beat/<id>                 the heartbeat: empty; its data version counts renewals
     wake/<id>                 the latest wake-up (a notice of a changed record); its data version
                               counts wake-ups
+    range/<bucket>/<range>/<bucket>/<name>
+                              a value in a range, stored like a VM's record
 
 **A VM without a record has no node.** ZooKeeper restarts the data version at 0 when a node is
 deleted and created again, so a data version alone could match another client's write by chance.
 Therefore each *incarnation* of a record, from its creation to its deletion, has a unique name. A
 child node with that name is created and deleted with the VM's node, and every commit checks it.
 That check also compares the number of log entries ever appended, so a commit cannot overlook one.
+
+**Ranges and their values are spread over 256 buckets** by a hash of the name, because a Java client
+cannot list children whose names exceed 1 MiB. A range can thus hold six million UUIDs, or 300,000
+of the longest names. Buckets are created on demand and never deleted. The node ``range`` exists
+from the moment at which older releases are locked out; see `distjob_zookeeper.stages`.
 
 **A session is three ephemeral nodes**, created and deleted in one multi. Each needs its own data
 version, so that renewals and wake-ups do not disturb commits or each other. The session is alive
@@ -39,16 +46,20 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import lru_cache
+from hashlib import sha256
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from distjob._util.keys import describe_key
 from distjob.backend.appending import appended
 from distjob.errors import RecordError
+from distjob.ranges import Stage
 from distjob.store import ABSENT, Versioned, Woken
 
-FORMAT = 4
-"""The layout's number. Increment it when an older distjob cannot read the new nodes."""
+FORMATS = {Stage.RESERVED_NAMES: 4, Stage.MOVING: 5, Stage.RANGES: 6}
+"""The layout's number at each stage. distjob 0.2.0 and 0.3.0 accept only 4."""
+SESSION_MARK = "r"
+"""The first character of this release's session ids. Older ids start with a hexadecimal digit."""
 LAYOUT_1 = b"1"
 """The data of the node ``format`` in a namespace of distjob 0.1.0: see migration.py."""
 MAX_VALUE_BYTES = 1_000_000
@@ -103,6 +114,17 @@ class StoredRecord(NamedTuple):
     value: bytes
 
 
+class Format(NamedTuple):
+    """The content of the format node."""
+
+    stage: Stage
+    base: int
+
+    def encode(self) -> bytes:
+        """Return the data of the node."""
+        return b"%d %d" % (FORMATS[self.stage], self.base)
+
+
 UNMATCHED_VERSION = Version(-1, "~", 0)
 """A version that no record has, so a commit that expects it always fails."""
 
@@ -118,12 +140,23 @@ class Layout:
         self.sessions = f"{self.root}/session"
         self.heartbeats = f"{self.root}/beat"
         self.wakes = f"{self.root}/wake"
+        self.ranges = f"{self.root}/range"
+        self.last_stage: Stage | None = None
+        """The stage that this client read last. It is needed only if the format node is lost."""
         self.base = 0
         """The version base, read at connect and whenever a session is opened."""
 
     def vm(self, vm: str) -> str:
         """Return the path of a VM's record."""
         return f"{self.vms}/{encode_name(vm)}"
+
+    def range_folder(self, range_: str) -> str:
+        """Return the path of the node whose children are the buckets of a range."""
+        return f"{self.ranges}/{_in_bucket(range_)}"
+
+    def range_value(self, range_: str, name: str) -> str:
+        """Return the path of a value in a range."""
+        return f"{self.range_folder(range_)}/{_in_bucket(name)}"
 
     def session(self, session: str) -> str:
         """Return the path of the node that exists while ``session`` is alive."""
@@ -141,15 +174,10 @@ class Layout:
         """Return the paths of the session node, the heartbeat node and the wake-up node."""
         return self.session(session), self.heartbeat(session), self.wake(session)
 
-    def load_format(self, data: bytes) -> bool:
-        """Adopt the base in the format node's ``data``. Return False for another format."""
-        if (base := _parse_base(data)) is not None:
-            self.base = base
-        return base is not None
-
     def advance_base(self, data: bytes) -> None:
         """Adopt the base in the format node's ``data`` if it is higher than the current one."""
-        self.base = max(self.base, _parse_base(data) or 0)
+        if stored := decode_format(data):
+            self.base = max(self.base, stored.base)
 
     def entry_path(self, vm: str, entry: bytes) -> str:
         """Return the path for a log entry. ZooKeeper appends an increasing sequence number."""
@@ -203,22 +231,37 @@ class Layout:
         return Woken(vm, version, payload[1:] if payload else None)
 
 
-def _parse_base(data: bytes) -> int | None:
-    """Return the base in the data of ``format``; None if it belongs to another layout."""
+def decode_format(data: bytes) -> Format | None:
+    """Decode the data of the format node; None if it belongs to another layout."""
     number, _, base = data.partition(b" ")
-    return int(base) if number == b"%d" % FORMAT and base.isdigit() else None
+    stage = next((stage for stage in Stage if number == b"%d" % FORMATS[stage]), None)
+    return Format(stage, int(base)) if stage is not None and base.isdigit() else None
 
 
-def format_data(now: int, known_version: int = 0) -> bytes:
+def format_data(stage: Stage, now: int, known_version: int = 0) -> bytes:
     """Return the data of the format node, with a base above all earlier versions.
 
     Args:
+        stage: The namespace's stage.
         now: The wall-clock time in microseconds.
         known_version: The latest version that this client saw before the servers lost it. After
             many elections it can be ahead of the clock. A margin is then added, because other
             clients may have seen a later one.
     """
-    return b"%d %d" % (FORMAT, now if now > known_version else known_version + ELECTION_ZXID_STEP)
+    return Format(
+        stage, now if now > known_version else known_version + ELECTION_ZXID_STEP
+    ).encode()
+
+
+def check_no_new_child(folder: str, stat: Any, txn: Any) -> None:
+    """Make the multi ``txn`` fail if a child of ``folder`` was created since ``stat`` was read.
+
+    A multi cannot compare the children of a node. But a sequential node is named after the number
+    of children ever created, so deleting it by its expected name compares that number.
+    """
+    # cversion counts creations and deletions, as a signed 32-bit number.
+    txn.create(f"{folder}/~", sequence=True)
+    txn.delete(f"{folder}/~{(stat.cversion + stat.numChildren) % 2**32 // 2:010d}")
 
 
 def encode_record(incarnation: str, value: bytes) -> bytes:
@@ -245,6 +288,11 @@ def encode_name(name: str) -> str:
     if not name:
         return "%"
     return quote(name, safe="").replace(".", "%2E").replace("~", "%7E")
+
+
+def _in_bucket(name: str) -> str:
+    node = encode_name(name)
+    return f"{sha256(node.encode()).hexdigest()[:2]}/{node}"
 
 
 def decode_name(node: str) -> str:

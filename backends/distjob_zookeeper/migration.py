@@ -14,6 +14,9 @@ the format again and stops. But it recreates ``epoch`` first, so a second such c
 session. That one cannot hold a job together with a newer controller: both use the same node for a
 VM, and each refuses the other's data. The next client that connects after these controllers have
 stopped finds ``epoch``, and repeats the migration.
+
+The result is at `Stage.RESERVED_NAMES`. `distjob_zookeeper.stages` has the later steps, and says
+why they lock out 0.2.0 and 0.3.0.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from distjob.backend.appending import appended
 from distjob.backend.connection import StoreError
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
 from distjob.backend.runtime import Runtime
+from distjob.ranges import Stage
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
@@ -41,7 +45,13 @@ from distjob_zookeeper.client.requests import (
     multi,
     sync,
 )
-from distjob_zookeeper.layout import LAYOUT_1, Layout, encode_record, format_data
+from distjob_zookeeper.layout import (
+    LAYOUT_1,
+    Layout,
+    check_no_new_child,
+    encode_record,
+    format_data,
+)
 from distjob_zookeeper.settings import ZookeeperSettings
 
 log = logging.getLogger("distjob.zookeeper")
@@ -72,12 +82,14 @@ async def migrate(connection: Connection, layout: Layout) -> None:
         if not any(state):
             return
         if state.old_format or state.epoch:
-            owners, sessions_created = await _old_owners(connection, layout)
+            owners, sessions_stat = await _old_owners(connection, layout)
             if owners and not (state.old_format or state.migrating):
                 log.warning("%s: stop distjob 0.1.0 at %s", connection.where, ", ".join(owners))
                 return
             check_no_old_controllers(connection.where, owners)
-            begin = partial(_begin, layout, state, sessions_created)
+            if sessions_stat is None:  # the namespace is being deleted
+                break
+            begin = partial(_begin, layout, state, sessions_stat)
             await connection.request(multi(begin), change=True)
         elif await _convert_all(connection, layout):
             await connection.request(multi(partial(_finish, layout, state)), change=True)
@@ -128,8 +140,8 @@ async def _read_state(connection: Connection, layout: Layout) -> _State:
     return _State(stored[1] if is_old else None, epoch, migrating)
 
 
-async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str, ...], int]:
-    """Return the owners of the sessions of 0.1.0, and how many sessions were ever created.
+async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str, ...], Any]:
+    """Return the owners of the sessions of 0.1.0, and the stat of the sessions' parent.
 
     Newer sessions have a heartbeat node, which is created and deleted together with them.
     """
@@ -137,7 +149,7 @@ async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str
         get_children_and_stat(layout.sessions), get_children(layout.heartbeats)
     )
     if isinstance(listing, NoNodeError):
-        return (), 0
+        return (), None
     sessions, stat = listing
     owners = set()
     for session in set(sessions).difference(
@@ -152,20 +164,14 @@ async def _old_owners(connection: Connection, layout: Layout) -> tuple[tuple[str
                 else (node[0] or b"").decode("utf-8", "replace")
             )
             owners.add(owner)
-    # cversion counts creations and deletions, as a signed 32-bit number.
-    return tuple(owners), (stat.cversion + stat.numChildren) % 2**32 // 2
+    return tuple(owners), stat
 
 
-def _begin(layout: Layout, state: _State, sessions_created: int, transaction: Any) -> None:
-    """Build step 1, which fails if a session was created since the sessions were listed.
-
-    A sequential node is named after the number of children ever created. Deleting it by its
-    expected name therefore compares that number.
-    """
-    transaction.create(f"{layout.sessions}/~", sequence=True)
-    transaction.delete(f"{layout.sessions}/~{sessions_created:010d}")
+def _begin(layout: Layout, state: _State, sessions_stat: Any, transaction: Any) -> None:
+    """Build step 1, which fails if a session was created since the sessions were listed."""
+    check_no_new_child(layout.sessions, sessions_stat, transaction)
     if state.old_format:
-        new_format = format_data(round(wall() * 1e6))
+        new_format = format_data(Stage.RESERVED_NAMES, round(wall() * 1e6))
         transaction.set_data(layout.format, new_format, state.old_format.version)
     if state.epoch:
         transaction.delete(_epoch(layout))

@@ -22,7 +22,7 @@ from distjob.backend.connection import StoreError
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.requests import MultiFailure, exists, get_children, get_data, multi
 from distjob_zookeeper.connecting import check_format
-from distjob_zookeeper.layout import Layout, decode_name, format_data, ttl_of
+from distjob_zookeeper.layout import Format, Layout, check_no_new_child, decode_name, ttl_of
 from distjob_zookeeper.settings import full_timeout
 
 if TYPE_CHECKING:
@@ -50,32 +50,27 @@ async def catch_up(connection: Connection, layout: Layout) -> None:
             or sessions_stat.numChildren
         ):
             return
-        check_format(connection, layout, format_node)
-        first_read = first_read or format_node
+        stored = check_format(connection, layout, format_node)
+        first_read = first_read or stored
         base = round(wall() * 1e6) - connection.client.last_zxid
         # Stop if the base is high enough, or if another client has just raised it.
-        if base <= layout.base or format_node[0] != first_read[0]:
+        if base <= stored.base or stored.base != first_read.base:
             return
-        request = multi(
-            partial(_raise_base, layout, base, format_node[1].version, sessions_stat.cversion)
-        )
+        new = Format(stored.stage, base)
+        request = multi(partial(_raise_base, layout, new, format_node[1].version, sessions_stat))
         (results,) = await connection.request(request, change=True)
         if not isinstance(results, MultiFailure):
             return
     raise StoreError(f"{connection.where}: {layout.sessions} changes too often", "try again")
 
 
-def _raise_base(layout: Layout, base: int, version: int, cversion: int, txn: Any) -> None:
-    """Write ``base``, provided that no session was created since their folder was seen empty.
+def _raise_base(layout: Layout, new: Format, version: int, sessions_stat: Any, txn: Any) -> None:
+    """Write ``new``, provided that no session was created since their folder was seen empty.
 
-    A multi cannot compare the children of a node. But a sequential node is named after the number
-    of children ever created, so deleting it by its expected name fails if there was another one.
-    In an empty folder, ``cversion`` has counted each child twice; it is a signed 32-bit number.
     ``version`` is the expected data version of the format node.
     """
-    txn.create(f"{layout.sessions}/~", sequence=True)
-    txn.delete(f"{layout.sessions}/~{cversion % 2**32 // 2:010d}")
-    txn.set_data(layout.format, format_data(base), version)
+    check_no_new_child(layout.sessions, sessions_stat, txn)
+    txn.set_data(layout.format, new.encode(), version)
 
 
 async def end_restored_sessions(

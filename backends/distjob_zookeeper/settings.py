@@ -188,6 +188,7 @@ def for_topology(*, ensemble: bool) -> Guarantees:
         failover="quorum" if ensemble else "none",
         grace=1.0,  # the seconds by which an unrenewed session may outlive its TTL
         largest_value=MAX_VALUE_BYTES,
+        ranges=True,
     )
 
 

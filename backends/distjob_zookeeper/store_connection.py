@@ -2,7 +2,7 @@
 
 This module reads and writes records. `sessions` manages this client's sessions, `expiry` ends those
 of other clients, `commit` builds the transactions (multis), `group` combines those of concurrent
-tasks, and `layout` describes the nodes.
+tasks, `stages` locks out older releases, and `layout` describes the nodes.
 
 The *author* is the session that writes. Its *settle number* is a counter that each of its writes
 checks, so that incrementing it cancels those in transit. An *incarnation* is one lifetime of a VM's
@@ -15,7 +15,7 @@ import itertools
 import logging
 import secrets
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -27,11 +27,14 @@ from distjob.backend.migration import OldLayout
 from distjob.backend.runtime import Runtime
 from distjob.backend.transport import READABLE
 from distjob.errors import RecordError
-from distjob.store import ABSENT, Entry, Gone, Reply, Settled, Stale, Unreadable, Versioned
+from distjob.ranges import Page, RangeReply
+from distjob.store import ABSENT, Entry, Gone, Settled, Stale, Unreadable, Versioned
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
     MultiFailure,
+    Request,
+    create,
     exists,
     get_children,
     get_children_and_stat,
@@ -43,11 +46,19 @@ from distjob_zookeeper.commit import COMPACT_EVERY, Commit, compaction_multi, tr
 from distjob_zookeeper.connecting import check_request_size, check_same_data, is_ensemble
 from distjob_zookeeper.expiry import BATCH_SIZE, SessionExpirer, chunks
 from distjob_zookeeper.group import Author, Groups
-from distjob_zookeeper.layout import NO_RECORD, UNMATCHED_VERSION, Layout, Version, decode_name
+from distjob_zookeeper.layout import (
+    NO_RECORD,
+    SESSION_MARK,
+    UNMATCHED_VERSION,
+    Layout,
+    Version,
+    decode_name,
+)
 from distjob_zookeeper.migration import migrate
 from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
 from distjob_zookeeper.settings import PROMISES, ZookeeperSettings, full_timeout, shortest_timeout
+from distjob_zookeeper.stages import Stages
 
 log = logging.getLogger("distjob.zookeeper")
 
@@ -108,10 +119,10 @@ class ZookeeperStoreConnection:
         self.layout = layout
         # The prefix of this client's session ids. It is short because every job and request in a
         # record contains it.
-        self._name = secrets.token_hex(12)
+        self._name = SESSION_MARK + secrets.token_hex(12)[1:]
         self._incarnation_serials = itertools.count(1)
         self._last_versions = OrderedDict[str, Version]()
-        """The last version read of each VM. `append` takes the record's incarnation from it.
+        """The last version read of each VM, by path. `append` takes the incarnation from it.
 
         Threads share this cache without a lock, so it may change between any two accesses.
         """
@@ -122,6 +133,9 @@ class ZookeeperStoreConnection:
         self.open, self.renew = self._sessions.open, self._sessions.renew
         self.end, self.settle = self._sessions.end, self._sessions.settle
         self.remaining = self._expirer.remaining
+        stages = Stages(self._sessions)
+        self.read_stage, self.advance_stage = stages.read, stages.advance
+        self.older_controllers = stages.older_controllers
 
     async def prepare(self) -> None:
         """Create missing nodes, and end the sessions that a backup has brought back."""
@@ -150,15 +164,30 @@ class ZookeeperStoreConnection:
     # -- Records ---------------------------------------------------------------------------------
 
     async def read(self, vm: str) -> Versioned:
-        """Read the VM's record. The sync first makes the server catch up with the leader."""
-        path = self.layout.vm(vm)
-        _, data_result = await self._sessions.read(sync(path), get_data(path))
-        return await self._load_record(vm, data_result)
+        """Read the VM's record."""
+        return await self._read(self.layout.vm(vm))
+
+    async def _read(self, path: str) -> Versioned:
+        return await self._load_record(path, *await self._request_each(get_data, [path]))
+
+    async def _request_each(
+        self, request: Callable[[str], Request], paths: Sequence[str]
+    ) -> list[Any]:
+        """Send one read for each path, after making the server catch up with the leader."""
+        if not paths:
+            return []
+        _, *results = await self._sessions.read(sync(self.layout.root), *map(request, paths))
+        return results
 
     async def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
-    ) -> Reply:
+    ) -> RangeReply:
         """Compare and set the VM's record; see `distjob.store.Store.commit`."""
+        return await self._commit(self.layout.vm(vm), expected, value, author, wake)
+
+    async def _commit(
+        self, path: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
+    ) -> RangeReply:
         await self._sessions.verify_connection()
         if self._sessions.expired(author):
             return Gone(frozenset({author}))
@@ -169,12 +198,12 @@ class ZookeeperStoreConnection:
             expected = UNMATCHED_VERSION
         incarnation = f"{self._name[:16]}-{next(self._incarnation_serials)}"
         try:
-            commit = Commit(self.layout, vm, expected, value, wake=wake, incarnation=incarnation)
+            commit = Commit(self.layout, path, expected, value, wake=wake, incarnation=incarnation)
         except RecordError as too_large:
-            return await self._trim(vm, expected, too_large)
+            return await self._trim(path, expected, too_large)
         results = await self._send_commit(commit, author)
         if isinstance(results, MultiFailure) and commit.parent_missing(results):
-            await self._sessions.prepare()  # recreate the deleted nodes
+            await self._create_ancestors(path)
             results = await self._send_commit(commit, author)
         if not isinstance(results, MultiFailure):
             return commit.reply(results)
@@ -185,20 +214,28 @@ class ZookeeperStoreConnection:
         # A read sees all earlier writes of the same connection, so no sync is needed.
         read_data, read_children = get_data(commit.path), get_children_and_stat(commit.path)
         if isinstance(expected, Version) and not expected.entry_nodes:
-            current = await self._load_record(vm, *await self.connection.request(read_data))
+            current = await self._load_record(path, *await self.connection.request(read_data))
         else:  # The VM may be contended. Read its log entries too, to save a round trip.
             current = await self._load_with_entries(
-                vm, *await self.connection.request(read_data, read_children)
+                path, *await self.connection.request(read_data, read_children)
             )
         commit.check_failure(results, current)
         return Stale(current.version, current.value)
 
-    async def _trim(self, vm: str, expected: int, too_large: RecordError) -> Stale:
+    async def _create_ancestors(self, path: str) -> None:
+        """Create the buckets above a value in a range, or the deleted nodes above a VM."""
+        if not path.startswith(self.layout.ranges):
+            await self._sessions.prepare()
+            return
+        ends = [end for end in range(len(self.layout.ranges), len(path)) if path[end] == "/"]
+        await self.connection.request(*(create(path[:end]) for end in ends), change=True)
+
+    async def _trim(self, path: str, expected: int, too_large: RecordError) -> Stale:
         """Delete log entries that make every commit too large, or else raise ``too_large``."""
-        if (build := trim_multi(self.layout, vm, expected)) is None:
+        if (build := trim_multi(path, expected)) is None:
             raise too_large
         await self.connection.request(multi(build), change=True)
-        current = await self.read(vm)
+        current = await self._read(path)
         if current.version == expected:
             raise too_large
         return Stale(current.version, current.value)
@@ -213,7 +250,7 @@ class ZookeeperStoreConnection:
             return Gone(frozenset({author}))
         path = self.layout.vm(vm)
         for _ in range(2):  # the second attempt reads the incarnation instead of using the cache
-            last = self._last_versions.get(vm) or (await self.read(vm)).version
+            last = self._last_versions.get(path) or (await self.read(vm)).version
             if not isinstance(last, Version):
                 break
             incarnation_path = f"{path}/{last.incarnation}"
@@ -227,7 +264,7 @@ class ZookeeperStoreConnection:
             )
             if not isinstance(results, MultiFailure):
                 try:
-                    value = await self._load_with_entries(vm, *reads)
+                    value = await self._load_with_entries(path, *reads)
                     if results[1].version % COMPACT_EVERY:  # this data version counts the appends
                         return value
                     return await self._compact(vm, value)
@@ -236,7 +273,7 @@ class ZookeeperStoreConnection:
                     raise
             if results.op_index == 0:  # the author's check
                 return await self._author_failure(author)
-            self._last_versions.pop(vm, None)  # that incarnation was deleted
+            self._last_versions.pop(path, None)  # that incarnation was deleted
         return NO_RECORD  # the VM had no record at some moment during this call
 
     def _build_append(self, author: str, incarnation_path: str, entry_path: str, txn: Any) -> None:
@@ -254,7 +291,7 @@ class ZookeeperStoreConnection:
         path = self.layout.vm(vm)
         requests = multi(build), get_data(path), get_children_and_stat(path)
         _, *results = await self.connection.request(*requests, change=True)
-        return await self._load_with_entries(vm, *results)
+        return await self._load_with_entries(path, *results)
 
     async def _send_commit(self, commit: Commit, author: str) -> Any:
         """Send ``commit`` after the check of its author. Return the results or a `MultiFailure`."""
@@ -291,60 +328,105 @@ class ZookeeperStoreConnection:
     async def scan(self) -> AsyncIterator[Entry]:
         """Yield each VM that has a record. Each record is read atomically; the scan is not."""
         folder = self.layout.vms
-        _, names = await self._sessions.read(sync(folder), get_children(folder))
-        if isinstance(names, NoNodeError):
-            return
+        (names,) = await self._children([folder])
         for batch in chunks(names, BATCH_SIZE):
-            results = await self._sessions.read(*(get_data(f"{folder}/{node}") for node in batch))
-            for node, data_result in zip(batch, results, strict=True):
-                vm = decode_name(node)
-                try:
-                    current = await self._load_record(vm, data_result)
-                except RecordError as error:
-                    yield vm, Unreadable(str(error))
-                else:
-                    if current.value is not None:
-                        yield vm, current
+            for entry in await self._entries([f"{folder}/{node}" for node in batch]):
+                yield entry
 
-    async def _load_record(self, vm: str, data_result: Any) -> Versioned:
+    async def _children(self, folders: Sequence[str]) -> list[list[str]]:
+        """Return the sorted names of each node's children. A missing node has none."""
+        results = await self._request_each(get_children, folders)
+        return [[] if isinstance(names, NoNodeError) else sorted(names) for names in results]
+
+    async def _entries(self, paths: Sequence[str]) -> list[Entry]:
+        """Return the name and value of each of these nodes that still exists."""
+        entries: list[Entry] = []
+        for path, result in zip(paths, await self._request_each(get_data, paths), strict=True):
+            try:
+                current = await self._load_record(path, result)
+            except RecordError as error:
+                entries.append((decode_name(path), Unreadable(str(error))))
+            else:
+                if current.value is not None:
+                    entries.append((decode_name(path), current))
+        return entries
+
+    async def _load_record(self, path: str, data_result: Any) -> Versioned:
         """Decode the result of reading a VM's node, and fetch its log entries if it has any."""
         if isinstance(data_result, NoNodeError):
             return NO_RECORD
         value, stat = data_result
         if stat.numChildren <= 1:  # one child is the incarnation; any others are log entries
-            return self._decode(vm, value, stat)
-        path = self.layout.vm(vm)
+            return self._decode(path, value, stat)
         return await self._load_with_entries(
-            vm, *await self.connection.request(get_data(path), get_children_and_stat(path))
+            path, *await self.connection.request(get_data(path), get_children_and_stat(path))
         )
 
     async def _load_with_entries(
-        self, vm: str, data_result: Any, children_result: Any
+        self, path: str, data_result: Any, children_result: Any
     ) -> Versioned:
         """Combine the reads of a VM's data and children. Repeat them if a commit came in between.
 
         The version must describe exactly the entries in the value. Otherwise a commit based on it
         could delete an entry that its author has not seen.
         """
-        path = self.layout.vm(vm)
         while not isinstance(data_result, NoNodeError) and not isinstance(
             children_result, NoNodeError
         ):
             (value, stat), (child_names, later_stat) = data_result, children_result
             if stat.mzxid == later_stat.mzxid:
-                return self._decode(vm, value, later_stat, child_names)
+                return self._decode(path, value, later_stat, child_names)
             data_result, children_result = await self.connection.request(
                 get_data(path), get_children_and_stat(path)
             )
         return NO_RECORD
 
     def _decode(
-        self, vm: str, value: bytes | None, stat: Any, child_names: Collection[str] = ()
+        self, path: str, value: bytes | None, stat: Any, child_names: Collection[str] = ()
     ) -> Versioned:
         """Decode a record and cache its version."""
-        current = self.layout.decode_record(vm, value or b"", stat, child_names)
-        self._last_versions.pop(vm, None)
-        self._last_versions[vm] = current.version
-        if len(self._last_versions) > VERSION_CACHE_SIZE:
-            self._last_versions.popitem(last=False)
+        current = self.layout.decode_record(decode_name(path), value or b"", stat, child_names)
+        if path.startswith(self.layout.vms):
+            self._last_versions.pop(path, None)
+            self._last_versions[path] = current.version
+            if len(self._last_versions) > VERSION_CACHE_SIZE:
+                self._last_versions.popitem(last=False)
         return Versioned(*current)
+
+    # -- Ranges ----------------------------------------------------------------------------------
+
+    async def read_range(self, range_: str, name: str) -> Versioned:
+        """Read a value in a range."""
+        return await self._read(self.layout.range_value(range_, name))
+
+    async def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        """Compare and set a value in a range; see `distjob.ranges.Ranges.commit_range`."""
+        return await self._commit(
+            self.layout.range_value(range_, name), expected, value, author, ()
+        )
+
+    async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        """Return the values whose "<bucket>/<node>" sorts after ``cursor``, in four round trips.
+
+        The cursor "<bucket>/~" sorts after all nodes of that bucket.
+        """
+        folder, limit = self.layout.range_folder(range_), min(limit, BATCH_SIZE)
+        (buckets,) = await self._children([folder])
+        buckets = [bucket for bucket in buckets if f"{bucket}/~" > cursor]
+        # Count first, so that only the buckets that fill this page are listed.
+        stats = await self._request_each(exists, [f"{folder}/{name}" for name in buckets[:limit]])
+        totals = itertools.accumulate(stat.numChildren if stat else 0 for stat in stats)
+        listed = buckets[: next((n for n, total in enumerate(totals, 1) if total >= limit), limit)]
+        children = await self._children([f"{folder}/{bucket}" for bucket in listed])
+        keys = [
+            key
+            for bucket, nodes in zip(listed, children, strict=True)
+            for node in nodes
+            if (key := f"{bucket}/{node}") > cursor
+        ]
+        entries = await self._entries([f"{folder}/{key}" for key in keys[:limit]])
+        if len(keys) > limit:
+            return Page(entries, keys[limit - 1])
+        return Page(entries, "" if listed == buckets else f"{listed[-1]}/~")

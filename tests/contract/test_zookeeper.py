@@ -70,6 +70,10 @@ class TestZookeeper(StoreContract):
         }
 
     @pytest.fixture
+    def make_unmigrated(self, admin: KazooClient, fresh_namespace: str) -> Callable[[], None]:
+        return partial(admin.create, Layout(fresh_namespace).format, b"4 1", makepath=True)
+
+    @pytest.fixture
     def entries(self, admin: KazooClient, fresh_namespace: str) -> Callable[[], int]:
         layout = Layout(fresh_namespace)
 

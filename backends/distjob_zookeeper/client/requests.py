@@ -143,6 +143,11 @@ def multi(build: Callable[[Any], object]) -> Request:
     return send
 
 
+def create(path: str, data: bytes = b"") -> Request:
+    """Build a transaction that creates one node."""
+    return multi(lambda txn: txn.create(path, data))
+
+
 class Requester:
     """Sends requests through one kazoo client and waits for their results."""
 

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from kazoo.protocol.paths import normpath
 
 from distjob.errors import RecordError
+from distjob.ranges import Stage
 from distjob.store import Woken
 from distjob_zookeeper import layout
 from distjob_zookeeper.layout import Layout, Version
@@ -27,7 +28,7 @@ INCARNATIONS = st.from_regex(r"[0-9a-f]{16}-[0-9]{1,12}", fullmatch=True)
 
 def layout_with_base(base: int) -> Layout:
     result = Layout("n")
-    assert result.load_format(b"%d %d" % (layout.FORMAT, base))
+    result.advance_base(b"4 %d" % base)
     return result
 
 
@@ -47,13 +48,13 @@ def test_empty_name_slash_and_dots_are_escaped() -> None:
     assert Layout("a/b", "/top").vm("..") == "/top/distjob/a%2Fb/vm/%2E%2E"
 
 
-@given(st.integers(0, 2**61), st.integers(0, 2**61))
-def test_new_base_is_above_all_known_versions(now: int, known: int) -> None:
+@given(st.sampled_from(Stage), st.integers(0, 2**61), st.integers(0, 2**61))
+def test_new_base_is_above_all_known_versions(stage: Stage, now: int, known: int) -> None:
     """This also holds if elections have pushed the versions ahead of the clock."""
-    codec = Layout("ours")
-    assert codec.load_format(layout.format_data(now, known))
-    assert codec.base > known
-    assert codec.base >= now
+    stored = layout.decode_format(layout.format_data(stage, now, known))
+    assert stored.stage is stage
+    assert stored.base > known
+    assert stored.base >= now
 
 
 @given(INCARNATIONS, st.binary(max_size=50), st.integers(1, 2**62), st.integers(0, 2**31))
@@ -139,10 +140,11 @@ def test_malformed_wakeup_decodes_to_none(data: bytes) -> None:
     assert Layout("n").decode_wakeup(data, 1) is None
 
 
-@pytest.mark.parametrize("data", [b"", b"1", b"4", b"4 x", b"4 -1", b"5 77", b"\xff 77"])
+@pytest.mark.parametrize("data", [b"", b"1", b"4", b"4 x", b"4 -1", b"7 7777", b"\xff 7777"])
 def test_invalid_or_unknown_format_does_not_change_the_base(data: bytes) -> None:
     codec = layout_with_base(1000)
-    assert not codec.load_format(data)
+    assert layout.decode_format(data) is None
+    codec.advance_base(data)
     assert codec.base == 1000
 
 
