@@ -7,25 +7,37 @@ different slots.
 
 Every shard has its own copy of both keys, so a shard can be opened while other nodes are down, and
 a node that restarts empty does not erase the agreement. The keys in the namespace's own slot decide
-between controllers that create the namespace at the same time. Earlier releases read only those.
+between controllers that create the namespace at the same time. 0.2.0 and 0.1.0 read only those.
+The number of the layout follows the shard's `Stage`, so it can differ between shards.
 """
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
 
 from redis.exceptions import ResponseError
 
 from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout
+from distjob.ranges import Stage
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Execute, Router, Server, raise_on_fault
 from distjob_redis.faults import Address, as_redirect
-from distjob_redis.layout import FORMAT, Layout
-from distjob_redis.migration import CRC32_PLACEMENT, has_lost_old_format, migrated_format
+from distjob_redis.layout import FORMATS, Layout
+from distjob_redis.migration import (
+    CRC32_SHARDING,
+    format_at,
+    has_lost_old_format,
+    migrated_format,
+    stage_of,
+)
 from distjob_redis.settings import MAX_SHARDS, RedisSettings
+
+log = logging.getLogger("distjob.redis")
 
 SPUBLISH_VERSION = (7, 0)
 """The first version with SPUBLISH. Older clusters broadcast each wake-up to all nodes."""
@@ -45,8 +57,10 @@ class Agreement:
         self.layout = Layout(namespace, shard if self._shards > 1 else None)
         self.has_spublish = False
         """Whether all nodes have SPUBLISH. Set it before `establish`."""
-        self.crc32_placement: bool | None = None
+        self.crc32_sharding: bool | None = None
         """Whether VMs are assigned to shards as in 0.1.0; None until a format is accepted."""
+        self.stage: Stage | None = None
+        """The shard's stage as last seen."""
 
     async def check_connection(self, address: Address, execute: Execute) -> None:
         """Check the identity on a new connection, before its first use. Raises `StoreError`."""
@@ -68,56 +82,78 @@ class Agreement:
             stored, f"Redis at {address[0]}:{address[1]}" if address[1] else "Redis"
         )
 
-    async def verify(self, router: Router) -> None:
-        """Check that the shard still has both keys, and call `establish` if one is missing.
+    async def verify(
+        self, router: Router, read: Callable[[Sequence[Command]], Awaitable[Sequence[Any]]]
+    ) -> bytes:
+        """Return the shard's format, and call `establish` if a key is missing.
 
-        Data can be lost without a new connection, by FLUSHALL for example. Raises `StoreError`.
+        Data can be lost without a new connection, by FLUSHALL for example. ``read`` sends commands
+        to the primary. Raises `StoreError`.
         """
-        reads = [("GET", self.layout.identity), ("GET", self.layout.format)]
-        identity, stored_format = raise_on_fault(await router.exchange(reads))
-        if identity and stored_format:
+        keys = self.layout.identity, self.layout.format, self.layout.version
+        *replies, counter = await read([("GET", key) for key in keys])
+        identity, stored_format = raise_on_fault(replies)
+        if identity and _is_complete(stored_format, counter):
             self._identity.check(identity, f"Redis at {router.name}")
-            self._check_placement(stored_format, router)
-        else:
-            await router.servers()  # slots may have moved since the client connected
-            await self.establish(router, {})
+            self._check_settings(stored_format, router)
+            self._check_sharding(stored_format, router)
+            self.stage = stage_of(stored_format)
+            return bytes(stored_format)
+        await router.servers()  # slots may have moved since the client connected
+        return await self.establish(router, {})
 
-    async def establish(self, router: Router, down: dict[Server, StoreError]) -> None:
-        """Check both keys, and write those that are missing. Raises `StoreError`.
+    async def advance(self, router: Router, new_format: bytes) -> None:
+        """Raise the shard's stage by one step to that of ``new_format``. Raises `StoreError`."""
+        await check_range_permissions(router, self.layout)
+        stage = stage_of(new_format)
+        if isinstance(router, ClusterRouter) and self._shards > 1:
+            root = Layout(self._namespace)  # first, because 0.2.0 reads only this format
+            steps = [format_at(step, new_format) for step in Stage if 0 < step <= stage]
+            writes = [root.write_format(step, replace=True) for step in steps]
+            raise_on_fault(await router.scatter(writes, {}))
+        write = self.layout.write_format(new_format, replace=True)
+        self.stage = stage_of(await router.execute(*write, is_write=True))
+        if self.stage < stage:
+            text = f"Redis at {router.name}: this namespace is at the stage {self.stage.name}"
+            raise StoreError(text, "it may have lost data; run 'distjob migrate' again")
+
+    async def establish(self, router: Router, down: dict[Server, StoreError]) -> bytes:
+        """Check both keys, write the missing ones, and return the format. Raises `StoreError`.
 
         ``down`` holds the nodes that have just failed. They are not waited for again. The
         identity's *proposal* is the UUID to write; it is empty if this client may not write one.
         Each key is read first, because a full server refuses even a SET that would change nothing.
         """
         where, identity = f"Redis at {router.name}", self._identity
-        proposal, agreed = identity.proposal(), self._format()
+        proposal, agreed = identity.proposal(), b""
         if not proposal:  # checked first, so that nothing is written into a wrong store
             identity.check(await router.execute("GET", self.layout.identity), where)
-        is_new = False
         if isinstance(router, ClusterRouter):
             agreed, proposal = await self._sync_shards(router, proposal, down)
-            stored_format = await router.execute("GET", self.layout.format)
-        else:
-            reads = [("GET", self.layout.format), ("GET", self.layout.version)]
-            stored_format, version = await router.exchange(reads)
-            raise_on_fault([stored_format])
-            is_new = stored_format is None and version is None
-            if stored_format is None and not is_new:
-                agreed = await self._missing_format(router, down)
+        reads = [("GET", self.layout.format), ("GET", self.layout.version)]
+        stored_format, counter = await router.exchange(reads)
+        raise_on_fault([stored_format])
+        is_new = not agreed and stored_format is None and counter is None
+        if stored_format is not None:
+            self._check_format(stored_format, router)
+        elif not agreed:
+            agreed = await self._missing_format(router, down, is_new=is_new)
         set_identity = (
             _set_and_get(self.layout.identity, proposal, overwrite=identity.overwrites)
             if proposal
             else []
         )
         replies: list[bytes] = []
-        if stored_format is None:
+        if not _is_complete(stored_format, counter):
             # A new namespace gets both keys in one round trip. Any other gets an identity only
             # after its format is accepted.
-            commands = _set_and_get(self.layout.format, agreed) + (set_identity if is_new else [])
-            _, stored_format, *replies = raise_on_fault(
-                await router.exchange(commands, is_write=True)
+            write = self.layout.write_format(stored_format or agreed)
+            stored_format, *replies = await router.exchange(
+                [write, *(set_identity if is_new else [])], is_write=True
             )
-        self._check_format(stored_format, router)
+            raise_on_fault([*replies, stored_format])  # a script does not name a denied command
+            self._check_format(stored_format, router)
+        self.stage = stage_of(stored_format)
         self.layout.publish = ("SPUBLISH",) if b"wake=SPUBLISH" in agreed else ()
         if set_identity:
             found = replies[1] if replies else None
@@ -126,13 +162,15 @@ class Agreement:
             if not found:
                 _, found = raise_on_fault(await router.exchange(set_identity, is_write=True))
             identity.check(found, where)
+        return bytes(stored_format)
 
     async def _sync_shards(
         self, router: ClusterRouter, proposal: str, down: dict[Server, StoreError]
     ) -> tuple[bytes, str]:
         """Compare with all shards that answer, and copy the keys to those that lack them.
 
-        Returns the format, and the identity to write (empty if ``proposal`` is).
+        Returns the format for a shard that has none, and the identity to write (empty if
+        ``proposal`` is).
         """
         root = Layout(self._namespace)
         # All possible shards: a controller with more shards may hold jobs beyond ours.
@@ -147,11 +185,14 @@ class Agreement:
         formats = _present(stored, format_keys)
         if not formats:  # the namespace counts as new only if all of our shards responded
             raise_on_fault([stored[layout.format] for layout in own_layouts])
-            commands = _set_and_get(root.format, await self._missing_format(router, down))
-            formats = [raise_on_fault(await router.scatter(commands, down))[1]]
+            counters = await router.scatter([("GET", own.version) for own in own_layouts], down)
+            new = await self._missing_format(router, down, is_new=not any(counters))
+            formats = [*raise_on_fault(await router.scatter([root.write_format(new)], down))]
         for found in formats:
             self._check_format(found, router)
-        copies = {layout.format: formats[0] for layout in own_layouts}
+        agreed = min(formats, key=stage_of)
+        # A copy that fails here is written when its shard is opened.
+        writes = [own.write_format(agreed) for own in own_layouts if stored[own.format] is None]
 
         if proposal and not self._identity.overwrites:
             known = _present(stored, identity_keys)
@@ -160,34 +201,43 @@ class Agreement:
             ]
             proposal = known[0].decode(errors="replace")
         if proposal:
-            copies |= dict.fromkeys(identity_keys, proposal.encode())
-        # A copy that fails here is written when its shard is opened.
-        writes: list[Command] = [
-            ("SET", key, value, "NX") for key, value in copies.items() if stored[key] is None
-        ]
+            writes += [("SET", key, proposal, "NX") for key in identity_keys if stored[key] is None]
         if self._identity.overwrites:
             writes.append(("SET", root.identity, proposal))
         await router.scatter(writes, down)
-        return formats[0], proposal
+        return agreed, proposal
 
-    async def _missing_format(self, router: Router, down: dict[Server, StoreError]) -> bytes:
+    async def _missing_format(
+        self, router: Router, down: dict[Server, StoreError], *, is_new: bool
+    ) -> bytes:
         """Return the format to write into a namespace that has none. Raises `StoreError`.
 
         Data of 0.1.0 gets its old format back, so that it is migrated as usual. A client that has
-        accepted a format before knows that no migration is due.
+        accepted a format before knows that no migration is due. ``is_new`` says that none of our
+        shards has a version counter. stage.lua raises the number if it finds ranges.
         """
-        is_old = self.crc32_placement is None and await has_lost_old_format(
-            router, self._namespace, self._shards, down
-        )
-        return self._format(1 if is_old else FORMAT)
+        # In a cluster, 0.1.0 may have used other shards than ours.
+        may_be_old = self.crc32_sharding is None and (self._cluster or not is_new)
+        if may_be_old and await has_lost_old_format(router, self._namespace, self._shards, down):
+            return self._format(1)
+        if is_new and self.stage is not Stage.RESERVED_NAMES:
+            try:
+                await check_range_permissions(router, self.layout)
+            except StoreError as refusal:
+                if not refusal.permanent:
+                    raise
+                log.warning("creating the namespace in the layout of distjob 0.3.0: %s", refusal)
+            else:
+                return self._format(FORMATS[Stage.RANGES])
+        return self._format(FORMATS[Stage.RESERVED_NAMES])
 
-    def _format(self, number: int = FORMAT) -> bytes:
+    def _format(self, number: int) -> bytes:
         """Return the format that this client gives a new namespace of layout ``number``."""
         if not self._cluster:
             return b"%d" % number
         wake = b"SPUBLISH" if self.has_spublish else b"PUBLISH"
-        placement = CRC32_PLACEMENT if self.crc32_placement else b""
-        return b"%d shards=%d wake=%s%s" % (number, self._shards, wake, placement)
+        sharding = CRC32_SHARDING if self.crc32_sharding else b""
+        return b"%d shards=%d wake=%s%s" % (number, self._shards, wake, sharding)
 
     def _check_format(self, found: bytes | None, router: Router) -> None:
         """Raise `StoreError` if this client cannot share a namespace of that format.
@@ -198,20 +248,20 @@ class Agreement:
         self._check_settings(found, router)
         if migrated_format(found):
             raise OldLayout(f"Redis at {router.name}")
-        self._check_placement(found, router)
+        self._check_sharding(found, router)
 
-    def _check_placement(self, found: bytes, router: Router) -> None:
+    def _check_sharding(self, found: bytes, router: Router) -> None:
         """Adopt the VM-to-shard hash of the first format seen; raise `StoreError` if it changes."""
-        crc32 = found.endswith(CRC32_PLACEMENT)
-        if self.crc32_placement not in (None, crc32):
+        crc32 = found.endswith(CRC32_SHARDING)
+        if self.crc32_sharding not in (None, crc32):
             text = f"Redis at {router.name}: this namespace now assigns VMs to other shards"
             raise StoreError(text, "it was recreated; restart this controller", permanent=True)
-        self.crc32_placement = crc32
+        self.crc32_sharding = crc32
 
     def _check_settings(self, found: bytes, router: Router) -> None:
         """Raise `StoreError` if the format, once migrated, does not match the settings."""
-        expected = self._format().removesuffix(CRC32_PLACEMENT)
-        current = (migrated_format(found) or found).removesuffix(CRC32_PLACEMENT)
+        expected = self._format(FORMATS[stage_of(found)]).removesuffix(CRC32_SHARDING)
+        current = (migrated_format(found) or found).removesuffix(CRC32_SHARDING)
         if current == expected:
             return
         local, remote = _CLUSTER_FORMAT.fullmatch(expected), _CLUSTER_FORMAT.fullmatch(current)
@@ -231,6 +281,19 @@ class Agreement:
         else:
             return
         raise StoreError(f"Redis at {router.name}: this namespace {problem}", permanent=True)
+
+
+async def check_range_permissions(router: Router, layout: Layout) -> None:
+    """Raise `StoreError` if the user may not use ranges, as with the ACL files of 0.3.0."""
+    for reply in await router.exchange(layout.range_probes()):
+        if isinstance(reply, StoreError) and reply.permanent:
+            raise reply
+
+
+def _is_complete(stored_format: bytes | None, counter: object) -> bool:
+    """Return whether the format exists and the version counter shows the same stage."""
+    stage = counter.count(b"v") if isinstance(counter, bytes) else 0
+    return stored_format is not None and stage == stage_of(stored_format)
 
 
 def _set_and_get(key: bytes, value: bytes | str, *, overwrite: bool = False) -> list[Command]:

@@ -26,7 +26,7 @@ local current = string.match(stored, '^%d+')
 local first_newline = string.find(stored, '\n', 1, true)
 local committed = first_newline and string.match(stored, '^%d+', first_newline + 1) or current
 
-local version, digits = next_version(KEYS[1])
+local version, digits, counter = next_version(KEYS[1])
 if not digits then
   return version
 end
@@ -40,5 +40,5 @@ local in_place = #digits == #current
 if not in_place then
   force_set(KEYS[2], digits .. string.sub(stored, #current + 1) .. entry)
 end
-redis.call('SET', KEYS[1], digits)
+redis.call('SET', KEYS[1], counter)
 return {1, version, stored}

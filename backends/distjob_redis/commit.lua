@@ -74,7 +74,7 @@ if #KEYS > 4 then
   end
 end
 
-local version, digits = next_version(KEYS[1])
+local version, digits, counter = next_version(KEYS[1])
 if not digits then
   return version
 end
@@ -92,7 +92,7 @@ else
   new = digits .. new
   redis.call('SET', KEYS[2], new)
 end
-redis.call('SET', KEYS[1], digits)
+redis.call('SET', KEYS[1], counter)
 if number ~= ARGV[3] then
   -- A fail-over has lost a settle. Restore the number, so that older commits stay rejected.
   redis.call('SET', KEYS[3], ARGV[3] .. string.sub(author, #number + 1), 'KEEPTTL')

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -20,6 +20,7 @@ from distjob.backend.identity import Identity
 from distjob.backend.migration import OldLayout, PendingMigration
 from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
+from distjob.ranges import Stage
 from distjob.store import ABSENT
 from distjob_redis.agreement import SPUBLISH_VERSION, Agreement
 from distjob_redis.client.cluster import ClusterRouter
@@ -28,7 +29,7 @@ from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Command, Router, Server
 from distjob_redis.faults import FaultKind
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
-from distjob_redis.migration import find_pending, migrate
+from distjob_redis.migration import find_pending, format_at, migrate, older_controllers, stage_of
 from distjob_redis.safety import (
     NO_EVICTION_ADVICE,
     credentials_of,
@@ -54,12 +55,30 @@ class VerifiedStoreConnection(RedisStoreConnection):
     async def open(self, ttl: float, owner: str) -> str:
         session = await super().open(ttl, owner)
         try:
-            await self.agreement.verify(self.router)  # after opening, so no data loss is missed
+            await self.read_stage()  # after opening, so no data loss is missed
         except StoreError:
             with contextlib.suppress(StoreError):  # otherwise it expires
                 await self.end(session)
             raise
         return session
+
+    async def read_stage(self) -> Stage:
+        stage = stage_of(await self.agreement.verify(self.router, self._read_from_primary))
+        self._stages.update({s: stage for s, seen in self._stages.copy().items() if seen < stage})
+        return stage
+
+    async def older_controllers(self) -> Collection[str]:
+        return await older_controllers(self.router, self._layout)
+
+    async def advance_stage(self, stage: Stage) -> Collection[str]:
+        # Wait for the replicas even if nothing changes: an earlier call may have failed there.
+        async with self._epoch.replicating(self.ttl):
+            stored = await self.agreement.verify(self.router, self._read_from_primary)
+            if (current := stage_of(stored)) < stage:
+                if current is Stage.RESERVED_NAMES and (owners := await self.older_controllers()):
+                    return owners
+                await self.agreement.advance(self.router, format_at(stage, stored))
+        return ()
 
 
 async def open_connection(
@@ -96,11 +115,11 @@ async def open_connection(
                 GUARANTEES[router.kind],
                 durable=all(map(_syncs_every_write, infos)),
                 pauses=settings.failover_pause,
-                placement="crc32" if agreement.crc32_placement else "rendezvous",
+                placement="crc32" if agreement.crc32_sharding else "rendezvous",
             )
             store_connection = VerifiedStoreConnection(router, layout, guarantees, runtime, ttl)
             store_connection.agreement = agreement
-            await _test_commands(router, layout, store_connection.name)
+            await _test_commands(router, layout, store_connection.name, agreement.stage)
             await store_connection.register()
     except BaseException:
         await router.close()
@@ -160,7 +179,7 @@ async def _check_servers(router: Router, down: dict[Server, StoreError]) -> list
     return infos
 
 
-async def _test_commands(router: Router, layout: Layout, name: str) -> None:
+async def _test_commands(router: Router, layout: Layout, name: str, stage: Stage | None) -> None:
     """Try every command once, so that a missing permission fails now and not while a job is held.
 
     Uses one round trip, a temporary session with the suffix 0, and a VM with an empty name that
@@ -181,6 +200,7 @@ async def _test_commands(router: Router, layout: Layout, name: str) -> None:
         (*(layout.publish or ("PUBLISH",)), layout.session(name), b""),
         ("PING",),
         ("DEL", layout.vm("")),
+        *(layout.range_probes() if stage else ()),  # the ACL files of 0.3.0 lack these
         # Scripts come last, because their permission errors do not name the denied command.
         ("EVAL", COMMIT.text, *commit),
         ("EVALSHA", COMMIT.digest, *commit),

@@ -12,6 +12,8 @@ from __future__ import annotations
 import logging
 import math
 import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 from distjob._util.deadline import left
@@ -77,6 +79,16 @@ class Epoch:
                 REGISTER, *self.register_command(ttl, replicated=True)[2:]
             )
         return int(since)
+
+    @asynccontextmanager
+    async def replicating(self, ttl: float) -> AsyncIterator[None]:
+        """Wait after the block until the replicas have its writes; see `replicate`."""
+        if self._enforced:
+            reply = await self._router.run_script(REGISTER, *self.register_command(ttl)[2:])
+            await self.handle_register_reply(ttl, reply)
+        yield
+        if self._enforced:
+            await self.replicate(reply[3], reply[4])
 
     async def replicate(self, replication_id: bytes, replicas: int) -> None:
         """Wait until the replicas have the writes made so far.

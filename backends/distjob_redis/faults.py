@@ -76,6 +76,12 @@ _ERROR_RULES = (
         permanent=True,
     ),
     _ErrorRule(
+        "permissions to run the 'z",
+        "the ACL user needs +zadd +zrange +zrem for placements and histories, as in "
+        "deploy/redis/users.acl",
+        permanent=True,
+    ),
+    _ErrorRule(
         "NoPermissionError|ACL failure|can't run this command",
         "the ACL user lacks a permission: grant the permissions in deploy/redis/users.acl",
         permanent=True,

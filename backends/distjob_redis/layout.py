@@ -2,19 +2,26 @@
 
     distjob:{namespace}:identity            a random UUID; see `distjob.backend.identity`
     distjob:{namespace}:format              the number of this layout, shared by all controllers
-    distjob:{namespace}:version             the last version issued; an idle VM has no other key
+    distjob:{namespace}:version             the last version issued; see version.lua
     distjob:{namespace}:epoch               replication id, pause and TTLs in use; see epoch.lua
     distjob:{namespace}:vm:<name>           "version:value", followed by appended log entries
+    distjob:{namespace}:ranges              a sorted set with the values of all ranges
     distjob:{namespace}:session:<client>.n  "number:secret:ttl:owner"; expires with the session
     distjob:{namespace}:session:<client>    the client's pub/sub channel (not a key)
 
 The braces put all keys of a namespace into one hash slot. With several shards, each shard has its
 own slot and its keys use ``{namespace:shard}`` instead; see agreement.py.
 
+A member of the sorted set is "range:name", the byte 255 and "version:value". UTF-8 never has that
+byte. All scores are 0, so Redis orders the members by their bytes, and finds a value or a page in
+logarithmic time. A hash for each range would add thousands of keys to every SCAN, and a cursor of
+HSCAN is not valid after a restart or a fail-over.
+
 The fields of a session:
 
 - *number* is the settle number. Settling increases it, and commits with an older one are rejected.
 - *secret* authenticates the session's wake-ups, because publishing needs no access to any key.
+  It is hexadecimal. From 0.4.0 on it starts with a capital "F"; older releases use lower case.
 - *ttl*, in milliseconds, lets others detect a session that the server's clock keeps alive too long.
 """
 
@@ -33,10 +40,12 @@ from distjob._util.keys import describe_key
 from distjob.backend.appending import appended
 from distjob.backend.settling import FIRST
 from distjob.errors import RecordError
+from distjob.ranges import Page, Stage
 from distjob.store import (
     ABSENT,
     Committed,
     Ended,
+    Entry,
     Event,
     Gone,
     Marked,
@@ -45,12 +54,15 @@ from distjob.store import (
     Reply,
     Settled,
     Stale,
+    Unreadable,
     Versioned,
     Woken,
 )
 
-FORMAT = 2
-"""The number of this layout. Increase it when older releases could not read the keys."""
+FORMATS = {Stage.RESERVED_NAMES: 2, Stage.MOVING: 3, Stage.RANGES: 4}
+"""The number of the layout at each stage. Add one when older releases could not read the keys."""
+SECRET_PREFIX = "F"  # noqa: S105
+_END_OF_NAME = b"\xff"
 _NO_VALUE = Versioned(version=ABSENT, value=None)
 _ENDED_PREFIX = b"ended:"
 _APPENDED = 1
@@ -81,7 +93,8 @@ COMMIT = Script.load("full.lua", "clock.lua", "version.lua", "epoch.lua", "commi
 APPEND = Script.load("full.lua", "clock.lua", "version.lua", "append.lua")
 REGISTER = Script.load("full.lua", "clock.lua", "epoch.lua", "register.lua")
 OPEN, SETTLE = Script.load("full.lua", "open.lua"), Script.load("full.lua", "settle.lua")
-OVERDUE = Script.load("overdue.lua")
+OVERDUE, STAGE = Script.load("overdue.lua"), Script.load("stage.lua")
+COMMIT_RANGE = Script.load("full.lua", "clock.lua", "version.lua", "epoch.lua", "range.lua")
 
 
 class Layout:
@@ -94,7 +107,7 @@ class Layout:
         tag = name if shard is None else f"{name}:{shard}"
         self.prefix = f"distjob:{{{tag}}}:".encode()
         self.format, self.identity = self.prefix + b"format", self.prefix + b"identity"
-        self.version = self.prefix + b"version"
+        self.version, self.ranges = self.prefix + b"version", self.prefix + b"ranges"
         self.epoch = self.prefix + b"epoch"
         self.vms = self.prefix + b"vm:"
         self._sessions = self.prefix + b"session:"
@@ -163,6 +176,69 @@ class Layout:
     ) -> tuple[Any, ...]:
         """Return the EVAL arguments for `APPEND`. ``number`` is the session's settle number."""
         return 3, self.version, self.vm(vm), self.session(session), entry, number
+
+    def commit_range_args(
+        self,
+        range_: str,
+        name: str,
+        expected: int,
+        value: bytes | None,
+        author: str,
+        *,
+        number: int,
+        seen: Stage,
+    ) -> tuple[Any, ...]:
+        """Return the EVAL arguments for `COMMIT_RANGE`; ``seen`` is the author's stage."""
+        keys = self.version, self.ranges, self.session(author), self.epoch, self.format
+        flags = b"r" * (isinstance(value, Marked) and value.replicated)
+        new = b"" if value is None else b":" + value
+        start = _member_start(range_, name)
+        return len(keys), *keys, expected, new, number, flags, start, FORMATS[seen]
+
+    def read_range(self, range_: str, name: str) -> tuple[Any, ...]:
+        """Return the command that reads one value; see `parse_member`."""
+        start = _member_start(range_, name)
+        return "ZRANGE", self.ranges, b"[" + start, b"(" + start + _END_OF_NAME, "BYLEX"
+
+    def list_range(self, range_: str, cursor: str, limit: int) -> tuple[Any, ...]:
+        """Return the command that reads one page; see `parse_page`."""
+        start, end = f"({range_}:".encode() + bytes.fromhex(cursor), f"({range_};"
+        return "ZRANGE", self.ranges, start, end, "BYLEX", "LIMIT", 0, limit
+
+    def write_format(self, new: bytes, *, replace: bool = False) -> tuple[Any, ...]:
+        """Return the command that writes a missing format, and replies with the stored one.
+
+        With ``replace``, it also replaces the layout whose number is lower by one.
+        """
+        return "EVAL", STAGE.text, 3, self.format, self.version, self.ranges, new, "next" * replace
+
+    def range_probes(self) -> list[tuple[Any, ...]]:
+        """Return commands that change nothing, but need the permissions for ranges."""
+        key = self.ranges
+        return [self.read_range("", ""), ("ZREM", key, ""), ("ZADD", key, "XX", 0, "")]
+
+
+def _member_start(range_: str, name: str) -> bytes:
+    return f"{range_}:{name}".encode() + _END_OF_NAME
+
+
+def parse_member(members: Sequence[bytes], name: str) -> Versioned:
+    """Parse the reply to `Layout.read_range`. Raises `RecordError` if the value is malformed."""
+    return parse_value(members[0].partition(_END_OF_NAME)[2] if members else None, name)
+
+
+def parse_page(members: Sequence[bytes], limit: int) -> Page:
+    """Parse the reply to `Layout.list_range`. The cursor is the position after the last name."""
+    entries: list[Entry] = []
+    position = b""
+    for member in members:
+        encoded, end, stored = member.partition(b":")[2].partition(_END_OF_NAME)
+        name, position = encoded.decode(errors="replace"), encoded + 2 * end
+        try:
+            entries.append((name, parse_value(stored, name)))
+        except RecordError as error:
+            entries.append((name, Unreadable(str(error))))
+    return Page(entries, position.hex() if len(members) == limit else "")
 
 
 def session_value(secret: str, ttl: int, owner: str) -> bytes:

@@ -1,8 +1,9 @@
-"""Migration of a namespace from layout 1 (distjob 0.1.0): rewrite the key ``format``.
+"""Changes of a namespace's layout, which rewrite the key ``format`` with stage.lua.
 
+**From layout 1 (distjob 0.1.0) to 2, at connect.**
 Records and the version counter have the same keys in both layouts, so the migration is one write.
 In a cluster, 0.1.0 chose a VM's shard (its hash slot) by CRC-32. A migrated namespace keeps that
-*placement*, so that no record has to move, and says so in its format.
+*sharding*, so that no record has to move, and says so in its format.
 
 0.1.0 is then refused at connect, but a controller that is already connected can still open a
 session. It cannot hold a job together with a newer controller: both compare and set the same key,
@@ -10,25 +11,43 @@ session. It cannot hold a job together with a newer controller: both compare and
 
 0.1.0 writes its format only at connect, so a server that restarts empty can leave 0.1.0's data
 without that key. 0.2.0 uses the same keys, so only the values show which release wrote them.
+
+**From layout 2 to 3 and 4, the stages of `distjob.ranges`.**
+The new number refuses older releases at connect, but a connected one never compares it again. So
+the script that writes a number above 2 also puts a "v" before the shard's version counter, one for
+each step. The commit script of every older release reads that counter before its first write, and
+fails if it is not a number. Both scripts are atomic, so a commit of an older release either
+precedes the new stage or fails, whenever its session was opened. Our own scripts keep the prefix.
+
+The search for older sessions therefore only protects their jobs, which they could no longer end.
+If it misses a session that opens just then, that session keeps its jobs until it ends.
+
+If the format or the counter is lost, the next client that connects, opens a session or reads the
+stage restores the stage from the other key. A fail-over can undo a step of the stage and yet keep
+the sessions. A session that has seen the higher stage can then neither commit to a range nor renew.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import zlib
 
 from distjob.backend.connection import StoreError
 from distjob.backend.migration import PendingMigration
+from distjob.ranges import Stage
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Router, Server, raise_on_fault
-from distjob_redis.layout import FORMAT, Layout, ttl_of
+from distjob_redis.layout import FORMATS, SECRET_PREFIX, Layout, ttl_of
 from distjob_redis.settings import MAX_SHARDS
 
-CRC32_PLACEMENT = b" placement=crc32"
+CRC32_SHARDING = b" placement=crc32"
 """The suffix of the format of a migrated namespace that has several shards."""
 _SCAN_COUNT = 1000
 _RECORD, _OLD_RECORD = b"distjob/", b"distjob/1 "
 """How the records of all releases begin, and how those of 0.1.0 do."""
+_SESSION = re.compile(r"\d+:(\w*):\d+:(.*)", re.DOTALL)
+"""The secret and the owner of a session. A session of 0.1.0 has only the owner."""
 
 
 def migrated_format(stored: bytes | None) -> bytes | None:
@@ -37,7 +56,38 @@ def migrated_format(stored: bytes | None) -> bytes | None:
     if number != b"1":
         return None
     sharded = options and not options.startswith(b"shards=1 ")
-    return b"%d%b%b%b" % (FORMAT, space, options, CRC32_PLACEMENT if sharded else b"")
+    sharding = CRC32_SHARDING if sharded else b""
+    return format_at(Stage.RESERVED_NAMES, number + space + options + sharding)
+
+
+def format_at(stage: Stage, stored: bytes) -> bytes:
+    """Return the format ``stored`` with the layout number of ``stage``."""
+    return b"%d%b%b" % (FORMATS[stage], *stored.partition(b" ")[1:])
+
+
+def stage_of(stored: bytes) -> Stage:
+    """Return the stage of a format. One with another number counts as the lowest stage."""
+    return next(
+        (stage for stage in Stage if format_at(stage, stored) == stored), Stage.RESERVED_NAMES
+    )
+
+
+async def older_controllers(router: Router, layout: Layout) -> set[str]:
+    """Return the owners of the shard's sessions that releases before 0.4.0 have opened."""
+    owners = set()
+    for value in await _session_values(router, layout.prefix):
+        text = value.decode(errors="replace")
+        secret, owner = match.groups() if (match := _SESSION.fullmatch(text)) else ("", text)
+        # Every release tests its commands at connect with a session whose secret is "0".
+        if not secret.startswith(SECRET_PREFIX) and secret != "0":  # noqa: S105
+            owners.add(owner)
+    return owners
+
+
+async def _session_values(router: Router, prefix: bytes) -> list[bytes]:
+    """Return the values of the sessions of all shards that match ``prefix``."""
+    reads = [("GET", key) for key in await _scan(router, prefix + b"session:*")]
+    return [*filter(None, raise_on_fault(await router.exchange(reads)))] if reads else []
 
 
 async def has_lost_old_format(
@@ -106,7 +156,7 @@ async def find_pending(router: Router, namespace: str, shards: int) -> PendingMi
     lost = await has_lost_old_format(router, namespace, shards, {})
     new_format = migrated_format(await router.execute("GET", Layout(namespace).format))
     if new_format:
-        return await _inspect(router, namespace, sharded=new_format.endswith(CRC32_PLACEMENT))
+        return await _inspect(router, namespace, sharded=new_format.endswith(CRC32_SHARDING))
     return await _inspect(router, namespace, sharded=shards > 1) if lost else None
 
 
@@ -115,14 +165,9 @@ async def _inspect(router: Router, namespace: str, *, sharded: bool) -> PendingM
     prefix = Layout(namespace).prefix
     if sharded:
         prefix = prefix.removesuffix(b"}:") + b":*}:"
-    sessions = await _scan(router, prefix + b"session:*")
-    values = (
-        raise_on_fault(await router.exchange([("GET", key) for key in sessions]))
-        if sessions
-        else []
-    )
+    values = await _session_values(router, prefix)
     # Newer sessions store their TTL. They exist if another client has just migrated.
-    owners = {value for value in values if value and ttl_of(value) == math.inf}
+    owners = {value for value in values if ttl_of(value) == math.inf}
     records = len(await _scan(router, prefix + b"vm:*"))
     names = tuple(owner.decode(errors="replace") for owner in owners)
     return PendingMigration(f"Redis at {router.name}", records, names)
@@ -134,13 +179,12 @@ async def migrate(router: Router, namespace: str) -> None:
     Raises:
         StoreError: A controller of 0.1.0 has a session, or a server cannot be reached.
     """
-    key = Layout(namespace).format
-    new_format = migrated_format(await router.execute("GET", key))
+    root = Layout(namespace)
+    new_format = migrated_format(await router.execute("GET", root.format))
     if new_format:
-        pending = await _inspect(router, namespace, sharded=new_format.endswith(CRC32_PLACEMENT))
+        pending = await _inspect(router, namespace, sharded=new_format.endswith(CRC32_SHARDING))
         pending.check()
-        # Concurrent migrations write the same value, so no comparison is needed.
-        await router.execute("SET", key, new_format, "XX", is_write=True)
+        await router.execute(*root.write_format(new_format, replace=True), is_write=True)
 
 
 async def _scan(router: Router, pattern: bytes) -> set[bytes]:

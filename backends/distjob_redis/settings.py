@@ -242,6 +242,7 @@ _COMMON: dict[str, Any] = {
     "durable_with": "appendfsync always",  # otherwise a crash can lose seconds
     "versions_survive_loss": True,
     "pauses": True,  # unless `redis.failover_pause` is false
+    "ranges": True,
 }
 GUARANTEES: Mapping[str, Guarantees] = {
     "single": Guarantees(**_COMMON),

@@ -17,13 +17,14 @@ import logging
 import math
 import secrets
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from distjob._util.keys import describe_key
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.runtime import Runtime
 from distjob.backend.settling import Numbers
 from distjob.errors import RecordError
+from distjob.ranges import Page, RangeReply, Stage
 from distjob.store import (
     Committed,
     Entry,
@@ -51,9 +52,11 @@ from distjob_redis.faults import FaultKind
 from distjob_redis.layout import (
     APPEND,
     COMMIT,
+    COMMIT_RANGE,
     OPEN,
     OVERDUE,
     REPLICATED_COMMIT,
+    SECRET_PREFIX,
     SETTLE,
     SETTLED,
     Layout,
@@ -62,10 +65,13 @@ from distjob_redis.layout import (
     foreign_data_error,
     parse_append_reply,
     parse_commit_reply,
+    parse_member,
+    parse_page,
     parse_value,
     session_value,
     ttl_of,
 )
+from distjob_redis.migration import stage_of
 from distjob_redis.safety import (
     NO_EVICTION_ADVICE,
     STEP_DIVISOR,
@@ -102,7 +108,8 @@ class RedisStoreConnection:
         self.guarantees = guarantees
         self.name = secrets.token_hex(16)
         """The client's name: the prefix of its session ids, and the name of its channel."""
-        self._secret = secrets.token_hex(16)  # authenticates messages on this client's channel
+        self._secret = SECRET_PREFIX + secrets.token_hex(16)[1:]
+        """Authenticates the messages on this client's channel."""
         self._layout = layout
         self._runtime = runtime
         self._session_counter = itertools.count(1)
@@ -111,6 +118,8 @@ class RedisStoreConnection:
         self._epoch = Epoch(router, layout.epoch, runtime, enforced=guarantees.pauses)
         self._opened_in: dict[str, int] = {}
         """The epoch in which each session was opened."""
+        self._stages: dict[str, Stage] = {}
+        """The highest stage that was read during each session."""
         self._settle_numbers = Numbers()
         self._clock_monitor = ClockMonitor()
         self._overdue = OverdueSessions()
@@ -130,31 +139,34 @@ class RedisStoreConnection:
         key, ttl_ms = self._layout.session(session), milliseconds(ttl)
         value = session_value(self._secret, ttl_ms, owner)
         command = "EVAL", OPEN.text, 1, key, value, ttl_ms
-        _, _, registered = await self._send_with_checks(command, ttl)
+        *_, registered = await self._send_with_checks(command, ttl)
         self._opened_in[session] = await self._epoch.handle_register_reply(
             ttl, registered, opening=True
         )
-        self._ttls[session] = ttl
+        self._ttls[session], self._stages[session] = ttl, Stage.RESERVED_NAMES
         return session
 
     async def renew(self, session: str) -> Renewal:
         """Renew a session. Return False if it has ended.
 
-        Keys expire by the server's clock. If that clock has jumped, end the session and return
-        `Void`. Return `Recovered` if the session is alive, but a new epoch has begun since it
-        opened.
+        Keys expire by the server's clock. If that clock has jumped, or the stage has fallen, end
+        the session and return `Void`. Return `Recovered` if the session is alive, but a new epoch
+        has begun since it opened.
         """
         ttl = self._ttls.get(session, self.ttl)
-        alive, clock_step, registered = await self._send_with_checks(
+        seen = self._stages.get(session, Stage.RESERVED_NAMES)
+        alive, stored_format, problem, registered = await self._send_with_checks(
             ("PEXPIRE", self._layout.session(session), milliseconds(ttl)), ttl
         )
-        if clock_step:
-            log.error("%s: ending the session; all its jobs are lost", clock_step)
+        if alive and stored_format and stage_of(stored_format) < seen:
+            problem = f"Redis at {self.router.name} has lost a step of 'distjob migrate'"
+        if problem:
+            log.error("%s: ending the session; all its jobs are lost", problem)
             with contextlib.suppress(StoreError):  # otherwise it expires
                 await self.end(session)
-        if clock_step or not alive:
+        if problem or not alive:
             self._forget(session)
-            return Void(clock_step) if clock_step else False
+            return Void(problem) if problem else False
         epoch = await self._epoch.handle_register_reply(ttl, registered)
         if self.guarantees.pauses and epoch != self._opened_in.get(session, epoch):
             return Recovered(epoch)
@@ -169,24 +181,27 @@ class RedisStoreConnection:
         if self.guarantees.pauses or self.router.kind == "sentinel":
             await self.router.confirm_primary()
 
-    async def _send_with_checks(self, command: Command, ttl: float) -> tuple[Any, str, Any]:
+    async def _send_with_checks(
+        self, command: Command, ttl: float
+    ) -> tuple[Any, bytes | None, str, Any]:
         """Confirm the primary. Then send ``command``, check the server and register ``ttl``.
 
-        Returns the reply, a description of a step of the server's clock ("" if there was none), and
-        the reply for `Epoch.handle_register_reply`. Raises `StoreError` if the server's policy now
-        evicts keys.
+        Returns the reply, the format, a description of a step of the server's clock ("" if there
+        was none), and the reply for `Epoch.handle_register_reply`. Raises `StoreError` if the
+        server's policy now evicts keys.
         """
-        commands = (("TIME",), ("INFO", "memory"), command, self._epoch.register_command(ttl))
+        checks = ("TIME",), ("INFO", "memory"), ("GET", self._layout.format)
+        commands = (*checks, command, self._epoch.register_command(ttl))
         with renewing():
             await self._confirm_primary()
             sent = self._runtime.monotonic()
             *replies, registered = await self.router.exchange(commands, is_write=True)
-        time, memory, reply = raise_on_fault(replies)
+        time, memory, stored_format, reply = raise_on_fault(replies)
         if policy := eviction_problem(parse_info(memory, "maxmemory")):
             raise StoreError(f"Redis at {self.router.name} {policy}", NO_EVICTION_ADVICE)
         step = self._clock_monitor.measure_step(time, sent, self._runtime.monotonic())
         text = f"the clock of Redis at {self.router.name} jumped by {step:+.1f} s"
-        return reply, text if abs(step) > ttl / STEP_DIVISOR else "", registered
+        return reply, stored_format, text if abs(step) > ttl / STEP_DIVISOR else "", registered
 
     async def end(self, session: str) -> None:
         await self.router.execute("DEL", self._layout.session(session), is_write=True)
@@ -219,8 +234,6 @@ class RedisStoreConnection:
         if isinstance(script_reply, int):
             return Committed(script_reply)
         script_reply = await self._finish_write(vm, author, COMMIT, args, script_reply)
-        if isinstance(script_reply, list) and script_reply[0] == REPLICATED_COMMIT:
-            await self._epoch.replicate(script_reply[2], script_reply[3])
         reply = parse_commit_reply(script_reply, vm, sessions)
         if isinstance(reply, Paused):
             left, text = reply.seconds, "%s: refused a grant; grants are paused for another %.1f s"
@@ -233,10 +246,34 @@ class RedisStoreConnection:
         script_reply = await self._finish_write(vm, author, APPEND, args, reply)
         return parse_append_reply(script_reply, vm, line, author)
 
+    async def read_range(self, range_: str, name: str) -> Versioned:
+        replies = await self._read_from_primary([self._layout.read_range(range_, name)])
+        return parse_member(raise_on_fault(replies)[0], name)
+
+    async def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        number = self._settle_numbers.of(author)
+        seen = self._stages.get(author, Stage.RESERVED_NAMES)
+        args = self._layout.commit_range_args(
+            range_, name, expected, value, author, number=number, seen=seen
+        )
+        command = "EVALSHA", COMMIT_RANGE.digest, *args
+        [reply] = await self.router.exchange((command,), is_write=True)
+        reply = await self._finish_write(name, author, COMMIT_RANGE, args, reply)
+        return cast("RangeReply", parse_commit_reply(reply, name, (author,)))  # it never pauses
+
+    async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        replies = await self._read_from_primary([self._layout.list_range(range_, cursor, limit)])
+        return parse_page(raise_on_fault(replies)[0], limit)
+
     async def _finish_write(
         self, vm: str, author: str, script: Script, args: Sequence[Any], reply: Any
     ) -> Any:
-        """Return a script's result, given the reply to EVALSHA. Remember a newer settle number."""
+        """Return a script's result, given the reply to EVALSHA.
+
+        Remember a newer settle number, and wait for the replicas if the script asks for it.
+        """
         try:
             script_reply = await self.router.finish_script(script, args, reply)
         except StoreError as fault:
@@ -245,6 +282,8 @@ class RedisStoreConnection:
             raise
         if isinstance(script_reply, list) and script_reply[0] == SETTLED:
             self._settle_numbers.learn(author, script_reply[1])
+        elif isinstance(script_reply, list) and script_reply[0] == REPLICATED_COMMIT:
+            await self._epoch.replicate(script_reply[2], script_reply[3])
         return script_reply
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
@@ -358,6 +397,7 @@ class RedisStoreConnection:
         """Drop the local state of a session that has ended."""
         self._ttls.pop(session, None)
         self._opened_in.pop(session, None)
+        self._stages.pop(session, None)
         self._settle_numbers.learn(session, 0)  # 0 removes the entry
 
 

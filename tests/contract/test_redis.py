@@ -17,7 +17,7 @@ import redis
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisRecipe, RedisSettings
-from support.backends.redis import open_store
+from support.backends.redis import create_unmigrated, open_store
 from support.servers import RedisServer
 
 
@@ -43,6 +43,10 @@ class TestRedis(StoreContract):
     def settings(self, redis_server: RedisServer, fresh_namespace: str) -> Mapping[str, Any]:
         url = redis_server.url
         return {"namespace": fresh_namespace, "backend": "redis", "redis": {"url": url}}
+
+    @pytest.fixture
+    def make_unmigrated(self, admin: redis.Redis, fresh_namespace: str) -> Callable[[], None]:
+        return lambda: create_unmigrated(admin, fresh_namespace)
 
     @pytest.fixture
     def restart(self, redis_server: RedisServer, admin: redis.Redis) -> Callable[[], None]:

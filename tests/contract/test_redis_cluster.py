@@ -18,8 +18,8 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
-from distjob_redis.settings import ClusterSettings
-from support.backends.redis import connection_of, open_store
+from distjob_redis.settings import SHARDS, ClusterSettings
+from support.backends.redis import connection_of, create_unmigrated, open_store
 from support.servers import RedisCluster, wait_for
 
 # The commands that the store sends. The nodes' own replication traffic must not be counted.
@@ -64,6 +64,13 @@ class TestRedisCluster(StoreContract):
     def settings(self, hosts: list[str], fresh_namespace: str) -> Mapping[str, Any]:
         section = {"cluster": {"hosts": hosts}}
         return {"namespace": fresh_namespace, "backend": "redis", "redis": section}
+
+    @pytest.fixture
+    def make_unmigrated(
+        self, client: redis.RedisCluster, settings: Mapping[str, Any], fresh_namespace: str
+    ) -> Callable[[], None]:
+        shards = settings["redis"]["cluster"].get("shards", SHARDS)
+        return lambda: create_unmigrated(client, fresh_namespace, shards)
 
     @pytest.fixture
     def restart(self, redis_cluster: RedisCluster) -> Callable[[], None]:

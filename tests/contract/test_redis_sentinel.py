@@ -16,7 +16,7 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.settings import SentinelSettings
-from support.backends.redis import TTL, open_store, raw_client
+from support.backends.redis import TTL, create_unmigrated, open_store, raw_client
 from support.servers import RedisSentinel, wait_for
 
 if TYPE_CHECKING:
@@ -51,6 +51,16 @@ class TestRedisSentinel(StoreContract):
     def settings(self, section: dict[str, Any], fresh_namespace: str) -> Mapping[str, Any]:
         common = {"namespace": fresh_namespace, "session": {"ttl": TTL}}
         return {**common, "backend": "redis", "redis": section}
+
+    @pytest.fixture
+    def make_unmigrated(
+        self, redis_sentinel: RedisSentinel, fresh_namespace: str
+    ) -> Callable[[], None]:
+        def make_unmigrated() -> None:
+            with raw_client(redis_sentinel.primary()) as client:
+                create_unmigrated(client, fresh_namespace)
+
+        return make_unmigrated
 
     @pytest.fixture
     def restart(self, redis_sentinel: RedisSentinel) -> Callable[[], None]:

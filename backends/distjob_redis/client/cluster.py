@@ -46,16 +46,16 @@ class ClusterRouter(DiscoveringRouter):
     ) -> list[Any]:
         """Send commands for any slots, in one round trip for each node, and return the replies.
 
-        The key is a command's first argument, and the command must be safe to repeat. A
-        `StoreError` stands in the place of a missing reply. Nodes in ``down`` are skipped; others
-        that fail are added to it.
+        A command's first argument, or a script's first key, selects the node. The command must be
+        safe to repeat. A `StoreError` stands in the place of a missing reply. Nodes in ``down`` are
+        skipped; others that fail are added to it.
         """
         await self.server()
         unassigned = StoreError(f"Redis {self.name}: a slot is not assigned to any node")
         replies: list[Any] = [unassigned] * len(commands)
         groups: dict[Server, list[int]] = {}
         for index, command in enumerate(commands):
-            slot = key_slot(command[1])
+            slot = key_slot(command[3 if command[0] == "EVAL" else 1])
             if owner := next((node for slots, node in self._ranges if slot in slots), None):
                 groups.setdefault(owner, []).append(index)
         for server, indexes in groups.items():

@@ -15,6 +15,7 @@ from distjob.config import backends
 from distjob.store import AsyncStore, Committed, Store
 from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import RedisSettings
+from distjob_redis.layout import Layout
 from distjob_redis.store_connection import RedisStoreConnection
 from support.servers import RedisServer, wait_for
 
@@ -57,6 +58,12 @@ def connection_of(store: Any) -> RedisStoreConnection:
     store_connection = inner.connection
     assert isinstance(store_connection, RedisStoreConnection)
     return store_connection
+
+
+def create_unmigrated(client: Any, namespace: str, shards: int | None = None) -> None:
+    """Create a namespace that older releases can use. ``shards`` is for a cluster."""
+    options = "" if shards is None else f" shards={shards} wake=PUBLISH"
+    client.set(Layout(namespace).format, f"2{options}")
 
 
 def commit_and_wake(store: Store, session: str, value: bytes = b"woken") -> int:
