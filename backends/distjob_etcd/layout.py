@@ -2,13 +2,14 @@
 
 All keys start with ``distjob/{namespace}/``::
 
-    format                 the layout's number and the version base
+    format                 the layout's number, which tells the stage, and the version base
     identity               a random UUID; see `distjob.backend.identity`
     vm/<name>/value        a VM's record; the name is percent-encoded
     vm/<name>/value/<id>   a log entry appended to the record; the next commit deletes it
+    range/<range>/<name>/value   a value in a range; see `distjob.ranges`
     session/<id>           exists while the session is alive; holds its latest wake-up
-    owner/<id>             the session's owner, for display; the key's etcd version is the
-                           session's settle number (see `distjob_etcd.commit`)
+    owner/<id>             the session's owner, followed by `OWNER_MARK`; the key's etcd version is
+                           the session's settle number (see `distjob_etcd.commit`)
 
 Both keys of a session are attached to the session's etcd lease. A namespace that was migrated from
 layout 1 uses ``record/`` instead of ``vm/``; see `distjob_etcd.migration`. A *wake-up* tells a
@@ -26,25 +27,29 @@ This module does no I/O.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 import re
 import secrets
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 from urllib.parse import quote, unquote
 
 from distjob.backend.appending import appended
+from distjob.ranges import Stage
 from distjob.store import ABSENT, Missed, Versioned, Woken
 from distjob_etcd import rpc_pb2 as rpc
 
-FORMAT = 3
-"""The layout's number. Increment it when an older distjob cannot read the new keys."""
+FORMATS = {Stage.RESERVED_NAMES: 3, Stage.MOVING: 4, Stage.RANGES: 5}
+"""The layout's number at each stage. Releases 0.2.0 and 0.3.0 accept only 3."""
 LAYOUT_1, MIGRATING = b"1", b"1 migrating"
 """The values of the key ``format`` before and during a migration."""
-_MIGRATED = b"%d-migrated" % FORMAT
-"""The layout's number after a migration. It locks out 0.2.0, which would write no `PLACEHOLDER`."""
+_MIGRATED = b"-migrated"
+"""Follows the number after a migration. It locks out 0.2.0, which would write no `PLACEHOLDER`."""
+OWNER_MARK = b" (knows ranges)"
+"""The end of an owner since 0.4.0. Older releases end it with a process id, and ignore the mark."""
 PLACEHOLDER = b"distjob/2"
 """The value of a VM's layout 1 key while it has a migrated record. It keeps 0.1.0 off that VM."""
 
@@ -72,6 +77,26 @@ class AppendedVersion(int):
         return instance
 
 
+class Format(NamedTuple):
+    """The content of the key ``format``."""
+
+    stage: Stage
+    base: int
+    migrated: bool = False
+
+    def encode(self) -> bytes:
+        return b"%d%b %d" % (FORMATS[self.stage], _MIGRATED if self.migrated else b"", self.base)
+
+    @classmethod
+    def decode(cls, value: bytes) -> Format | None:
+        """Parse a value of the key. Return None if its layout is not supported."""
+        number, _, base = value.partition(b" ")
+        for stage, known in FORMATS.items():
+            if number.removesuffix(_MIGRATED) == b"%d" % known and base.isdigit():
+                return cls(stage, int(base), number.endswith(_MIGRATED))
+        return None
+
+
 class Layout:
     """Builds the keys and requests of one namespace, and decodes the responses."""
 
@@ -86,8 +111,18 @@ class Layout:
         self.sessions_end = self.prefix + b"session0"
         self.owners = self.prefix + b"owner/"
         self.owners_end = self.prefix + b"owner0"
+        self.ranges = self.prefix + b"range/"
+        self.ranges_end = self.prefix + b"range0"
         self.base = 0
         """The version base, read at connect and whenever a session is opened."""
+        self.stage = Stage.RANGES
+        """The stage that this client saw last. It is used only if the key ``format`` is lost."""
+
+    def of_range(self, range_: str) -> Self:
+        """Return a layout whose "VMs" are the values of a range."""
+        layout, folder = copy.copy(self), self.ranges + range_.encode()
+        layout.vms, layout.vms_end, layout.migrated = folder + b"/", folder + b"0", False
+        return layout
 
     def _set_migrated(self, *, migrated: bool) -> None:
         folder = self.prefix + (b"record" if migrated else b"vm")
@@ -132,12 +167,15 @@ class Layout:
     def create_namespace_request(self, base: int) -> rpc.TxnRequest:
         """Build a request that creates the format key in an empty namespace, and reads the key.
 
-        The key stays missing if there are sessions or records, because they may have another
-        layout. Otherwise pass the response to `load_format`.
+        The key stays missing if there are sessions or values, because they may have another layout
+        or stage. Otherwise pass the response to `load_format`.
         """
-        request = self.create_format_request(format_value(base))
+        # After a loss of data, older releases that shared the namespace must be able to return.
+        stage = Stage.RESERVED_NAMES if self.stage is Stage.RESERVED_NAMES else Stage.RANGES
+        request = self.create_format_request(Format(stage, base).encode())
         request.compare.append(range_is_empty((self.sessions, self.sessions_end)))
         request.compare.append(range_is_empty(self.old_keys_range()))
+        request.compare.append(range_is_empty((self.ranges, self.ranges_end)))
         return request
 
     def create_format_request(self, value: bytes) -> rpc.TxnRequest:
@@ -170,11 +208,10 @@ class Layout:
             "" on success. If the format is not supported, the start of the stored value.
         """
         stored = response.responses[-1].response_range.kvs[0].value
-        base = _parse_base(stored)
-        if base is None:
+        if (found := Format.decode(stored)) is None:
             return str(stored[:20].decode(errors="replace")) or "?"
-        self.base = base
-        self._set_migrated(migrated=stored.startswith(_MIGRATED))
+        self.stage, self.base = found.stage, found.base
+        self._set_migrated(migrated=found.migrated)
         return ""
 
     def rebase_request(
@@ -191,14 +228,13 @@ class Layout:
             None if the format key is missing or unreadable, or if another client has already raised
             the base.
         """
-        stored_base = _parse_base(response.kvs[0].value) if response.kvs else None
-        if stored_base is None or stored_base > old_base:
+        stored = Format.decode(response.kvs[0].value) if response.kvs else None
+        if stored is None or stored.base > old_base:
             return None
-        new_format = format_value(base, migrated=response.kvs[0].value.startswith(_MIGRATED))
         return rpc.TxnRequest(
             compare=[equal(self.format_key, mod_revision=response.kvs[0].mod_revision)],
             success=[
-                put_op(key=self.format_key, value=new_format),
+                put_op(key=self.format_key, value=stored._replace(base=base).encode()),
                 delete_op((self.sessions, self.sessions_end)),
                 delete_op((self.owners, self.owners_end)),
             ],
@@ -210,16 +246,19 @@ class Layout:
 
     def same_namespace(self, response: rpc.RangeResponse) -> bool:
         """Return whether a response to `format_request` has this namespace's unique base."""
-        return [kv.value for kv in response.kvs] == [
-            format_value(self.base, migrated=self.migrated)
-        ]
+        stored = Format.decode(response.kvs[0].value) if response.kvs else None
+        return stored is not None and stored.base == self.base
+
+    def owners_request(self) -> rpc.RangeRequest:
+        """Build a request that reads the owners of all sessions."""
+        return rpc.RangeRequest(key=self.owners, range_end=self.owners_end)
 
     def create_session_request(self, session: str, owner: str) -> rpc.TxnRequest:
         """Build a request that creates the session's keys on its lease, if the namespace exists.
 
         The first operation reads the identity. The last reads the format key, for `load_format`.
         """
-        lease, text = lease_of(session), owner.encode(errors="replace")
+        lease, text = lease_of(session), owner.encode(errors="replace") + OWNER_MARK
         return rpc.TxnRequest(
             compare=[key_exists(self.format_key), key_exists(self.identity_key)],
             success=[
@@ -263,10 +302,13 @@ class Layout:
         last, value = self.base + revisions[-1], appended(value, committed, *entries)
         return Versioned(version=AppendedVersion(last, committed), value=value)
 
-    def group_by_vm(self, kvs: Sequence[rpc.KeyValue]) -> list[tuple[str, list[rpc.KeyValue]]]:
-        """Group sorted keys by VM, and return (VM name, keys) pairs."""
+    def decode_entries(self, kvs: Sequence[rpc.KeyValue]) -> list[tuple[str, Versioned]]:
+        """Return the name and record of each VM in sorted keys. Foreign keys are skipped."""
         groups = itertools.groupby(kvs, lambda kv: kv.key[len(self.vms) :].partition(b"/")[0])
-        return [(unquote(name.decode(errors="replace")), list(keys)) for name, keys in groups]
+        vms = ((unquote(name.decode(errors="replace")), list(keys)) for name, keys in groups)
+        return [
+            (vm, self.decode_record(keys)) for vm, keys in vms if keys[0].key == self.vm_key(vm)
+        ]
 
     def decode_wakeup(self, kv: rpc.KeyValue) -> Woken | Missed | None:
         """Decode the wake-up in a session's key. Return None if empty, `Missed` if malformed."""
@@ -301,18 +343,12 @@ def encode_wakeup(vm: str, value: bytes | None, recipients: int) -> bytes:
     return b"%d:%b%b" % (len(name), name, suffix)
 
 
-# -- Format key and session ids -------------------------------------------------------------------
+# -- Sessions -------------------------------------------------------------------------------------
 
 
-def format_value(base: int, *, migrated: bool = False) -> bytes:
-    """Return the value of the key ``format``."""
-    return b"%b %d" % (_MIGRATED if migrated else b"%d" % FORMAT, base)
-
-
-def _parse_base(value: bytes) -> int | None:
-    """Return the version base from a value of the format key; None if the format is unsupported."""
-    number, _, base = value.partition(b" ")
-    return int(base) if number in (b"%d" % FORMAT, _MIGRATED) and base.isdigit() else None
+def older_owners(owners: Sequence[rpc.KeyValue]) -> list[str]:
+    """Return the names in the owner keys that releases before 0.4.0 have written."""
+    return [kv.value.decode(errors="replace") for kv in owners if not kv.value.endswith(OWNER_MARK)]
 
 
 def new_lease() -> int:

@@ -1,4 +1,4 @@
-"""Migration of a namespace from layout 1 (distjob 0.1.0).
+"""Migration of a namespace from layout 1 (distjob 0.1.0), and the advance of its stage.
 
 Layout 1 kept a VM's record (its jobs and waiters) at ``vm/<name>``. A controller (client process)
 of 0.1.0 that is already connected can open a session at any time, and its commits compare only that
@@ -14,16 +14,23 @@ transaction with a comparison, so any number of clients can run or resume the mi
 
 0.1.0 writes ``format`` only when it connects. If etcd loses its data, running controllers write
 sessions and records without it. `infer_format` then determines the layout from those keys.
+
+**An advance locks out 0.2.0 and 0.3.0, even if they are connected.** Each of their commits requires
+the owner key of a session. They create that key in a transaction that also reads ``format``, and
+never use the session if they do not know the layout's number. `advance_request` changes the number
+only if no such key exists. So etcd orders each session of theirs either before the advance, which
+then fails unless the session has ended, or after it, and the session is then not used.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 from distjob._util.clock import wall
 from distjob.backend.appending import appended
 from distjob.backend.migration import PendingMigration, check_no_old_controllers
 from distjob.backend.runtime import Runtime
+from distjob.ranges import Stage
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import RANGE, TXN
@@ -31,9 +38,10 @@ from distjob_etcd.layout import (
     LAYOUT_1,
     MIGRATING,
     PLACEHOLDER,
+    Format,
     Layout,
     equal,
-    format_value,
+    older_owners,
     put_op,
     range_is_empty,
     range_op,
@@ -64,7 +72,7 @@ async def migrate(cluster: Cluster, namespace: str) -> None:
         else:
             async for vm in _old_vms(cluster, layout):
                 await move_record(cluster, layout, vm)
-            new_format = format_value(round(wall() * 1e6), migrated=True)
+            new_format = Format(Stage.RESERVED_NAMES, round(wall() * 1e6), migrated=True).encode()
             txn.success.append(put_op(key=layout.format_key, value=new_format))
         await cluster.request(TXN, txn, change=True, idempotent=True)
 
@@ -94,6 +102,29 @@ async def move_record(cluster: Cluster, layout: Layout, vm: str) -> None:
             return
 
 
+def advance_request(
+    layout: Layout, stored: rpc.KeyValue, new: Format, owners: Sequence[rpc.KeyValue]
+) -> rpc.TxnRequest:
+    """Build a request that replaces the format key ``stored``, unless it has changed.
+
+    ``owners`` are all owner keys, which the caller has checked. The step to `Stage.MOVING` also
+    fails if there is a newer one.
+    """
+    txn = rpc.TxnRequest(
+        compare=[equal(layout.format_key, mod_revision=stored.mod_revision)],
+        success=[put_op(key=layout.format_key, value=new.encode())],
+    )
+    if new.stage is Stage.MOVING:
+        txn.compare.add(
+            key=layout.owners,
+            range_end=layout.owners_end,
+            target=rpc.Compare.CREATE,
+            result=rpc.Compare.LESS,
+            create_revision=max((kv.create_revision for kv in owners), default=0) + 1,
+        )
+    return txn
+
+
 async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
     """Return the value for a missing key ``format``, based on the other keys. Raises `StoreError`.
 
@@ -106,12 +137,27 @@ async def infer_format(cluster: Cluster, layout: Layout) -> bytes:
     async for kv in _scan(cluster, (layout.sessions, layout.sessions_end), keys_only=False):
         # A session id of 0.1.0 starts with its lease. A newer one starts with the client's id.
         has_old_keys |= kv.key.startswith(b"%b%016x." % (layout.sessions, kv.lease))
+    stage = await _infer_stage(cluster, layout)
     async for kv in _scan(cluster, layout.old_keys_range(), keys_only=False):
         if kv.value.startswith(_OLD_RECORD_PREFIX):
             has_old_keys = True
         elif kv.value.startswith(_RECORD_PREFIX):  # a newer record, or its placeholder
-            return format_value(base, migrated=kv.value == PLACEHOLDER)
-    return LAYOUT_1 if has_old_keys else format_value(base)
+            return Format(stage, base, migrated=kv.value == PLACEHOLDER).encode()
+    if has_old_keys and stage is Stage.RESERVED_NAMES:
+        return LAYOUT_1
+    return Format(stage, base, migrated=has_old_keys).encode()
+
+
+async def _infer_stage(cluster: Cluster, layout: Layout) -> Stage:
+    """Return a stage that hides no value of a namespace that has keys, but no key ``format``."""
+    values = range_op(key=layout.ranges, range_end=layout.ranges_end, limit=1, keys_only=True)
+    read = rpc.TxnRequest(success=[values, rpc.RequestOp(request_range=layout.owners_request())])
+    in_ranges, owners = (
+        op.response_range.kvs for op in (await cluster.request(TXN, read)).responses
+    )
+    # Without an older controller beside it, a live client may be about to write to a range.
+    may_follow = owners and not older_owners(owners) and layout.stage is not Stage.RESERVED_NAMES
+    return Stage.MOVING if in_ranges or may_follow else Stage.RESERVED_NAMES
 
 
 async def pending(
@@ -145,7 +191,7 @@ async def _old_owners(cluster: Cluster, layout: Layout, stored: rpc.KeyValue) ->
         compare=[equal(layout.format_key, mod_revision=stored.mod_revision)],
         success=[
             range_op(key=layout.sessions, range_end=layout.sessions_end, keys_only=True),
-            range_op(key=layout.owners, range_end=layout.owners_end),
+            rpc.RequestOp(request_range=layout.owners_request()),
         ],
     )
     response = await cluster.request(TXN, txn)

@@ -35,6 +35,7 @@ SINGLE = Guarantees(
     # for expired leases twice a second.
     grace=2.0,
     largest_value=MAX_VALUE_BYTES,
+    ranges=True,
 )
 CLUSTER = msgspec.structs.replace(SINGLE, failover="quorum")
 

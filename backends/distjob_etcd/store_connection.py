@@ -41,6 +41,7 @@ import math
 import secrets
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from typing import cast
 
 from distjob._util.clock import wall
 from distjob._util.keys import describe_key
@@ -49,6 +50,7 @@ from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.migration import OldLayout
 from distjob.backend.settling import Numbers
 from distjob.errors import RecordError
+from distjob.ranges import Page, RangeReply, Stage
 from distjob.store import (
     Committed,
     Ended,
@@ -74,24 +76,26 @@ from distjob_etcd.commit import (
 )
 from distjob_etcd.faults import EtcdError
 from distjob_etcd.layout import (
-    FORMAT,
+    FORMATS,
     LAYOUT_1,
     MAX_SESSIONS_PER_READ,
     MIGRATING,
+    Format,
     Layout,
     lease_of,
     new_lease,
+    older_owners,
     seconds_left,
     session_id,
     ttl_of,
 )
-from distjob_etcd.migration import infer_format, move_record
+from distjob_etcd.migration import advance_request, infer_format, move_record
 from distjob_etcd.subscription import EtcdSubscription
 
 _RENEW_ATTEMPTS = 3
 """Attempts to renew a session while the leader changes."""
 _PAGE_SIZE = 500
-"""Keys per request of a scan."""
+"""The most keys per request of a scan or a listing."""
 
 
 class EtcdStoreConnection:
@@ -221,21 +225,31 @@ class EtcdStoreConnection:
         return self._layout.decode_record(response.kvs)
 
     async def commit(
-        self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
+        self,
+        vm: str,
+        expected: int,
+        value: bytes | None,
+        author: str,
+        wake: Collection[str],
+        *,
+        range_: Layout | None = None,
     ) -> Reply:
-        """Compare and set the VM's record; see `distjob.store.Store.commit`."""
+        """Compare and set a VM's record, or a value in ``range_``; see `Store.commit`."""
         if author in self._lost_sessions:
             return Gone(frozenset({author}))
         # The number is read now, so `settle` also covers a commit that still waits for its group.
         number, deadline = self._settle_numbers.of(author), self.cluster.deadline()
-        commit = Commit(self._layout, vm, expected, value, author, wake, number)
+        commit = Commit(range_ or self._layout, vm, expected, value, author, wake, number)
         try:
             response = await self.cluster.request(
                 TXN, commit.request(), change=True, deadline=deadline, group_key=commit.group_key
             )
         except EtcdError as fault:
             if fault.full:
-                return await resolve_commit(self.cluster, commit, fault, deadline)
+                reply = await resolve_commit(self.cluster, commit, fault, deadline)
+                if range_ and isinstance(reply, Committed):
+                    raise  # in a range, another client may have written the same bytes
+                return reply
             if not fault.failure.request_too_large:
                 raise
             size = 0 if value is None else len(value)
@@ -285,14 +299,7 @@ class EtcdStoreConnection:
         """Yield each VM that has a record. Each record is read atomically; the scan is not."""
         start, more = self._layout.vms, True
         while more:
-            try:
-                [response] = await self._read(self._layout.page_request(start, self._page_size))
-            except EtcdError as fault:
-                if not fault.failure.response_too_large or self._page_size == 1:
-                    raise
-                # The user's channel limits the response size, so use smaller pages.
-                self._page_size = max(1, self._page_size // 4)
-                continue
+            response = await self._read_page(self._layout, start, _PAGE_SIZE)
             kvs, more = list(response.kvs), response.more
             # The last VM's keys may continue on the next page, which is read at another revision.
             # Read that VM again from its first key.
@@ -302,10 +309,48 @@ class EtcdStoreConnection:
                 if not kvs:  # one VM fills the whole page
                     request = rpc.RangeRequest(key=first, range_end=end)
                     start, kvs = end, list((await self._read(request))[0].kvs)
-            for vm, vm_keys in self._layout.group_by_vm(kvs):
-                # Skip keys that distjob did not write.
-                if vm_keys[0].key == self._layout.vm_key(vm):
-                    yield vm, self._layout.decode_record(vm_keys)
+            for entry in self._layout.decode_entries(kvs):
+                yield entry
+
+    async def read_range(self, range_: str, name: str) -> Versioned:
+        [response] = await self._read(self._layout.of_range(range_).vm_request(name))
+        return self._layout.decode_record(response.kvs)
+
+    async def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        layout = self._layout.of_range(range_)
+        reply = await self.commit(name, expected, value, author, (), range_=layout)
+        return cast("RangeReply", reply)
+
+    async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        """Return the page after ``cursor``, which is the end of the previous page's last key."""
+        layout = self._layout.of_range(range_)
+        page = await self._read_page(layout, layout.vms + cursor.encode("latin-1") + b"\0", limit)
+        last = page.kvs[-1].key.removeprefix(layout.vms) if page.more else b""
+        return Page(layout.decode_entries(page.kvs), last.decode("latin-1"))
+
+    async def read_stage(self) -> Stage:
+        return (await self._read_format())[1].stage
+
+    async def older_controllers(self) -> Collection[str]:
+        [owners] = await self._read(self._layout.owners_request())
+        return older_owners(owners.kvs)
+
+    async def advance_stage(self, stage: Stage) -> Collection[str]:
+        """Raise the stage; `distjob_etcd.migration` explains how that locks out older releases."""
+        while True:
+            key, stored = await self._read_format()
+            if stored.stage >= stage:
+                return ()
+            if stored.stage < stage - 1:  # for example, a backup was restored between the steps
+                msg = f"etcd at {self.cluster.name}: the placements have not been moved yet"
+                raise StoreError(msg, "run `distjob migrate` again")
+            [owners] = await self._read(self._layout.owners_request())
+            if stage is Stage.MOVING and (older := older_owners(owners.kvs)):
+                return older
+            request = advance_request(self._layout, key, stored._replace(stage=stage), owners.kvs)
+            await self.cluster.request(TXN, request, change=True, idempotent=True)
 
     async def feeds(self) -> Collection[Subscription]:
         return (self._subscription,)
@@ -332,6 +377,28 @@ class EtcdStoreConnection:
         with self._wrong_store_cancels_rebase():
             _check_identity(self.cluster, self._identity, response)
         return [op.response_range for op in response.responses[1:]]
+
+    async def _read_page(self, layout: Layout, start: bytes, limit: int) -> rpc.RangeResponse:
+        """Read at most ``limit`` keys from ``start``, or fewer if the response is too large."""
+        while True:
+            limit = min(limit, self._page_size)
+            try:
+                return (await self._read(layout.page_request(start, limit)))[0]
+            except EtcdError as fault:
+                if not fault.failure.response_too_large or limit == 1:
+                    raise
+                # The user's channel limits the response size, so use smaller pages.
+                self._page_size = max(1, limit // 4)
+
+    async def _read_format(self) -> tuple[rpc.KeyValue, Format]:
+        """Return the key ``format`` and its content. A missing key is created again."""
+        while True:
+            [response] = await self._read(self._layout.format_request())
+            if response.kvs and (stored := Format.decode(response.kvs[0].value)):
+                self._layout.stage = stored.stage
+                return response.kvs[0], stored
+            # This raises if the layout is not supported.
+            await ensure_namespace(self.cluster, self._layout, self.cluster.deadline())
 
     async def _identify(self) -> None:
         with self._wrong_store_cancels_rebase():
@@ -473,7 +540,7 @@ async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) ->
         response = await cluster.request(
             TXN, request, change=True, idempotent=True, deadline=deadline
         )
-    if not response.responses[-1].response_range.kvs:  # sessions or records, but no format key
+    if not response.responses[-1].response_range.kvs:  # sessions or values, but no format key
         request = layout.create_format_request(await infer_format(cluster, layout))
         response = await cluster.request(TXN, request, change=True, idempotent=True)
     _load_format(cluster, layout, response)
@@ -503,6 +570,6 @@ def _load_format(cluster: Cluster, layout: Layout, response: rpc.TxnResponse) ->
             raise OldLayout(f"etcd at {cluster.name}")
         msg = (
             f"etcd at {cluster.name}: the namespace is stored in format {other}, but this version "
-            f"of distjob reads format {FORMAT}"
+            f"of distjob reads formats {min(FORMATS.values())} to {max(FORMATS.values())}"
         )
         raise StoreError(msg, "run the same version on every controller", permanent=True)

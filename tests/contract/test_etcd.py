@@ -62,6 +62,10 @@ class EtcdContract(StoreContract):
         return {**common, "backend": "etcd", "etcd": etcd}
 
     @pytest.fixture
+    def make_unmigrated(self, node: EtcdNode, fresh_namespace: str) -> Callable[[], object]:
+        return lambda: node.cli("put", f"distjob/{fresh_namespace}/format", "3 1700000000000000")
+
+    @pytest.fixture
     def entries(self, node: EtcdNode, fresh_namespace: str) -> Callable[[], int]:
         def entries() -> int:
             output = node.cli("get", "--prefix", "--keys-only", f"distjob/{fresh_namespace}/")
