@@ -5,7 +5,7 @@ They go through this module, so that they do not depend on a client's private at
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from distjob._base import merge_statuses
@@ -22,6 +22,7 @@ from distjob.sharded import ShardRouter
 
 if TYPE_CHECKING:
     from distjob.aio import AsyncClient
+    from distjob.drivers.blocking import Connection
 
 T = TypeVar("T")
 Overview: TypeAlias = tuple[Sequence[VMStatus], Sequence[status.ResourceStatus]]
@@ -31,6 +32,22 @@ def run_on_shard_of(client: Client, vm: str, operation: Callable[[ClientState], 
     """Run ``operation`` on the shard that stores ``vm``."""
     connection = client._router.route(check_vm(vm))
     return connection.runner.run(operation(connection.state))
+
+
+def run_with_vms_of_shard(
+    client: Client, vms: Collection[str], operation: Callable[[ClientState, list[str]], Op[T]]
+) -> list[T]:
+    """Run ``operation`` on every shard, with those of ``vms`` that the shard stores."""
+    router = client._router
+    return [
+        shard.runner.run(operation(shard.state, [vm for vm in vms if router.route(vm) is shard]))
+        for shard in router.open_all()
+    ]
+
+
+def connections(client: Client) -> Sequence[Connection]:
+    """Return the connection of every shard."""
+    return client._router.open_all()
 
 
 def run_on_each_shard(

@@ -33,7 +33,7 @@ from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PlaceStatus
 from distjob.limits.status import ResourceStatus, resource, resources
 from distjob.placement import protocol as placement_ops
-from distjob.placement.rules import Placement, check_powered_off
+from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import JobRequest
@@ -752,8 +752,11 @@ class Client(BaseClient):
         connection = self._router.route(vm)
         return connection.runner.run(placement_ops.read(connection.state, check_vm(vm)))
 
-    def placements(self) -> Sequence[Placement]:
+    def placements(self, *, host: str | None = None) -> Sequence[Placement]:
         """Read the placement of every VM that a host has claimed.
+
+        Args:
+            host: Return only the VMs that this host claims. The cost then follows their number.
 
         Returns:
             The placements, sorted by VM name. One that cannot be read is included, with the reason
@@ -762,8 +765,9 @@ class Client(BaseClient):
         Raises:
             DistjobError: Any error of `list`.
         """
+        host = None if host is None else check_host(host)
         return merge_placements(
-            connection.runner.run(placement_ops.scan(connection.state))
+            connection.runner.run(placement_ops.scan(connection.state, host))
             for connection in self._router.open_all()
         )
 

@@ -23,12 +23,7 @@ from distjob.errors import ConfigError
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.faults import corruption_error, translate_fault
 from distjob_sqlite.migration import migrating
-
-SCHEMA = 1
-"""The layout version, stored in the file.
-
-Increment it for any change to the tables after which old and new releases cannot share a file.
-"""
+from distjob_sqlite.ranges import LOCK_OUT, SCHEMA, SHARED_SCHEMA, TABLES
 
 # WITHOUT ROWID: each row is written to only one b-tree. VM names are BLOBs, because they may
 # contain NUL. The table "mail" holds each session's pending wake-ups (notices that a record has
@@ -58,6 +53,7 @@ _LAYOUT = (
         version INTEGER NOT NULL CHECK (typeof(version) = 'integer'),
         PRIMARY KEY (session, vm)) WITHOUT ROWID""",
     f"INSERT INTO meta VALUES (1, {SCHEMA}, 0)",  # noqa: S608  a constant
+    LOCK_OUT,
 )
 
 
@@ -118,14 +114,15 @@ class Database(SqliteFile):
         row = conn.execute("SELECT schema FROM meta").fetchone()
         if row is None:
             raise corruption_error(self.path, "the table meta is empty")
-        if row[0] != SCHEMA:
+        if row[0] not in (SHARED_SCHEMA, SCHEMA):
             detail = (
                 f"{self.path} has layout {row[0]}, this distjob uses layout {SCHEMA}; "
                 "all controllers of a host must run versions of distjob with the same layout"
             )
             raise StoreError(detail, permanent=True)
         with migrating(self.path, conn):
-            conn.execute(ForeignSessions.table)  # Files from earlier releases lack this table.
+            for table in (ForeignSessions.table, *TABLES):  # files of earlier releases lack them
+                conn.execute(table)
             self.check_identity(conn)
 
     def make_error(self, fault: FileFault, detail: str, *, unanswered: bool = False) -> Exception:

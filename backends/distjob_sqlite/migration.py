@@ -1,6 +1,6 @@
 """Migration of a file that distjob 0.1.0 created: lock that release out.
 
-The tables have not changed, and ``meta.schema`` must stay 1 because 0.2.0 requires it. But 0.1.0
+The tables have not changed, and ``meta.schema`` stays 1 because 0.2.0 requires that. But 0.1.0
 deletes all sessions of other boots whenever it opens or renews a session, and later releases delete
 only those whose TTL has passed. So the migration adds a session that never expires, and a trigger
 that refuses to delete it. From then on 0.1.0 cannot open or renew a session, even on a connection

@@ -17,7 +17,7 @@ from distjob.store import Guarantees
 from distjob_sqlite.paths import default_path
 
 FILE = Guarantees(
-    reach="host", wakes="poll", ends="timed", durable=True, versions_survive_loss=True
+    reach="host", wakes="poll", ends="timed", durable=True, versions_survive_loss=True, ranges=True
 )
 
 

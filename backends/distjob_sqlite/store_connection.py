@@ -23,6 +23,7 @@ import sqlite3
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
+from urllib.parse import quote, unquote_to_bytes
 
 from distjob._util import clock
 from distjob.backend.appending import appended
@@ -30,6 +31,7 @@ from distjob.backend.connection import Subscription
 from distjob.backend.runtime import Runtime
 from distjob.backend.settling import Settling
 from distjob.errors import RecordError
+from distjob.ranges import Page, RangeReply, Stage
 from distjob.store import (
     ABSENT,
     Committed,
@@ -41,7 +43,7 @@ from distjob.store import (
     Unreadable,
     Versioned,
 )
-from distjob_sqlite import notify
+from distjob_sqlite import notify, ranges
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
@@ -106,7 +108,7 @@ class SqliteStoreConnection:
     # Sessions
 
     async def open(self, ttl: float, owner: str) -> str:
-        session = secrets.token_hex(16)
+        session = secrets.token_hex(15) + ranges.SESSION_SUFFIX
 
         def insert() -> None:
             with self._transaction_with_purge() as (conn, now):
@@ -289,14 +291,67 @@ class SqliteStoreConnection:
             after,
             _PAGE_SIZE,
         ):
-            for name, version, value in page:
-                try:
-                    vm = decode_vm_name(self.database, name)
-                except RecordError as error:
-                    yield name.decode(errors="replace"), Unreadable(str(error))
-                else:
-                    yield vm, Versioned(version=version, value=value)
+            for row in page:
+                yield self._entry(*row)
             after = page[-1][0]
+
+    def _entry(self, name: bytes, version: int, value: bytes) -> Entry:
+        try:
+            return decode_vm_name(self.database, name), Versioned(version=version, value=value)
+        except RecordError as error:
+            return name.decode(errors="replace"), Unreadable(str(error))
+
+    # Ranges
+
+    async def read_range(self, range_: str, name: str) -> Versioned:
+        rows = await self._query(ranges.READ, range_, name.encode())
+        return Versioned(*rows[0]) if rows else Versioned(ABSENT, None)
+
+    async def commit_range(
+        self, range_: str, name: str, expected: int, value: bytes | None, author: str
+    ) -> RangeReply:
+        mark, key = self._settling.mark(author), (self._namespace, range_, name.encode())
+
+        def commit() -> RangeReply:
+            with self.database.transaction() as conn:
+                state = self._read_write_state(conn, b"", ABSENT, author, mark)  # no VM is named so
+                if not isinstance(state, _WriteState):
+                    return state
+                current = Stale(*conn.execute(ranges.READ, key).fetchone() or (ABSENT, None))
+                if current.version != expected:
+                    return current
+                if value is None:
+                    conn.execute(ranges.DELETE, key)
+                else:
+                    conn.execute(ranges.UPSERT, (*key, state.next_version, value))
+                conn.execute("UPDATE meta SET version = ?", (state.next_version,))
+            return Committed(version=state.next_version)
+
+        return await self._runtime.run_blocking(commit, lane=_VALUES_LANE)
+
+    async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
+        rows = await self._query(ranges.LIST, range_, unquote_to_bytes(cursor), limit)
+        following = quote(rows[-1][0]) if len(rows) == limit else ""
+        return Page([self._entry(*row) for row in rows], following)
+
+    async def read_stage(self) -> Stage:
+        if not (rows := await self._query(ranges.READ_STAGE)):
+            raise corruption_error(self.database.path, "the table meta is empty")
+        return Stage(rows[0][0])
+
+    async def older_controllers(self) -> Collection[str]:
+        def query() -> Collection[str]:
+            with self._transaction_with_purge() as (conn, _):
+                return ranges.older_controllers(conn)
+
+        return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
+
+    async def advance_stage(self, stage: Stage) -> Collection[str]:
+        def advance() -> Collection[str]:
+            with self._transaction_with_purge() as (conn, _):
+                return ranges.advance(conn, self._namespace, stage)
+
+        return await self._runtime.run_blocking(advance, lane=_VALUES_LANE)
 
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of a SELECT whose first parameter is the namespace."""

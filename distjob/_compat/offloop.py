@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from distjob._compat.backend import complete_store
 from distjob.errors import BackendUnavailable
+from distjob.ranges import Ranges
 from distjob.store import Entry, Event, Gone, Guarantees, Renewal, Reply, Settled, Store, Versioned
 
 T = TypeVar("T")
@@ -100,6 +102,13 @@ class OffLoop:
         while page := await self._run(self._values, lambda: _page(pages)):
             for entry in page:
                 yield entry
+
+    def __getattr__(self, name: str) -> Callable[..., asyncio.Future[Any]]:
+        """Forward the methods of `Ranges` that the store has."""
+        if name.startswith("_") or name not in vars(Ranges):
+            raise AttributeError(name)
+        method = getattr(self._store, name)
+        return lambda *args: self._run(self._values, partial(method, *args))
 
     async def close(self) -> None:
         if self._closed:

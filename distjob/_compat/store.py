@@ -209,6 +209,11 @@ class StoreAdapter(ForwardingStore):
     append = forwarded("append")
     settle = forwarded("settle")
 
+    @property
+    def read_stage(self) -> Any:  # type: ignore[override]
+        """The store's own method, so that a store without it is recognized."""
+        return self.wrapped.read_stage
+
     def interrupt(self) -> None:
         self._store.interrupt()
 

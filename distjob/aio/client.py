@@ -34,7 +34,7 @@ from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PlaceStatus
 from distjob.limits.status import ResourceStatus, resource, resources
 from distjob.placement import protocol as placement_ops
-from distjob.placement.rules import Placement, check_powered_off
+from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import JobRequest
@@ -408,10 +408,11 @@ class AsyncClient(BaseClient):
         return await connection.runner.run(placement_ops.read(connection.state, check_vm(vm)))
 
     @copy_doc(blocking.Client.placements)
-    async def placements(self) -> Sequence[Placement]:
+    async def placements(self, *, host: str | None = None) -> Sequence[Placement]:
         """Read the placement of every VM that a host has claimed."""
+        host = None if host is None else check_host(host)
         results = [
-            await connection.runner.run(placement_ops.scan(connection.state))
+            await connection.runner.run(placement_ops.scan(connection.state, host))
             for connection in await self._router.open_all()
         ]
         return merge_placements(results)

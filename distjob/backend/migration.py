@@ -8,6 +8,8 @@ together with a newer one.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from distjob.backend.connection import StoreError
@@ -42,10 +44,15 @@ def check_no_old_controllers(where: str, owners: tuple[str, ...]) -> None:
     """Raise a `StoreError` that names the ``owners`` of old sessions, if there are any."""
     if not owners:
         return
+    raise StoreError(
+        f"{where}: cannot migrate while distjob 0.1.0 is in use by {describe_owners(owners)}",
+        "stop these controllers and try again; the session of a killed one expires after its TTL",
+    )
+
+
+def describe_owners(owners: Collection[str]) -> str:
+    """Name the first few ``owners`` of sessions, for a message."""
     names = ", ".join(map(repr, sorted(owners)[:_MAX_NAMED]))
     if len(owners) > _MAX_NAMED:
         names += f" and {len(owners) - _MAX_NAMED} more"
-    raise StoreError(
-        f"{where}: cannot migrate while distjob 0.1.0 is in use by {names} (controller, host, pid)",
-        "stop these controllers and try again; the session of a killed one expires after its TTL",
-    )
+    return f"{names} (controller, host, pid)"

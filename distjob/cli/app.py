@@ -31,7 +31,7 @@ _COMMANDS = {
         ("guard", "guard", "Check fencing tokens at the resource."),
         ("config", "config", "Check the settings, or show which are used."),
         ("init", "init", "Create or restore the identity of a namespace."),
-        ("migrate", "migrate", "Convert a namespace of distjob 0.1.0."),
+        ("migrate", "migrate", "Convert a namespace of an earlier release."),
         ("doctor", "doctor", "Check the store for safety and latency problems."),
         ("bench", "bench", "Benchmark distjob on the store."),
         ("schema", "schema", "Print a JSON Schema."),

@@ -12,11 +12,13 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import cast
 
 import click
 
 from distjob._util import clock
-from distjob._util.keys import PLACEMENTS, RESOURCES
+from distjob._util.keys import HISTORIES, PLACEMENTS, RESOURCES
 from distjob.backend.findings import Finding
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (
@@ -32,6 +34,7 @@ from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, RecordError
 from distjob.limits.kind import RESOURCE
+from distjob.ranges import Ranges, Stage
 from distjob.rules.jobs import Job
 from distjob.rules.vm import VM
 from distjob.store import Guarantees, Store, Unreadable
@@ -96,6 +99,7 @@ def _run_checks(settings: Settings) -> Iterator[Finding]:
         yield _check_round_trip(store, settings)
         yield from backend.examine(store) if backend.examine else ()
         yield from _check_records(store)
+        yield from _check_stage(store)
         yield Finding("ok", describe_guarantees(store.guarantees))
     finally:
         store.close()
@@ -145,6 +149,27 @@ def _check_records(store: Store) -> Iterator[Finding]:
         yield Finding("danger", summary, advice)
     if len(errors) > _MAX_LISTED_RECORDS:
         yield Finding("danger", f"{len(errors) - _MAX_LISTED_RECORDS} more records cannot be read")
+
+
+def _check_stage(store: Store) -> Iterator[Finding]:
+    """Yield a finding if placements and histories are kept among the busy VMs."""
+    stage = cast("Ranges", store).read_stage() if store.guarantees.ranges else None
+    if stage is Stage.MOVING:
+        yield Finding("warning", "a migration is unfinished", "run 'distjob migrate' again")
+    elif stage is not Stage.RANGES:
+        count = 0
+        with suppress(RecordError):  # `_check_records` reports it
+            count = sum(
+                bool(PLACEMENTS.name_of(key) or HISTORIES.name_of(key)) for key, _ in store.scan()
+            )
+        if count:
+            yield Finding(
+                "warning",
+                f"every listing and name lookup reads all {count} placements and histories",
+                "this backend has no ranges; for a large fleet, use one that has"
+                if stage is None
+                else "upgrade all controllers and hooks to 0.4.0, then run 'distjob migrate'",
+            )
 
 
 def describe_guarantees(guarantees: Guarantees) -> str:

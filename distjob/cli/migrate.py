@@ -1,36 +1,97 @@
-"""``distjob migrate``: convert a namespace that distjob 0.1.0 wrote."""
+"""``distjob migrate``: convert a namespace that an earlier release wrote."""
 
 from __future__ import annotations
 
+import sys
+import uuid
+from contextlib import ExitStack, closing
+
 import click
 
+from distjob import _migration
+from distjob._util import clock
+from distjob.backend.identity import Identity
 from distjob.cli.options import Source, store_options
-from distjob.cli.output import exit_on_signals, mute_controller_warnings
-from distjob.config import load, open_backend
-from distjob.config.backends import records_to_migrate
+from distjob.cli.output import exit_on_signals, mute_controller_warnings, print_note
+from distjob.client import connect
+from distjob.config import Settings, identities_of, load, open_backend
+from distjob.config.backends import find, records_to_migrate
+from distjob.errors import ConfigError
+
+_PROGRESS_INTERVAL = 5.0
+"""Seconds between two lines of progress, if stderr is not a terminal."""
 
 
 @click.command()
 @store_options
 @click.option("--dry-run", is_flag=True, help="Report what would be migrated; change nothing.")
 def migrate(source: Source, dry_run: bool) -> None:
-    """Convert a namespace of distjob 0.1.0 to the current layout.
+    """Convert a namespace of an earlier release to the current layout.
 
-    Stop all controllers of 0.1.0 first; afterwards they are refused. Orphaned and detached jobs are
-    kept, and tokens keep increasing. If the migration is interrupted, run it again. Any client that
-    connects migrates in the same way, so this command is optional.
+    This moves placements and histories away from the busy VMs, so that listings and name lookups no
+    longer read them all. It also converts the records of 0.1.0.
 
-    Exit codes: 0 on success; 75 if a controller of 0.1.0 still has a session, or if the store is
-    unreachable; 78 if the settings are invalid.
+    First upgrade all controllers and the hooks of all hosts to 0.4.0: afterwards, older releases
+    are refused, and the migration cannot be undone. On SQLite, they are refused in all namespaces
+    of the file. Clients of 0.4.0 keep working meanwhile. If the migration is interrupted, run it
+    again.
+
+    Exit codes: 0 on success; 65 if the store cannot read a value; 75 if an older release still has
+    a session, or if the store is unreachable; 78 if the settings are invalid.
     """
     mute_controller_warnings()
     with exit_on_signals():
         settings = load(source)
         records = records_to_migrate(settings.backend, settings.section, settings.namespace)
-        if not dry_run:
-            open_backend(settings).close()
-    if records is None:
-        click.echo(f"namespace {settings.namespace}: nothing to migrate")
-    else:
-        action = "would migrate" if dry_run else "migrated"
-        click.echo(f"namespace {settings.namespace}: {action} the records of {records} VM(s)")
+        if dry_run:  # connecting would convert the records of 0.1.0, which has no placements
+            values = _pending_values(settings) if records is None else None
+        else:
+            with connect(settings) as client:
+                values = _migration.migrate(client, _Progress())
+    action = "would migrate" if dry_run else "migrated"
+    results = []
+    if records is not None:
+        results.append(f"{action} the records of {records} VM(s)")
+    if values is not None:
+        results.append(f"{action} {values} placements and histories")
+    for result in results or ["nothing to migrate"]:
+        click.echo(f"namespace {settings.namespace}: {result}")
+
+
+def _pending_values(settings: Settings) -> int | None:
+    if find(settings.backend).identifies and not _has_identity(settings):
+        return None  # no release that writes placements or histories has used the namespace
+    with ExitStack() as stack:
+        stores = [
+            stack.enter_context(closing(open_backend(settings, shard, identity)))
+            for shard, identity in enumerate(identities_of(settings))
+        ]
+        return _migration.pending_values(stores)
+
+
+def _has_identity(settings: Settings) -> bool:
+    """Return whether the namespace has an identity. Unlike a normal connect, this creates none."""
+    other = Identity(settings.namespace, settings.session.ttl, pinned=str(uuid.uuid4()))
+    try:
+        open_backend(settings, identity=other).close()
+    except ConfigError:
+        if other.refused is None:
+            raise
+    return bool(other.refused)
+
+
+class _Progress:
+    """Prints the progress on stderr: on a terminal in one line, and otherwise now and then."""
+
+    def __init__(self) -> None:
+        self._due = 0.0
+
+    def __call__(self, done: int, total: int) -> None:
+        if not total:
+            return
+        text = f"moved {done} of {total} placements and histories ({done * 100 // total} %)"
+        if sys.stderr.isatty():
+            click.echo(f"\r{text}", err=True, nl=done == total)
+        elif done == total or clock.monotonic() >= self._due:
+            self._due = clock.monotonic() + _PROGRESS_INTERVAL
+            print_note(text)

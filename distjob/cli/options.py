@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 import click
 from click.core import ParameterSource
@@ -28,6 +28,7 @@ Source: TypeAlias = str | Path | None
 """The source of the settings: a store URL, a settings file, or None for the defaults."""
 if TYPE_CHECKING:
     from distjob.config import Settings
+    from distjob.ranges import Ranges
 
     ParamType: TypeAlias = click.ParamType[Any]
 else:
@@ -301,11 +302,18 @@ def complete_resources(
     return _complete_stored(ctx, incomplete, RESOURCES.name_of)
 
 
+_COMPLETED_FROM_RANGE = 200
+
+
 def complete_histories(
     ctx: click.Context, _: click.Parameter, incomplete: str
 ) -> list[CompletionItem]:
-    """Complete the names of the VMs that are busy or have a history."""
-    return _complete_stored(ctx, incomplete, lambda key: _vm_of(key) or HISTORIES.name_of(key))
+    """Complete the names of the VMs that are busy, and of a limited number that have a history."""
+    from distjob.history.protocol import HISTORY
+
+    return _complete_stored(
+        ctx, incomplete, lambda key: _vm_of(key) or HISTORIES.name_of(key), HISTORY.range
+    )
 
 
 def _vm_of(key: str) -> str | None:
@@ -313,9 +321,9 @@ def _vm_of(key: str) -> str | None:
 
 
 def _complete_stored(
-    ctx: click.Context, incomplete: str, name_of: Callable[[str], str | None]
+    ctx: click.Context, incomplete: str, name_of: Callable[[str], str | None], range_: str = ""
 ) -> list[CompletionItem]:
-    """Complete the names that ``name_of`` finds in the store's keys.
+    """Complete the names that ``name_of`` finds in the store's keys, and one page of a range.
 
     Errors are suppressed because they would garble the shell's prompt.
     """
@@ -325,13 +333,18 @@ def _complete_stored(
     try:
         store = open_backend(load(ctx.params.get("source")))
         try:
-            names = sorted({name for key, _ in store.scan() if (name := name_of(key))})
+            names = {name for key, _ in store.scan() if (name := name_of(key))}
+            if range_ and store.guarantees.ranges:
+                page = cast("Ranges", store).list_range(range_, "", _COMPLETED_FROM_RANGE)
+                names.update(name for name, _ in page.entries)
         finally:
             store.close()
     except DistjobError:
         return []
     return [
-        CompletionItem(name) for name in names if name.startswith(incomplete) and name.isprintable()
+        CompletionItem(name)
+        for name in sorted(names)
+        if name.startswith(incomplete) and name.isprintable()
     ]
 
 

@@ -56,7 +56,7 @@ def ls(host: str | None, json_: bool, source: Source) -> None:
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
-        found = [one for one in client.placements() if host in (None, *one.hosts) or one.unreadable]
+        found = client.placements(host=host)
     _print(found, f"no guest is claimed{location_suffix(source, settings)}", json_=json_)
 
 

@@ -70,6 +70,7 @@ def client_state(
         max_queued=max_queued,
         pushed=guarantees.wakes == "push",  # the store sends notifications without being polled
         pauses=guarantees.pauses,  # the store suspends grants after it may have lost writes
+        has_ranges=guarantees.ranges,
         clock=clock,
         signal=new_event,
         has_hooks=has_hooks,

@@ -1,9 +1,9 @@
 """The stored form of a history, and the limits on what it keeps.
 
-A history is stored like a placement: under a reserved name, in the extension field of a job record
-without jobs. Versions of distjob that predate histories see an idle VM and leave it alone.
+A history is stored like a placement: in a range or under a reserved name, in the extension field of
+a job record without jobs. Versions that predate histories see an idle VM and leave it alone.
 
-Every scan of the store transfers these values, so they are compressed. They have one column for
+A fleet has a history for each of its VMs, so they are compressed. They have one column for
 each field of the entries, with times and tokens as differences, which saves another 40 %. The time
 of the oldest entry is not compressed, so that a sweep can skip a history cheaply. The limits are
 stored too, because a client that reads or sweeps may not have the setting.
@@ -245,8 +245,9 @@ def _unpack(vm: str, value: bytes) -> _Packed:
 
 def _unreadable(vm: str) -> RecordError:
     return RecordError(
-        f"VM {vm!r}: its history is corrupt or from a newer distjob. Upgrade, or delete the"
-        f" record whose name begins with {HISTORIES.key_of(vm).rstrip('.')!r}"
+        f"VM {vm!r}: its history is corrupt or from a newer distjob. Upgrade, or delete {vm!r} from"
+        " the store's range 'histories' (before distjob migrate: the record whose name begins with"
+        f" {HISTORIES.key_of(vm).rstrip('.')!r})"
     )
 
 

@@ -17,7 +17,7 @@ from functools import partial
 import msgspec
 
 from distjob._util.keys import HISTORIES
-from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, RecordError
+from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, ConfigError, RecordError
 from distjob.history import codec as history_codec
 from distjob.history.buffer import MAX_PENDING, HistoryBuffer
 from distjob.history.codec import ALL_VMS, Stamp, StoredHistory
@@ -35,8 +35,10 @@ from distjob.history.rules import (
     select,
 )
 from distjob.hooks import HistoryDropped, How
+from distjob.protocol import ranges
 from distjob.protocol.effects import (
     CloseSession,
+    ListRange,
     Op,
     Read,
     Remaining,
@@ -48,20 +50,24 @@ from distjob.protocol.effects import (
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.keepalive import create_session
 from distjob.protocol.retry import GRACE, SessionEnded, live_session, with_retries
-from distjob.protocol.rewrite import rewrite
+from distjob.protocol.rewrite import commit_value, read_value, rewrite
 from distjob.protocol.state import ClientState, Extension, HeldJob, Session
 from distjob.protocol.state.extension import Failure, Removal
 from distjob.protocol.status import PAGE, PAGE_PAUSE
+from distjob.ranges import Stage
 from distjob.rules import codec
 from distjob.rules.eviction import eviction_of
 from distjob.rules.jobs import Slot
-from distjob.rules.keys import Key, Kind
+from distjob.rules.keys import Key, RangeKey, RangeKind
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 from distjob.rules.vm import SWEEPER, VM
 from distjob.store import Entry, Versioned
 
-HISTORY = Kind(HISTORIES)
+HISTORY = RangeKind(HISTORIES, "histories")
+_CURSOR = RangeKey(ranges.META, "history-cursor")
+"""Where the next sweep continues to look for old entries, whichever client runs it."""
+HISTORIES_PER_SWEEP = 100
 
 WRITE_DELAY = 1.0
 """Seconds for which entries are collected before they are written."""
@@ -90,7 +96,13 @@ class HistoryExtension(Extension):
         return _report_removal(self.state, vm, jobs, outcome, reason)
 
     def swept(self, scanned: Scanned, _statuses: object) -> Op[None]:
-        return _remove_old_entries(self.state, scanned)
+        named = ((HISTORIES.name_of(key), stored) for key, stored in scanned)
+        yield from _remove_old_entries(
+            self.state, [(vm, one) for vm, one in named if vm is not None]
+        )
+        if self.state.has_ranges:
+            with suppress(RecordError, ConfigError, SessionEnded):  # the next sweep tries again
+                yield from _sweep_next_page(self.state)
 
 
 class Recorder(HistoryExtension):
@@ -256,12 +268,18 @@ def _write(state: ClientState, buffer: HistoryBuffer, session: Session, vm: str)
 
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     try:
-        yield from rewrite(session, Key(HISTORY, vm), edit)
-    except RecordError as error:  # a retry would fail too
+        yield from _rewrite(state, session, vm, edit)
+    except (RecordError, ConfigError) as error:  # a retry would fail too
         state.outbox.emit(HistoryDropped(why=str(error)))
     buffer.remove(vm, pending)
     if buffer.gap is gap:
         buffer.gap = None
+
+
+def _rewrite(
+    state: ClientState, session: Session, vm: str, edit: Callable[[Versioned], bytes | None]
+) -> Op[bool]:
+    return ranges.change(state, session, Key(HISTORY, vm), lambda at: rewrite(session, at, edit))
 
 
 def _report_removal(
@@ -285,21 +303,33 @@ def _report_removal(
         return history_codec.extend(vm, stored.value, new, _now(state), state.max_record_size)
 
     state.set_deadline(state.clock.monotonic() + GRACE)
-    with suppress(RecordError, *_STORE_ERRORS):
-        yield from rewrite(session, Key(HISTORY, vm), edit)
+    with suppress(RecordError, ConfigError, *_STORE_ERRORS):
+        yield from _rewrite(state, session, vm, edit)
 
 
-def _remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None]:
-    """Remove the entries that are too old from the histories in the result of a scan.
+def _sweep_next_page(state: ClientState) -> Op[None]:
+    """Remove the old entries from one page of the range, and store where the next sweep goes on."""
+    deadline = state.clock.monotonic() + GRACE
+    state.set_deadline(deadline + GRACE)
+    session = yield from live_session(state, deadline)
+    if (yield from ranges.current_stage(state, session)) is Stage.RESERVED_NAMES:
+        return
+    stored = yield from read_value(_CURSOR)
+    cursor = (stored.value or b"").decode(errors="replace")
+    page = yield from perform(ListRange(HISTORY.range, cursor, HISTORIES_PER_SWEEP))
+    if page.cursor != cursor:
+        yield from commit_value(session, _CURSOR, stored.version, page.cursor.encode() or None)
+    common = yield from read_value(ranges.in_range(Key(HISTORY, ALL_VMS)))
+    yield from _remove_old_entries(state, [*page.entries, (ALL_VMS, common)])
+
+
+def _remove_old_entries(state: ClientState, found: Sequence[Entry]) -> Op[None]:
+    """Remove the entries that are too old from the histories ``found``, each with its VM's name.
 
     Raises `BackendUnavailable` or `ClientClosed`.
     """
     histories = {
-        Key(HISTORY, vm): stored.value
-        for key, stored in scanned
-        if (vm := HISTORIES.name_of(key)) is not None
-        and isinstance(stored, Versioned)
-        and stored.value
+        vm: stored.value for vm, stored in found if isinstance(stored, Versioned) and stored.value
     }
     confirmed = history_codec.confirm_by_others(_now(state), histories.values()).confirmed
 
@@ -307,7 +337,7 @@ def _remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None
         now = _now(state).confirm(confirmed)
         return value and history_codec.expire(value, now, state.max_record_size)
 
-    for index, (key, value) in enumerate(histories.items()):
+    for index, (vm, value) in enumerate(histories.items()):
         if index % PAGE == PAGE - 1:
             yield from perform(Wait(PAGE_PAUSE))
         with suppress(RecordError, SessionEnded):  # the next sweep tries again
@@ -315,7 +345,7 @@ def _remove_old_entries(state: ClientState, scanned: Sequence[Entry]) -> Op[None
                 deadline = state.clock.monotonic() + GRACE
                 state.set_deadline(deadline + GRACE)
                 session = yield from live_session(state, deadline)
-                yield from rewrite(session, key, lambda stored: expire(stored.value))
+                yield from _rewrite(state, session, vm, lambda stored: expire(stored.value))
 
 
 def _now(state: ClientState) -> Stamp:
@@ -339,8 +369,8 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
         present = yield from _present_entries(vm)
         unwritten = buffer.entries(vm) if buffer else []
         gaps: list[HistoryGap] = [buffer.gap] if buffer and buffer.gap else []
-        stored = yield from _read_stored(vm)
-        common = yield from _read_stored(ALL_VMS)
+        stored = yield from _read_stored(state, vm)
+        common = yield from _read_stored(state, ALL_VMS)
         wall = state.clock.wall()
         if stored is None and buffer is not None:
             stored = StoredHistory(buffer.settings.keep, buffer.settings.max_age)
@@ -363,8 +393,8 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
     return (yield from with_retries(state, attempt))
 
 
-def _read_stored(vm: str) -> Op[StoredHistory | None]:
-    value = (yield from perform(Read(Key(HISTORY, vm)))).value
+def _read_stored(state: ClientState, vm: str) -> Op[StoredHistory | None]:
+    value = (yield from ranges.read(state, Key(HISTORY, vm))).value
     return None if value is None else history_codec.decode(vm, value)
 
 

@@ -12,6 +12,7 @@ repairs them after the hook could not, and runs concurrently with it. Two rules 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import libvirt
@@ -19,7 +20,7 @@ import libvirt
 from distjob.placement.host import Host
 from distjob.placement.rules import Placement
 
-MAX_ROUNDS = 4
+MAX_ROUNDS = 5
 """On a host whose guests start and stop all the time, the next sync does the remaining work."""
 _MIGRATIONS = (
     libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_IN,
@@ -62,21 +63,30 @@ def sync(host: Host, conn: libvirt.virConnect) -> SyncReport:
         DistjobError: The store is unreachable. It is safe to call this again.
     """
     report = SyncReport()
+    active: Mapping[str, libvirt.virDomain] = {}
     for _ in range(MAX_ROUNDS):
-        if _run_round(host, conn, report):
+        placements = host.placements(also=active)
+        domains = conn.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
+        active = {domain.UUIDString(): domain for domain in domains}
+        if _run_round(host, placements, active, report):
             break
+    host.repair_index(placements.values())
     return report
 
 
-def _run_round(host: Host, conn: libvirt.virConnect, report: SyncReport) -> bool:
-    """Compare the placements with libvirt once. Return whether they agreed."""
-    placements = {placement.vm: placement for placement in host.client.placements()}
-    domains = conn.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
-    active = {domain.UUIDString(): domain for domain in domains}
+def _run_round(
+    host: Host,
+    placements: Mapping[str, Placement],
+    active: Mapping[str, libvirt.virDomain],
+    report: SyncReport,
+) -> bool:
+    """Compare the placements with libvirt's active domains. Return whether they agreed."""
     agreed = True
     report.duplicated, report.unreadable = [], []
     for vm, domain in active.items():
-        seen = placements.get(vm) or Placement(vm=vm)
+        if (seen := placements.get(vm)) is None:  # not claimed; the next round reads its placement
+            agreed = False
+            continue
         own = seen.claim_of(host.name)
         if seen.unreadable:
             report.unreadable.append(seen)

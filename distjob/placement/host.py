@@ -6,10 +6,11 @@ that, so these operations are not methods of the client.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import UTC, datetime
 from shlex import quote
 
-from distjob._internal import run_on_shard_of
+from distjob._internal import run_on_shard_of, run_with_vms_of_shard
 from distjob._util import clock
 from distjob.client import Client
 from distjob.errors import WrongHost
@@ -61,11 +62,29 @@ class Host:
         """Release the VM unless its placement has changed since ``seen``. Return whether it did."""
         return self._update_if_unchanged(seen, rules.release(seen, self.name))
 
+    def placements(self, also: Collection[str]) -> dict[str, Placement]:
+        """Return the placements with a claim of this host, and those of the VMs in ``also``."""
+        found = {one.vm: one for one in self.client.placements(host=self.name)}
+        for shard in run_with_vms_of_shard(self.client, set(also) - set(found), ops.read_many):
+            found |= {one.vm: one for one in shard}
+        return found
+
+    def repair_index(self, placements: Collection[Placement]) -> None:
+        """Make the indexes agree with this host's claims in a result of `placements`."""
+        claimed = {one.vm: one for one in placements if self.name in one.hosts}
+        run_with_vms_of_shard(
+            self.client,
+            claimed,
+            lambda state, vms: ops.repair_index(state, self.name, [claimed[vm] for vm in vms]),
+        )
+
     def _update_if_unchanged(self, seen: Placement, new: Placement | None) -> bool:
         return self._update(seen.vm, lambda old: new if old == seen else None).written
 
     def _update(self, vm: str, edit: ops.Edit) -> ops.Change:
-        return run_on_shard_of(self.client, vm, lambda state: ops.update(state, vm, edit))
+        return run_on_shard_of(
+            self.client, vm, lambda state: ops.update(state, vm, self.name, edit)
+        )
 
 
 def format_time(seconds: float) -> str:

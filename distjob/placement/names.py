@@ -1,6 +1,7 @@
 """Find the VMs that have a given libvirt name, in their placement or in the label of a job.
 
-A *placement* lists the hosts on which a VM runs. It is stored under a key of its own.
+A running guest is found through the index of names, if the namespace has one. Any other name needs
+a scan.
 """
 
 from __future__ import annotations
@@ -12,10 +13,14 @@ import msgspec
 
 from distjob._util.keys import is_reserved
 from distjob.errors import RecordError
-from distjob.placement import rules as placement
-from distjob.protocol.effects import Op, Scan, Scanned, perform
+from distjob.placement import index
+from distjob.placement.protocol import read_many
+from distjob.placement.rules import PLACEMENT, decode, vm_of
+from distjob.protocol import ranges
+from distjob.protocol.effects import ListRange, Op, Scan, Scanned, perform
 from distjob.protocol.retry import with_retries
 from distjob.protocol.state import ClientState
+from distjob.ranges import Stage
 from distjob.rules import codec
 from distjob.rules.labels import decode_labels
 from distjob.store import Versioned
@@ -24,8 +29,10 @@ from distjob.store import Versioned
 class Named(NamedTuple):
     """The result of `find_named`."""
 
-    vms: set[str]
-    """The VMs that have the name."""
+    placed: set[str]
+    """The VMs whose placement has the name."""
+    labelled: set[str]
+    """The VMs with a job that has the name in a label. Incomplete unless `placed` is empty."""
     has_placements: bool
     """Whether the store has the placement of any VM."""
 
@@ -37,27 +44,51 @@ def find_named(state: ClientState, name: str) -> Op[Named]:
         BackendUnavailable: The store is unreachable.
     """
 
-    def scan() -> Op[Scanned]:
+    def attempt() -> Op[Named]:
         state.check_open()
-        return (yield from perform(Scan()))
+        stage = yield from ranges.current_stage(state, state.session)
+        hints: set[str] = set()
+        if stage < Stage.RANGES:
+            named = _search(name, (yield from perform(Scan())))
+            if (yield from ranges.current_stage(state, state.session)) is Stage.RESERVED_NAMES:
+                return named
+            hints = named.placed
+        # A placement that has left its reserved name is in the index.
+        candidates = yield from read_many(state, {*hints, *(yield from index.vms_named(name))})
+        if placed := {one.vm for one in candidates if one.name == name}:
+            return Named(placed, set(), has_placements=True)
+        if stage is Stage.RANGES:
+            named = _search(name, (yield from perform(Scan())))
+        return Named(set(), named.labelled, named.has_placements or (yield from _any_in_range()))
 
-    found: set[str] = set()
-    has_placements = False
+    return with_retries(state, attempt)
+
+
+def _any_in_range() -> Op[bool]:
+    """Return whether the range of placements has a value."""
+    page = yield from perform(ListRange(PLACEMENT.range, "", 1))
+    while page.cursor and not page.entries:
+        page = yield from perform(ListRange(PLACEMENT.range, page.cursor, 1))
+    return bool(page.entries)
+
+
+def _search(name: str, scanned: Scanned) -> Named:
+    """Search the result of a scan."""
+    placed, labelled, has_placements = set(), set(), False
     as_json = msgspec.json.encode(name)  # only the few values that contain the name are decoded
-    for key, stored in (yield from with_retries(state, scan)):
-        has_placements = has_placements or placement.vm_of(key) is not None
+    for key, stored in scanned:
+        vm = vm_of(key)
+        has_placements = has_placements or vm is not None
         if isinstance(stored, Versioned) and as_json in (stored.value or b""):
             with suppress(RecordError):
-                if name in _names_in(key, stored):
-                    found.add(placement.vm_of(key) or key)
-    return Named(found, has_placements)
+                if vm and decode(vm, stored.version, stored.value).name == name:
+                    placed.add(vm)
+                elif not is_reserved(key) and name in _labelled_names(key, stored):
+                    labelled.add(key)
+    return Named(placed, labelled, has_placements)
 
 
-def _names_in(key: str, stored: Versioned) -> set[str | None]:
-    if vm := placement.vm_of(key):  # the key is that of a placement, not of a job record
-        return {placement.decode(vm, stored.version, stored.value).name}
-    if is_reserved(key):
-        return set()
-    record = codec.decode(key, stored.version, stored.value)
+def _labelled_names(vm: str, stored: Versioned) -> set[str | None]:
+    record = codec.decode(vm, stored.version, stored.value)
     tickets = (*(holder.ticket for _, holder in record.holders()), *record.queue)
     return {decode_labels(ticket.more).get("name") for ticket in tickets}

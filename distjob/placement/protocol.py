@@ -11,27 +11,29 @@ Every change is safe to repeat.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
 import msgspec
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
-from distjob.placement import rules
-from distjob.placement.rules import Placement
-from distjob.protocol.effects import Commit, Op, Read, Scan, perform
+from distjob.placement import index, rules
+from distjob.placement.rules import PLACEMENT, Placement
+from distjob.protocol import ranges
+from distjob.protocol.effects import Op
 from distjob.protocol.retry import (
-    ENDED_BY_STORE,
-    GRACE,
+    STORE_ERRORS,
     SessionEnded,
-    live_session,
-    lose_session,
     with_retries,
+    with_session,
 )
-from distjob.protocol.rewrite import rewrite
+from distjob.protocol.rewrite import commit_value, replicated, rewrite
 from distjob.protocol.state import ClientState, Session
-from distjob.store import Marked, Reply, Unreadable, Versioned
+from distjob.ranges import Stage
+from distjob.rules.keys import Location, RangeKey
+from distjob.store import ABSENT, Unreadable, Versioned
 
 Edit: TypeAlias = Callable[[Placement], Placement | None]
 """Maps a placement to the next one, or to None if nothing is to be written."""
@@ -44,8 +46,8 @@ class Change(msgspec.Struct, frozen=True):
     """The placement on which the edit ran last."""
     written: bool
     """Whether the result of that run was committed."""
-    unanswered: bool
-    """Whether the commit of an earlier run got no reply, so that it may have been applied."""
+    maybe_written: bool
+    """Whether the result of any run may have been committed."""
 
 
 def read(state: ClientState, vm: str) -> Op[Placement]:
@@ -56,34 +58,54 @@ def read(state: ClientState, vm: str) -> Op[Placement]:
 
     def attempt() -> Op[Versioned]:
         state.check_open()
-        return (yield from perform(Read(key)))
+        return (yield from ranges.read(state, key))
 
     stored = yield from with_retries(state, attempt)
     return rules.decode(vm, stored.version, stored.value)
 
 
-def scan(state: ClientState) -> Op[list[Placement]]:
-    """Return all placements, including unreadable ones. Raises `BackendUnavailable`."""
+def scan(state: ClientState, host: str | None = None) -> Op[list[Placement]]:
+    """Return all placements, or those in which ``host`` has a claim.
 
-    def attempt() -> Op[list[Placement]]:
+    Unreadable ones are included if they may have such a claim. Raises `BackendUnavailable`.
+    """
+
+    def attempt() -> Op[Collection[Placement]]:
         state.check_open()
-        entries = yield from perform(Scan())
-        return [_decode_entry(vm, stored) for key, stored in entries if (vm := rules.vm_of(key))]
+        if host is None or (yield from ranges.current_stage(state, state.session)) < Stage.RANGES:
+            return (yield from ranges.read_all(state, PLACEMENT, _decode_entry)).values()
+        return (yield from read_many(state, (yield from index.vms_of_host(host))))
 
-    return (yield from with_retries(state, attempt))
+    found = yield from with_retries(state, attempt)
+    return [one for one in found if host in (None, *one.hosts) or one.unreadable]
+
+
+def read_many(state: ClientState, vms: Collection[str]) -> Op[list[Placement]]:
+    """Return the placements of ``vms``, including unreadable ones. Raises `BackendUnavailable`."""
+    found = []
+    for vm in vms:
+        try:
+            found.append((yield from read(state, vm)))
+        except RecordError:
+            found.append(_unreadable(vm))
+    return found
 
 
 def _decode_entry(vm: str, stored: Versioned | Unreadable) -> Placement:
-    if isinstance(stored, Unreadable):
-        return Placement(vm=vm, unreadable=str(rules.unreadable(vm)))
-    try:
-        return rules.decode(vm, stored.version, stored.value)
-    except RecordError as error:
-        return Placement(vm=vm, unreadable=str(error))
+    if isinstance(stored, Versioned):
+        with suppress(RecordError):
+            return rules.decode(vm, stored.version, stored.value)
+    return _unreadable(vm)
 
 
-def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
+def _unreadable(vm: str) -> Placement:
+    return Placement(vm=vm, unreadable=str(rules.unreadable(vm)))
+
+
+def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
     """Apply ``edit`` to the placement of ``vm`` atomically. It runs again after each conflict.
+
+    The only claim that ``edit`` may add or remove is that of ``host``.
 
     Raises:
         BackendUnavailable: The store is unreachable. Nothing was changed.
@@ -91,53 +113,76 @@ def update(state: ClientState, vm: str, edit: Edit) -> Op[Change]:
         OutcomeUnknown: The change may have been applied.
         RecordError: The record is unreadable.
     """
-    key, unanswered, before = rules.key_of(vm), False, Placement(vm=vm)
+    key, maybe_written = rules.key_of(vm), False
+    before = after = Placement(vm=vm)
 
     def edit_value(stored: Versioned) -> bytes | None:
-        nonlocal before
-        before = rules.decode(vm, stored.version, stored.value)
-        new = edit(before)
-        return stored.value if new is None else _encode(state, new)
+        nonlocal before, after
+        before = after = rules.decode(vm, stored.version, stored.value)
+        if (new := edit(before)) is None:
+            return stored.value
+        after, value = new, rules.encode(new)
+        return value and replicated(state, value)
 
-    def send(session: Session, commit: Commit) -> Op[Reply]:
-        nonlocal unanswered
+    def send(session: Session, at: Location, expected: int, value: bytes | None) -> Op[int | None]:
+        nonlocal maybe_written
+        if isinstance(at, RangeKey) and host in after.hosts:
+            expected = yield from index.prepare_claim(state, session, after, host, expected)
+            if expected == ABSENT:
+                return None
         try:
-            return (yield from perform(commit))
+            version = yield from commit_value(session, at, expected, value)
         except BaseException as error:  # includes a cancellation while the request is in flight
-            session.mark_in_doubt(key)
-            unanswered |= isinstance(error, BackendUnavailable) and error.unanswered
+            session.mark_in_doubt(at)
+            maybe_written |= isinstance(error, BackendUnavailable) and error.unanswered
             raise
+        maybe_written |= bool(version)
+        return version
 
-    def attempt() -> Op[Change]:
-        while True:
-            # If the session has ended, wait up to GRACE seconds for a new one.
-            session = yield from live_session(state, state.clock.monotonic() + GRACE)
-            try:
-                written = yield from rewrite(session, key, edit_value, partial(send, session))
-                return Change(before, written=written, unanswered=unanswered)
-            except SessionEnded:
-                yield from lose_session(state, session, ENDED_BY_STORE)
+    def write(session: Session, at: Location) -> Op[Change]:
+        written = yield from rewrite(session, at, edit_value, partial(send, session, at))
+        if isinstance(at, RangeKey) and host not in after.hosts and maybe_written:
+            with suppress(SessionEnded, *STORE_ERRORS):  # `repair_index` removes what is left
+                yield from index.prune(state, session, vm, host)
+        return Change(before, written=written, maybe_written=maybe_written)
+
+    def attempt(session: Session) -> Op[Change]:
+        before_copy = partial(index_moved, state, session, vm)
+        return ranges.change(state, session, key, partial(write, session), before_copy)
 
     try:
-        return (yield from with_retries(state, attempt))
+        return (yield from with_session(state, attempt))
     except (BackendUnavailable, ClientClosed) as error:
-        if unanswered:
+        if maybe_written:
             raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
         raise
 
 
-def _encode(state: ClientState, placement: Placement) -> bytes | None:
-    """Return the value to commit, or None to delete the record of a VM without claims.
+def index_moved(state: ClientState, session: Session, vm: str, value: bytes) -> Op[None]:
+    """Write the index entries for the placement ``value``, which is about to be moved."""
+    placement = _decode_entry(vm, Versioned(ABSENT, value))
+    for host in placement.hosts:
+        yield from index.add(state, session, placement, host)
 
-    A store that can lose writes in a failover (``state.pauses``) recovers by granting no jobs until
-    the lost leases have expired. A claim never expires, so the replicas must confirm the value.
+
+def repair_index(state: ClientState, host: str, claimed: Collection[Placement]) -> Op[None]:
+    """Add the missing index entries for the ``claimed`` placements of ``host``, and prune others.
+
+    ``claimed`` may be out of date. Raises `BackendUnavailable` or `ClientClosed`.
     """
-    value = rules.encode(placement)
-    if value is None or not state.pauses:
-        return value
-    marked = Marked(value)
-    marked.replicated = True
-    return marked
+
+    def attempt(session: Session) -> Op[None]:
+        if (yield from ranges.current_stage(state, session)) < Stage.RANGES:
+            return
+        indexed = set((yield from index.vms_of_host(host)))
+        for one in claimed:
+            if one.vm not in indexed or one.vm not in (yield from index.vms_named(one.name)):
+                yield from index.add(state, session, one, host)
+        for vm in indexed.difference(one.vm for one in claimed):
+            with suppress(RecordError):
+                yield from index.prune(state, session, vm, host)
+
+    return with_session(state, attempt)
 
 
 def release(state: ClientState, vm: str, host: str) -> Op[bool]:
@@ -145,8 +190,8 @@ def release(state: ClientState, vm: str, host: str) -> Op[bool]:
 
     The result is also True if a commit got no reply and the retry found the claim gone.
     """
-    change = yield from update(state, vm, lambda old: rules.release(old, host))
-    return change.written or change.unanswered
+    change = yield from update(state, vm, host, lambda old: rules.release(old, host))
+    return change.maybe_written
 
 
 def release_all(state: ClientState, host: str) -> Op[list[Placement]]:
@@ -156,7 +201,7 @@ def release_all(state: ClientState, host: str) -> Op[list[Placement]]:
     error stay removed.
     """
     released = []
-    for placement in (yield from scan(state)):
+    for placement in (yield from scan(state, host)):
         if host in placement.hosts and (yield from release(state, placement.vm, host)):
             released.append(placement)  # noqa: PERF401  a comprehension cannot yield
     return released

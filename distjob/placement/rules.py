@@ -4,10 +4,10 @@ Each such host has a *claim*. A host claims the VM before it starts the process,
 claim after the process has ended. A claim outlives the client's session with the store and never
 expires, because a host that does not answer may still run the guest.
 
-A placement is stored apart from the VM's jobs, under a *reserved name*: a store key that is too
-long to be a user's VM name. Its value is a job record without jobs that has the placement in its
-extension field, ``more``. Versions of distjob that predate placements therefore see an idle VM,
-which they neither list nor change.
+A placement is stored in the range ``placements``. A namespace without ranges has it under a
+*reserved name*: a store key that is too long to be a user's VM name. Its value is a job record
+without jobs that has the placement in its extension field, ``more``. Versions of distjob that
+predate placements therefore see an idle VM, which they neither list nor change.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from distjob._util.keys import PLACEMENTS
 from distjob._validation import check_label
 from distjob.errors import BadRequest, RecordError
 from distjob.rules import codec
-from distjob.rules.keys import Key, Kind
+from distjob.rules.keys import Key, RangeKind
 from distjob.store import ABSENT
 
-PLACEMENT = Kind(PLACEMENTS)
+PLACEMENT = RangeKind(PLACEMENTS, "placements")
 MAX_VM_BYTES = PLACEMENTS.max_prefixed_bytes
 """The longest name of a VM that can be claimed."""
 
@@ -148,7 +148,7 @@ class _Extension(msgspec.Struct, frozen=True):
     placement: _Stored
 
 
-def key_of(vm: str) -> Key[Kind]:
+def key_of(vm: str) -> Key[RangeKind]:
     """Return the key under which the placement of ``vm`` is stored.
 
     Raises:
@@ -196,6 +196,6 @@ def unreadable(vm: str) -> RecordError:
     """Return the error for a placement that cannot be decoded."""
     return RecordError(
         f"VM {vm!r}: its placement record is corrupt or from a newer distjob. Upgrade, or delete"
-        f" the record whose name begins with {PLACEMENTS.prefix + vm!r} and run"
-        " distjob libvirt sync"
+        f" {vm!r} from the store's range {PLACEMENT.range!r} (before distjob migrate: the record"
+        f" whose name begins with {PLACEMENTS.prefix + vm!r}) and run distjob libvirt sync"
     )

@@ -157,12 +157,15 @@ class _Search:
         return guests[0] if guests else None
 
     def _ask_store(self, client: Client) -> None:
+        labelled: set[str] = set()
         for named in run_on_each_shard(client, lambda state: find_named(state, self.name)):
             if isinstance(named, BackendUnavailable):
                 self._fail("search all shards", named)
             else:
-                self.found |= named.vms
+                self.found |= named.placed
+                labelled |= named.labelled
                 self.has_placements |= named.has_placements
+        self.found = self.found or labelled
 
     def _ask_libvirt(self) -> None:
         """Ask libvirt only if the user has chosen a daemon; a default connection may start one."""

@@ -11,11 +11,13 @@ these effects are metric labels and must not change.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar, cast
 
 import msgspec
 
-from distjob.rules.keys import Key, Kind
+from distjob.errors import ConfigError
+from distjob.ranges import AsyncRanges, Page, RangeReply, Ranges, Stage
+from distjob.rules.keys import Key, Kind, RangeKey
 from distjob.store import AsyncStore, Entry, Event, Gone, Renewal, Reply, Settled, Store, Versioned
 
 T = TypeVar("T")
@@ -169,6 +171,50 @@ class Scan(Effect[Scanned], frozen=True):
 
     def perform(self, io: DriverIO) -> Scanned | Awaitable[Scanned]:
         return io.scan()
+
+
+def _ranges(io: DriverIO) -> Ranges | AsyncRanges:
+    # To fall back to reserved names here would hide the claims that other clients have made.
+    if not hasattr(io.store, "read_stage"):
+        raise ConfigError(
+            f"{type(io.store).__name__} has the guarantee 'ranges', but not its methods. A wrapper"
+            " of a store must forward those of distjob.ranges.Ranges"
+        )
+    return cast("Ranges | AsyncRanges", io.store)
+
+
+class ReadStage(Effect[Stage], frozen=True):
+    def perform(self, io: DriverIO) -> Stage | Awaitable[Stage]:
+        return _ranges(io).read_stage()
+
+
+class ReadRange(Effect[Versioned], frozen=True):
+    key: RangeKey
+
+    def perform(self, io: DriverIO) -> Versioned | Awaitable[Versioned]:
+        return _ranges(io).read_range(self.key.range, self.key.name)
+
+
+class CommitRange(Effect[RangeReply], frozen=True):
+    """Like `Commit`, for a value in a range."""
+
+    key: RangeKey
+    expected: int
+    value: bytes | None
+    author: str
+
+    def perform(self, io: DriverIO) -> RangeReply | Awaitable[RangeReply]:
+        key = self.key
+        return _ranges(io).commit_range(key.range, key.name, self.expected, self.value, self.author)
+
+
+class ListRange(Effect[Page], frozen=True):
+    range: str
+    cursor: str
+    limit: int
+
+    def perform(self, io: DriverIO) -> Page | Awaitable[Page]:
+        return _ranges(io).list_range(self.range, self.cursor, self.limit)
 
 
 class Interrupt(Effect[None], frozen=True):

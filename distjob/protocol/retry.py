@@ -47,6 +47,20 @@ def with_retries(state: ClientState, operation: Callable[[], Op[R]]) -> Op[R]:
         yield from perform(Wait(backoff(failures)))
 
 
+def with_session(state: ClientState, operation: Callable[[Session], Op[R]]) -> Op[R]:
+    """Like `with_retries`, and also repeat the operation with a new session if its own ends."""
+
+    def attempt() -> Op[R]:
+        while True:
+            session = yield from live_session(state, state.clock.monotonic() + GRACE)
+            try:
+                return (yield from operation(session))
+            except SessionEnded:
+                yield from lose_session(state, session, ENDED_BY_STORE)
+
+    return with_retries(state, attempt)
+
+
 def backoff(failures: int) -> float:
     """Return the seconds to sleep after this many consecutive failures."""
     return min(0.02 * 2 ** min(failures, 5), 0.5)

@@ -1,24 +1,71 @@
 """The compare-and-set loop for values that have no queue.
 
 Unlike the loop in update.py, it caches nothing and wakes no session.
+
+An empty value in a range is a *reservation*. It means the same as no value, but has a version. A
+commit that expects this version fails if the value was created and deleted in between, which a
+commit that expects `ABSENT` would not notice.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from distjob.protocol.effects import Commit, Op, Read, perform
+from distjob.protocol.effects import Commit, CommitRange, Op, Read, ReadRange, perform
 from distjob.protocol.retry import SessionEnded, settle
-from distjob.protocol.state import Session
-from distjob.rules.keys import Key, Kind
-from distjob.store import Committed, Gone, Reply, Versioned
+from distjob.protocol.state import ClientState, Session
+from distjob.rules.keys import Location, RangeKey
+from distjob.store import Committed, Gone, Marked, Versioned
+
+RESERVATION = b""
+
+
+def read_value(key: Location) -> Op[Versioned]:
+    """Return the value of ``key``. For a reservation it is None, with the reservation's version."""
+    if not isinstance(key, RangeKey):
+        return (yield from perform(Read(key)))
+    stored = yield from perform(ReadRange(key))
+    return Versioned(stored.version, stored.value or None)
+
+
+def commit_value(
+    session: Session, key: Location, expected: int, value: bytes | None
+) -> Op[int | None]:
+    """Compare and set. Return the new version, or None if nothing was changed.
+
+    Raises:
+        SessionEnded: ``session`` has ended. Nothing was changed.
+        BackendUnavailable: The store is unreachable, or did not answer.
+    """
+    reply = yield (
+        CommitRange(key, expected, value, session.id)
+        if isinstance(key, RangeKey)
+        else Commit(key, expected, value, session.id, frozenset())
+    )
+    if isinstance(reply, Gone):
+        raise SessionEnded
+    return reply.version if isinstance(reply, Committed) else None
+
+
+def replicated(state: ClientState, value: bytes) -> bytes:
+    """Mark ``value`` so that its commit survives a failover.
+
+    A store that can lose writes (``state.pauses``) recovers by granting no jobs until the lost
+    leases have expired. That does not cover a value that never expires.
+    """
+    if not state.pauses:
+        return value
+    marked = Marked(value)
+    marked.replicated = True
+    return marked
 
 
 def rewrite(
     session: Session,
-    key: Key[Kind],
+    key: Location,
     edit: Callable[[Versioned], bytes | None],
-    send: Callable[[Commit], Op[Reply]] = perform,
+    send: Callable[[int, bytes | None], Op[int | None]] | None = None,
 ) -> Op[bool]:
     """Replace the value of ``key`` with the result of ``edit``, which runs again after a conflict.
 
@@ -27,23 +74,17 @@ def rewrite(
         key: The value to replace.
         edit: Returns the new value, None to delete the record, or the stored value itself (the same
             object) to write nothing.
-        send: Sends a commit and returns the reply.
+        send: Replaces `commit_value`, and takes its last two arguments.
 
     Returns:
-        Whether a value was committed.
-
-    Raises:
-        SessionEnded: ``session`` has ended. Nothing was changed.
-        BackendUnavailable: The store is unreachable, or did not answer the commit.
+        Whether a value was committed. Raises as `commit_value`.
     """
+    send = send or partial(commit_value, session, key)
     while True:
         if key in session.in_doubt:
             yield from settle(session)
-        stored = yield from perform(Read(key))
+        stored = yield from read_value(key)
         if (value := edit(stored)) is stored.value:
             return False
-        reply = yield from send(Commit(key, stored.version, value, session.id, frozenset()))
-        if isinstance(reply, Committed):
+        if (yield from send(stored.version, value)):
             return True
-        if isinstance(reply, Gone):
-            raise SessionEnded

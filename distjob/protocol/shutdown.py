@@ -64,7 +64,7 @@ def _end_session(state: ClientState, reason: str, cause: How) -> Op[None]:
     deadline = state.clock.monotonic() + state.ttl / 2
     # On these VMs, closing the session alone could leave an orphan that no caller knows about.
     # `in_doubt` has the VMs with a commit whose outcome is unknown.
-    in_doubt = (state.record_key(key.stored) for key in session.in_doubt)
+    in_doubt = (state.record_key(key.stored) for key in session.in_doubt if isinstance(key, Key))
     urgent = dict.fromkeys([*unfinished, *filter(None, in_doubt)])
     others = [key for key in snapshots if key not in urgent]
     others.sort(key=lambda key: not snapshots[key].record.queue)  # VMs with waiters first

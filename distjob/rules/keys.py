@@ -8,7 +8,7 @@ the kind `VM`; a feature defines its own kind in its own package.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias, TypedDict, TypeVar
 
 import msgspec
 
@@ -19,10 +19,18 @@ from distjob.rules.ticket import Holder, Ticket
 
 
 class Kind:
-    """A kind of stored value, which has its own range of store keys."""
+    """A kind of stored value, which has its own store keys."""
 
     def __init__(self, space: KeySpace) -> None:
         self.space = space
+
+
+class RangeKind(Kind):
+    """A kind of value that is kept in a range, unless the namespace still uses reserved names."""
+
+    def __init__(self, space: KeySpace, range_: str) -> None:
+        super().__init__(space)
+        self.range = range_
 
 
 class RecordKind(Kind, ABC):
@@ -109,3 +117,13 @@ class Key(msgspec.Struct, Generic[K_co], frozen=True, gc=False, cache_hash=True)
     def __str__(self) -> str:
         """Return the start of a message, such as ``VM 'web-1'``."""
         return f"{self.kind.space.noun} {self.name!r}"
+
+
+class RangeKey(msgspec.Struct, frozen=True, gc=False):
+    """Identifies a value in a range; see `distjob.ranges`."""
+
+    range: str
+    name: str
+
+
+Location: TypeAlias = "Key[Kind] | RangeKey"

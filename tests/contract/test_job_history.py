@@ -9,9 +9,9 @@ import pytest
 
 from distjob import JobEvicted, JobTimeout, LeaseLost, Slot
 from distjob._util import clock
-from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings
 from distjob.history import protocol as history_ops
+from distjob.history.protocol import HISTORY
 from support.wait import until
 
 DAY = 86_400
@@ -149,7 +149,7 @@ def test_the_newest_entries_stay_until_two_hosts_find_them_too_old(
         assert [entry.api for entry in history.entries] == ["3", "4", "5"]
         assert history.removed_until <= history.entries[0].ended
         for host in "first", "second":
-            assert store.read(HISTORIES.key_of(vm)).value
+            assert store.read_range(HISTORY.range, vm).value
             with on_host(host, ahead=3601), clients(host) as jobs:
                 assert jobs.history(vm).entries == ()
                 jobs.sweep()

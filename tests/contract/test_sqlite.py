@@ -7,6 +7,7 @@ To settle a session is to make the store reject its commits that are still in tr
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -18,6 +19,8 @@ from typing import Any
 
 import pytest
 
+from compat.data.stores import restore_file
+from compat.data.support import recording_path
 from distjob._util import clock
 from distjob.config import backends
 from distjob.store import Settled, Store
@@ -43,6 +46,12 @@ class TestSqlite(StoreContract):
             return stores[-1]
 
         return connect
+
+    @pytest.fixture
+    def make_unmigrated(self, tmp_path: Path) -> Callable[[], None]:  # type: ignore[override]
+        recording = json.loads(recording_path("0.3.0", "sqlite").read_text())["store"]
+        layout = [line for line in recording if not line.startswith('INSERT INTO "record"')]
+        return lambda: restore_file(tmp_path / "jobs.db", layout)
 
     @pytest.fixture
     def restart(self, stores: list[Store]) -> Callable[[], None]:

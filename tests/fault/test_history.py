@@ -15,7 +15,6 @@ import pytest
 
 import distjob
 from distjob import BackendUnavailable, Client, OutcomeUnknown
-from distjob._util.keys import HISTORIES
 from distjob.config import load, open_backend
 from distjob.history import buffer as history_buffer
 from distjob.history import protocol as history_ops
@@ -136,18 +135,16 @@ def test_a_close_during_an_outage_warns_of_the_unwritten_entries(
 def test_a_lost_reply_repeats_no_entry_and_disturbs_no_job(
     store, proxy, reader, may_write, monkeypatch
 ) -> None:
-    commit, replies, settled = store.commit, [], []
+    commit, replies, settled = store.commit_range, [], []
 
-    def counted(key: str, *args: Any) -> Any:
-        if key != HISTORIES.key_of("vm"):
-            return commit(key, *args)
+    def counted(*args: Any) -> Any:
         replies.append(None)
-        replies[-1] = reply = commit(key, *args)
+        replies[-1] = reply = commit(*args)
         if proxy is None and len(replies) == 1:  # SQLite has no connection that could lose it
             raise BackendUnavailable("no reply", unanswered=True)
         return reply
 
-    monkeypatch.setattr(store, "commit", counted)
+    monkeypatch.setattr(store, "commit_range", counted)
     monkeypatch.setattr(store, "settle", settled.append)
     listener = Listener()
     with (

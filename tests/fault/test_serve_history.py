@@ -20,10 +20,10 @@ from selenium.webdriver import ActionChains, Keys
 
 from distjob import Client, JobTimeout, connect
 from distjob._util import clock
-from distjob._util.keys import HISTORIES
 from distjob.config import load, open_backend
 from distjob.history.codec import MAX_BYTES, Stamp, StoredHistory, encode
 from distjob.history.json_form import history_data
+from distjob.history.protocol import HISTORY
 from distjob.history.rules import HistoryBlocker, HistoryEntry, HistoryGap, Outcome
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Left, Owner
@@ -93,7 +93,7 @@ def store_history(settings: Any, vm: str, entries: list[HistoryEntry], *gaps: Hi
     store = open_backend(load(settings))
     session = store.open_session(60.0, "test")
     value = encode(history, Stamp("test", clock.wall(), 0.0, 0.0), MAX_BYTES)
-    assert isinstance(store.commit(HISTORIES.key_of(vm), ABSENT, value, session, ()), Committed)
+    assert isinstance(store.commit_range(HISTORY.range, vm, ABSENT, value, session), Committed)
     store.close_session(session)
     store.close()
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from distjob import Client
-from distjob.placement.rules import key_of
-from distjob.store import ABSENT, Committed
+from distjob.placement.rules import PLACEMENT
 
 
 def corrupt(client: Client, vm: str) -> None:
-    """Store an unreadable placement for ``vm``, which must have none."""
-    session = client._state.session.id
-    assert isinstance(
-        client._store.commit(key_of(vm).stored, ABSENT, b"garbage", session, ()), Committed
-    )
+    """Replace the placement of ``vm`` with an unreadable one."""
+    store, session = client._store, client._state.session.id
+    version = store.read_range(PLACEMENT.range, vm).version
+    store.commit_range(PLACEMENT.range, vm, version, b"garbage", session)

@@ -42,6 +42,7 @@ class ClientState:
         extensions: Functions that create the client's features from this state.
         reports_ends: The store reports the end of every session that this client has asked about.
         pauses: The store pauses grants after it may have lost writes; see rules/queue.py.
+        has_ranges: The store has ranges; see protocol/ranges.py.
         max_record_size: The store's limit for a value, in bytes.
         set_deadline: Sets a deadline, on the local clock, for all further store requests of the
             calling operation. Without one, a store that hangs blocks a call for one timeout per
@@ -62,6 +63,7 @@ class ClientState:
         extensions: Iterable[Callable[[ClientState], Extension]] = (),
         reports_ends: bool = False,
         pauses: bool = False,
+        has_ranges: bool = False,
         max_record_size: float = inf,
         set_deadline: Callable[[float], object] = lambda _: None,
     ) -> None:
@@ -72,6 +74,7 @@ class ClientState:
         self.max_record_size = max_record_size
         self.pushed = pushed
         self.pauses = pauses
+        self.has_ranges = has_ranges
         self.clock = clock
         self.new_signal = signal
         self.run_on_shard: RunOnShard | None = None

@@ -11,7 +11,8 @@ from math import inf
 
 from distjob.hooks import How
 from distjob.protocol.effects import Signal
-from distjob.rules.keys import Key, Kind
+from distjob.ranges import Stage
+from distjob.rules.keys import Location
 from distjob.store import Renewal
 
 MARGIN = 0.1
@@ -44,6 +45,7 @@ class Session:
         "loss_reason",
         "next_renewal",
         "recoveries",
+        "stage",
         "suspected_at",
         "ttl",
     )
@@ -62,7 +64,7 @@ class Session:
         """Number of consecutive failed renewals."""
         self.error_suffix = ""
         """``": <error>"`` if the last renewal failed, otherwise empty. Appended to messages."""
-        self.in_doubt: dict[Key[Kind], int] = {}
+        self.in_doubt: dict[Location, int] = {}
         """Keys with a commit whose outcome is unknown, and the sequence number of that commit."""
         self.in_doubt_count = 0
         """Number of commits that have been in doubt since the session was opened."""
@@ -81,6 +83,8 @@ class Session:
         """
         self.recoveries = 0
         """How often a renewal has reported that the store may have lost writes."""
+        self.stage: Stage | None = None
+        """The last stage that was read. It cannot fall during a session, but it can rise."""
         self._ticket_count = 0
         self.mark_renewed(sent_at)
 
@@ -128,7 +132,7 @@ class Session:
         """Return whether the session is certain to be alive at ``now``."""
         return self.alive and now < self.deadline
 
-    def mark_in_doubt(self, key: Key[Kind]) -> None:
+    def mark_in_doubt(self, key: Location) -> None:
         """Record that a commit for ``key`` was sent and its outcome is unknown."""
         self.in_doubt_count += 1
         self.in_doubt[key] = self.in_doubt_count

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 import distjob
-from distjob._util.keys import PLACEMENTS
 from distjob.config import load, open_backend
 from distjob.placement.host import Host
+from distjob.placement.rules import PLACEMENT
 from distjob.store import ABSENT
 from support.cli import invoke
 from support.servers import Libvirtd, require_libvirt
@@ -210,7 +210,7 @@ def test_an_unreadable_placement_does_not_pass_for_an_unreachable_store(
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
     with closing(open_backend(load(config))) as store:
         session = store.open_session(60, "test")
-        store.commit(PLACEMENTS.key_of(hook.vm), ABSENT, b"garbage", session, ())
+        store.commit_range(PLACEMENT.range, hook.vm, ABSENT, b"garbage", session)
     assert (hook.run("prepare begin")[0], hook.run("reconnect begin")[0]) == (1, 0)
 
 

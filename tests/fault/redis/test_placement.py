@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distjob import Client, WrongHost
-from distjob.placement import protocol as placement
 from distjob.placement.host import Host
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
@@ -28,7 +27,7 @@ CLAIM = b'"claims"'
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry for long enough on a busy machine."""
     monkeypatch.setattr("distjob.protocol.retry.RETRY_PERIOD", 60.0)
-    monkeypatch.setattr(placement, "GRACE", 60.0)
+    monkeypatch.setattr("distjob.protocol.retry.GRACE", 60.0)
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from distjob import (
     RecordError,
 )
 from distjob._util import clock
-from distjob._util.keys import HISTORIES
+from distjob._util.keys import SWEEPER_NAME
 from distjob.config import HistorySettings, load
 from distjob.config.dump import as_yaml
 from distjob.history import codec as history_codec
@@ -39,6 +39,7 @@ from distjob.hooks import HistoryDropped
 from distjob.hooks.logs import LogHook
 from distjob.protocol import sweep
 from distjob.protocol.effects import Wait
+from distjob.ranges import Stage
 from distjob.rules.jobs import Job
 from distjob.rules.shards import shard_of
 from distjob.rules.ticket import Ticket
@@ -49,6 +50,7 @@ from support.shards import VMS, Shards, async_sharded_client, sharded_client
 from support.state import KEY
 from support.wait import until
 
+HISTORIES = history_ops.HISTORY.range
 NOON = 1_798_200_000.0
 """2026-12-25 12:00 UTC."""
 
@@ -75,6 +77,10 @@ def outcomes(jobs: Client, vm: str = "vm", **period: Any) -> list[tuple[str, str
     return [(entry.api, entry.outcome) for entry in jobs.history(vm, **period).entries]
 
 
+def vms_with_history(server: MemoryServer) -> set[str]:
+    return {vm for vm, _ in server.list_range(HISTORIES, "", 1000).entries}
+
+
 def summaries(jobs: Client) -> list[str]:
     return [entry.summary for entry in jobs.history("vm").entries]
 
@@ -86,7 +92,7 @@ def test_without_the_setting_nothing_is_stored_and_only_present_jobs_are_shown(s
             assert outcomes(jobs) == [("query", "running")]
         assert not jobs.history("vm").enabled
         assert "distjob-history" not in [thread.name for thread in jobs._router.first.threads]
-    assert server.scan() == []
+    assert (server.scan(), vms_with_history(server)) == ([], set())
 
 
 def test_at_and_since_select_past_and_present_jobs(server, now, pool) -> None:
@@ -124,7 +130,7 @@ def test_pairs_only_fill_a_bounded_buffer_that_close_writes(server) -> None:
     with Client(MemoryStore(server), history=HistorySettings(keep=5)) as jobs:
         for number in range(50):
             jobs.begin("vm", "modify", api=str(number)).end()
-        assert (server.scan(), history_ops.buffer_of(jobs._state).size) == ([], 6)
+        assert (vms_with_history(server), history_ops.buffer_of(jobs._state).size) == (set(), 6)
         own = jobs.history("vm")
         assert [entry.api for entry in own.entries] == ["45", "46", "47", "48", "49"]
         assert own.removed_until is not None
@@ -136,11 +142,10 @@ def test_a_write_that_hangs_delays_no_job(server) -> None:
     writing, resume = threading.Event(), threading.Event()
 
     class Hanging(MemoryStore):
-        def commit(self, vm: str, *args: Any) -> Any:
-            if HISTORIES.name_of(vm):
-                writing.set()
-                assert resume.wait(60)
-            return super().commit(vm, *args)
+        def commit_range(self, *args: Any) -> Any:
+            writing.set()
+            assert resume.wait(60)
+            return super().commit_range(*args)
 
     with Client(Hanging(server), history=True, ttl=60) as jobs:
         jobs.begin("vm", "modify", api="before").end()
@@ -165,7 +170,7 @@ def test_an_unexpected_error_in_the_loop_costs_no_lease(server, monkeypatch, cap
             patch.setattr(history_codec, "extend", None)
             jobs.begin("vm", "modify").end()
             until(lambda: "writing the history failed" in caplog.text)
-        until(lambda: server.read(HISTORIES.key_of("vm")).value)
+        until(lambda: server.read_range(HISTORIES, "vm").value)
         lease.check(ask=True)
 
 
@@ -176,7 +181,7 @@ def test_queries_and_resources_can_be_left_out(server) -> None:
         jobs.begin("vm", "query", agent="modify", api="freeze").end()
         jobs.acquire("template").end()
         assert outcomes(jobs) == [("freeze", "ended")]
-    assert [HISTORIES.name_of(key) for key, _ in server.scan()] == ["vm"]
+    assert vms_with_history(server) == {"vm"}
 
 
 def test_an_exception_fails_all_jobs_of_begin_many_that_are_still_held(server) -> None:
@@ -286,10 +291,8 @@ def test_entries_of_many_vms_are_collected_for_longer(server, monkeypatch, vms, 
 
 def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(server, now) -> None:
     class FailingHistory(MemoryStore):
-        def commit(self, vm: str, *args: Any) -> Any:
-            if HISTORIES.name_of(vm):
-                raise BackendUnavailable("down")
-            return super().commit(vm, *args)
+        def commit_range(self, *args: Any) -> Any:
+            raise BackendUnavailable("down")
 
     with Client(MemoryStore(server), history=True) as jobs:
         jobs.begin_async("vm", "backup").detach()
@@ -300,20 +303,45 @@ def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(serv
         assert (outcomes(operator, at="now"), outcomes(operator)) == ([], [("backup", "detached")])
 
 
-def test_a_client_without_the_setting_expires_entries_unasked(server, monkeypatch) -> None:
+@pytest.mark.parametrize("stage", Stage)
+def test_a_client_without_the_setting_expires_entries_unasked(server, monkeypatch, stage) -> None:
+    server.stage = stage
     with Client(MemoryStore(server), history=HistorySettings(max_age=1)) as jobs:
         jobs.begin("vm", "modify").end()
     monkeypatch.setattr(sweep, "PERIOD", 0.05)
     monkeypatch.setattr(sweep, "PERIOD_IN_TTLS", 0)
     with Client(MemoryStore(server)):
-        until(lambda: server.read(HISTORIES.key_of("vm")).value is None)
+        until(
+            lambda: (
+                not vms_with_history(server)
+                and all(key == SWEEPER_NAME for key, _ in server.scan())
+            )
+        )
+
+
+def test_sweeps_of_different_clients_expire_one_page_of_histories_each(
+    server, now, monkeypatch
+) -> None:
+    monkeypatch.setattr(history_ops, "HISTORIES_PER_SWEEP", 2)
+    with Client(MemoryStore(server), history=HistorySettings(max_age=100)) as jobs:
+        for vm in "abcde":
+            jobs.begin(vm, "modify").end()
+    now[0] += 200
+    with Client(MemoryStore(server), history=HistorySettings(max_age=100)) as jobs:
+        for vm in "bdf":  # each page gets a stamp that confirms the time
+            jobs.begin(vm, "modify").end()
+    monkeypatch.setattr("socket.gethostname", lambda: "sweeper")
+    for left in ("bcdef", "bdef", "bdf"):
+        with Client(MemoryStore(server)) as jobs:
+            jobs.sweep()
+        assert vms_with_history(server) == set(left)
 
 
 def test_a_sweep_deletes_the_entries_whose_age_another_host_confirms(
     server, now, monkeypatch
 ) -> None:
     def stored() -> list[str]:
-        value = server.read(HISTORIES.key_of("vm")).value
+        value = server.read_range(HISTORIES, "vm").value
         return [entry.api for entry in history_codec.decode("vm", value).entries]
 
     for vm, api in ("vm", "old"), ("vm", "new"), ("other", "latest"):
@@ -328,15 +356,15 @@ def test_a_sweep_deletes_the_entries_whose_age_another_host_confirms(
 
 
 def test_an_unreadable_history_is_left_alone_and_blocks_no_job(server) -> None:
-    key, listener = HISTORIES.key_of("vm"), Listener()
-    server.commit(key, ABSENT, b"garbage", server.open_session(60, "test"), ())
+    listener = Listener()
+    server.commit_range(HISTORIES, "vm", ABSENT, b"garbage", server.open_session(60, "test"))
     with Client(MemoryStore(server), history=True, hooks=[listener]) as jobs:
         jobs.begin("vm", "modify").end()
         assert (jobs.sweep(), jobs.list()) == ([], [])
         with pytest.raises(RecordError, match=r"its history is corrupt.*'history:vm:'"):
             jobs.history("vm")
     assert "its history is corrupt" in listener.wait_for_event(HistoryDropped).why
-    assert server.read(key).value == b"garbage"
+    assert server.read_range(HISTORIES, "vm").value == b"garbage"
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -351,7 +379,7 @@ def test_each_history_is_on_the_shard_of_its_vm(count: int) -> None:
 
     asyncio.run(write())
     for number, server in enumerate(shards.servers):
-        stored = {HISTORIES.name_of(key) for key, _ in server.scan()}
+        stored = vms_with_history(server)
         assert stored == {vm for vm in VMS if shard_of(vm, count) == number}
     with sharded_client(shards.opens) as reader:
         assert [outcomes(reader, vm) for vm in VMS] == [[(vm, "ended")] for vm in VMS]

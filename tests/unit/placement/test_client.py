@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from distjob.placement.host import Host
-from distjob.placement.rules import vm_of
+from distjob.placement.rules import PLACEMENT
 from distjob.rules.shards import shard_of
 from support.shards import VMS, Shards, async_sharded_client, sharded_client
 
@@ -24,7 +24,7 @@ def claimed_shards() -> Shards:
 def test_placements_are_spread_over_the_shards_like_jobs() -> None:
     shards = claimed_shards()
     for number, server in enumerate(shards.servers):
-        stored = {vm_of(key) for key, _ in server.scan()}
+        stored = {vm for vm, _ in server.list_range(PLACEMENT.range, "", len(VMS)).entries}
         assert stored == {vm for vm in VMS if shard_of(vm, 3) == number}
     with sharded_client(shards.opens) as client:
         assert [one.vm for one in client.placements()] == sorted(VMS)

@@ -1,0 +1,162 @@
+"""Find a placement or a history at each `Stage` of its namespace, and move it into its range.
+
+- `Stage.RESERVED_NAMES`: the value is under its reserved name. The stage can rise at any time, and
+  the value may then have moved. So an operation counts only if the stage is still the same
+  *afterwards*. Otherwise it is repeated, and must be safe to repeat.
+- `Stage.MOVING`: the value is in the range if it has one there, and otherwise under its reserved
+  name. A writer first moves it, and then changes it in the range.
+- `Stage.RANGES`: the value is in the range.
+
+Every write under a reserved name that counts was therefore made before the stage rose. The scan of
+``distjob migrate`` begins after that, and finds them all. A later write under a reserved name never
+replaces a value in the range, and its author removes it. Older releases do not check the stage; the
+store locks them out.
+
+Operations that take a session raise as `commit_value` does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias, TypeVar
+
+from distjob.protocol.effects import ListRange, Op, ReadStage, Scan, perform
+from distjob.protocol.rewrite import RESERVATION, commit_value, read_value, replicated
+from distjob.protocol.state import ClientState, Session
+from distjob.ranges import Stage
+from distjob.rules.keys import Key, Location, RangeKey, RangeKind
+from distjob.store import ABSENT, Unreadable, Versioned
+
+T = TypeVar("T")
+BeforeCopy: TypeAlias = Callable[[bytes], Op[None]]
+"""Runs before a value is copied into its range, where it has a reservation."""
+
+PAGE_SIZE = 500
+META = "meta"
+"""The range of the values that belong to no VM."""
+
+
+def current_stage(state: ClientState, session: Session | None) -> Op[Stage]:
+    """Return the stage. The store is asked unless ``session`` has seen the last stage."""
+    if not state.has_ranges:
+        return Stage.RESERVED_NAMES
+    if session is not None and session.stage is Stage.RANGES:
+        return Stage.RANGES
+    stage = yield from perform(ReadStage())
+    if session is not None:
+        session.stage = stage
+    return stage
+
+
+def _first_stage(state: ClientState, session: Session | None) -> Op[Stage]:
+    """Return the stage with which to begin. Only `Stage.RESERVED_NAMES` may be out of date."""
+    if session is not None and session.stage is Stage.RESERVED_NAMES:
+        return Stage.RESERVED_NAMES
+    return (yield from current_stage(state, session))
+
+
+def in_range(key: Key[RangeKind]) -> RangeKey:
+    """Return the key that the value has in its range, or in `META` if its name is empty."""
+    return RangeKey(key.kind.range, key.name) if key.name else RangeKey(META, key.kind.range)
+
+
+def read(state: ClientState, key: Key[RangeKind]) -> Op[Versioned]:
+    """Return the value of ``key``, wherever it is. Its version is not valid for a commit."""
+    old = Versioned(ABSENT, None)
+    if (yield from _first_stage(state, state.session)) is not Stage.RANGES:
+        reserved = yield from read_value(key)  # first, because values move in this direction
+        stage = yield from current_stage(state, state.session)
+        if stage is Stage.RESERVED_NAMES:
+            return reserved
+        if stage is Stage.MOVING:
+            old = reserved
+    new = yield from read_value(in_range(key))
+    return old if new.value is None else new
+
+
+def read_all(
+    state: ClientState, kind: RangeKind, decode: Callable[[str, Versioned | Unreadable], T]
+) -> Op[dict[str, T]]:
+    """Return all values of ``kind`` by name, each converted by ``decode``."""
+    found: dict[str, T] = {}
+    if (yield from _first_stage(state, state.session)) is not Stage.RANGES:
+        scanned = yield from perform(Scan())
+        stage = yield from current_stage(state, state.session)
+        if stage is not Stage.RANGES:
+            named = ((kind.space.name_of(key), stored) for key, stored in scanned)
+            found = {name: decode(name, stored) for name, stored in named if name}
+        if stage is Stage.RESERVED_NAMES:
+            return found
+    return found | (yield from list_range(kind.range, decode))
+
+
+def list_range(range_: str, decode: Callable[[str, Versioned | Unreadable], T]) -> Op[dict[str, T]]:
+    """Return the values of a range by name, each converted by ``decode``, one page at a time."""
+    found, cursor = {}, ""
+    while True:
+        page = yield from perform(ListRange(range_, cursor, PAGE_SIZE))
+        for name, stored in page.entries:
+            if isinstance(stored, Unreadable) or stored.value != RESERVATION:
+                found[name] = decode(name, stored)
+        if not (cursor := page.cursor):
+            return found
+
+
+def change(
+    state: ClientState,
+    session: Session,
+    key: Key[RangeKind],
+    operation: Callable[[Location], Op[T]],
+    before_copy: BeforeCopy | None = None,
+) -> Op[T]:
+    """Run ``operation`` on the location of ``key``, and again if the stage has risen meanwhile."""
+    stage = yield from _first_stage(state, session)
+    if stage is Stage.RESERVED_NAMES:
+        result = yield from operation(key)
+        stage = yield from current_stage(state, session)
+        if stage is Stage.RESERVED_NAMES:
+            return result
+        # A copy may be in flight of a value that the operation has just deleted.
+        target = yield from read_value(in_range(key))
+        if target.value is None and target.version != ABSENT:
+            yield from commit_value(session, in_range(key), target.version, None)
+        if stage is Stage.RANGES:
+            yield from remove_reserved(session, key)
+    if stage is Stage.MOVING:
+        yield from move(state, session, key, before_copy)
+    return (yield from operation(in_range(key)))
+
+
+def remove_reserved(session: Session, key: Key[RangeKind]) -> Op[None]:
+    """Delete what was written under the reserved name too late. Only for `Stage.RANGES`."""
+    if (stored := (yield from read_value(key))).value is not None:
+        yield from commit_value(session, key, stored.version, None)
+
+
+def move(
+    state: ClientState, session: Session, key: Key[RangeKind], before_copy: BeforeCopy | None
+) -> Op[None]:
+    """Move the value of ``key`` into its range. Only for `Stage.MOVING`.
+
+    Any number of clients can do this at once, and any of them can stop at any point.
+    """
+    target = in_range(key)
+    while (old := (yield from read_value(key))).value is not None:
+        if version := (yield from commit_value(session, target, ABSENT, RESERVATION)):
+            new = Versioned(version, None)
+        elif (new := (yield from read_value(target))).version == ABSENT:
+            continue
+        value = new.value
+        if value is None:
+            # Before the reservation, another client may have moved the value and then deleted it.
+            value = (old := (yield from read_value(key))).value
+            if value is None:
+                yield from commit_value(session, target, new.version, None)
+                return
+            if before_copy is not None:
+                yield from before_copy(value)
+        # Another client's copy is written again, because the replicas may not have it yet.
+        if (yield from commit_value(session, target, new.version, replicated(state, value))) and (
+            yield from commit_value(session, key, old.version, None)
+        ):
+            return

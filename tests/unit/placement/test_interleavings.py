@@ -1,0 +1,151 @@
+"""Claims stay exclusive and indexed in any order of requests, with crashes and a migration.
+
+Each actor is a generator of protocol effects. A seeded scheduler performs one effect at a time.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from distjob._util import clock
+from distjob.placement import index, rules
+from distjob.placement import protocol as ops
+from distjob.protocol import ranges
+from distjob.protocol.effects import Op, Wait
+from distjob.protocol.state import ClientState
+from distjob.ranges import Stage
+from distjob.rules.ticket import Owner
+from distjob.testing.memory import MemoryServer
+
+VM, NAME, KEY = "vm", "web-1", rules.key_of("vm")
+STEP = Wait(0)
+
+
+class Server(MemoryServer):
+    def read_stage(self) -> Stage:
+        return self.stage
+
+
+class Cluster:
+    def __init__(self, stage: Stage) -> None:
+        self.server = Server()
+        self.server.stage = stage
+        self.io: Any = SimpleNamespace(store=self.server, scan=self.server.scan)
+        self.running: set[str] = set()
+        """The hosts on which the guest runs: admitted, and not yet stopped."""
+
+    def connect(self) -> ClientState:
+        state = ClientState(
+            Owner("test", "test", 1),
+            ttl=600,
+            wait=0,
+            max_queued=0,
+            pushed=True,
+            clock=clock,
+            signal=threading.Event,
+            has_ranges=True,
+        )
+        state.start_session(self.server.open_session(600, "test"), clock.monotonic())
+        return state
+
+    def steps(self, op: Op[Any]) -> Iterator[None]:
+        reply = None
+        while True:
+            try:
+                effect = op.send(reply)
+            except StopIteration as stop:
+                return stop.value
+            yield
+            reply = None if effect is STEP else effect.perform(self.io)
+
+    def run(self, op: Op[Any]) -> Any:
+        steps = self.steps(op)
+        while True:
+            try:
+                next(steps)
+            except StopIteration as stop:
+                return stop.value
+
+    def hook(self, host: str, *, stops: bool) -> Op[None]:
+        """Start and stop the guest twice. Without ``stops``, leave it running if it starts."""
+        state = self.connect()
+        for _ in range(2):
+            start = partial(rules.start, host=host, name=NAME, wall=0.0, incoming=False)
+            if (yield from ops.update(state, VM, host, start)).written:
+                assert not self.running, f"second copy on {host}"
+                self.running.add(host)
+                if not stops:
+                    return
+                yield STEP
+                self.running.remove(host)
+            yield from ops.release(state, VM, host)
+
+    def repair(self, host: str) -> Op[None]:
+        state = self.connect()
+        for _ in range(3):
+            yield from ops.repair_index(state, host, ())
+
+    def migrate(self) -> Op[None]:
+        state = self.connect()
+        yield STEP
+        self.server.advance_stage(Stage.MOVING)
+        yield STEP
+        if self.server.scan() and self.server.stage is Stage.MOVING:
+            before_copy = partial(ops.index_moved, state, state.session, VM)
+            yield from ranges.move(state, state.session, KEY, before_copy)
+        yield STEP
+        self.server.advance_stage(Stage.RANGES)
+
+    def check(self, reader: ClientState) -> None:
+        assert self.running <= set(self.run(ops.read(reader, VM)).hosts), "a claim is hidden"
+        stored = self.server.read_range(KEY.kind.range, VM)
+        for host in rules.decode(VM, stored.version, stored.value or None).hosts:
+            assert VM in self.run(index.vms_of_host(host))
+            assert VM in self.run(index.vms_named(NAME))
+
+
+def interleave(cluster: Cluster, actors: list[Op[None]], seed: int, crash_rate: float) -> None:
+    """Run the actors in bursts, so that one can pause for a whole operation of another."""
+    chance, reader = random.Random(seed), cluster.connect()
+    waiting = [cluster.steps(actor) for actor in actors]
+    while waiting:
+        actor = chance.choice(waiting)
+        for _ in range(chance.choice((1, 1, 2, 3, 5, 30))):
+            if chance.random() < crash_rate or next(actor, "done"):
+                waiting.remove(actor)
+                break
+            cluster.check(reader)
+    cluster.check(reader)
+
+
+SEEDS = [range(150), pytest.param(range(150, 5000), marks=pytest.mark.second_tier)]
+
+
+@pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
+@pytest.mark.parametrize("stage", [Stage.RESERVED_NAMES, Stage.RANGES])
+def test_no_order_of_requests_and_crashes_hides_a_claim(stage, seeds) -> None:
+    for seed in seeds:
+        cluster = Cluster(stage)
+        hooks = [cluster.hook("a", stops=True), cluster.hook("b", stops=bool(seed % 2))]
+        others = [cluster.repair("a"), cluster.repair("b"), cluster.migrate(), cluster.migrate()]
+        interleave(cluster, [*hooks, *others], seed, crash_rate=0.01 * (seed % 3))
+
+
+@pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
+def test_a_migration_does_not_bring_back_a_released_claim(seeds) -> None:
+    for seed in seeds:
+        cluster = Cluster(Stage.RESERVED_NAMES)
+        state = cluster.connect()
+        cluster.run(ops.update(state, VM, "a", lambda old: rules.confirm(old, "a", NAME, 0.0)))
+        actors = [ops.release(cluster.connect(), VM, "a"), cluster.migrate(), cluster.migrate()]
+        interleave(cluster, actors, seed, crash_rate=0)
+        assert cluster.run(ops.scan(state)) == [], seed
+        cluster.run(ops.repair_index(state, "a", ()))
+        assert not cluster.run(index.vms_of_host("a")), seed

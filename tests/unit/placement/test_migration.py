@@ -1,0 +1,204 @@
+"""The move of placements and histories into ranges, and the indexes, on the memory store."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import msgspec
+import pytest
+
+from distjob import BackendUnavailable, Client, ConfigError, RecordError, WrongHost
+from distjob._internal import run_on_shard_of
+from distjob._migration import migrate
+from distjob.placement.host import Host
+from distjob.placement.names import find_named
+from distjob.placement.rules import key_of
+from distjob.ranges import Stage
+from distjob.store import ABSENT
+from distjob.testing.memory import MemoryServer, MemoryStore
+from support.shards import VMS, Shards, sharded_client
+
+
+class Killed(BaseException):
+    pass
+
+
+def unmigrated() -> MemoryServer:
+    """Return a namespace with a running guest, a migrating one, and their histories."""
+    server = MemoryServer()
+    server.stage = Stage.RESERVED_NAMES
+    with Client(MemoryStore(server), history=True) as client:
+        for vm in ("vm-1", "vm-2"):
+            client.begin(vm, "modify").end()
+            Host(client, "a").start(vm, f"name of {vm}")
+        Host(client, "b").start("vm-2", "name of vm-2", incoming=True)
+    return server
+
+
+def named(client: Client, name: str) -> set[str]:
+    return run_on_shard_of(client, name, lambda state: find_named(state, name)).placed
+
+
+def view(client: Client) -> list[Any]:
+    """Return the results of all readers, without versions."""
+    listed = [client.placements(host=host) for host in (None, "a", "b")]
+    return [
+        [[(one.vm, one.name, one.claims) for one in found] for found in listed],
+        *(
+            (
+                client.placement(vm).claims,
+                client.history(vm).entries,
+                named(client, f"name of {vm}"),
+            )
+            for vm in ("vm-1", "vm-2")
+        ),
+    ]
+
+
+def stored_in_ranges(server: MemoryServer) -> set[str]:
+    return {name.partition("-")[0] for name, values in server._ranges.items() if values}
+
+
+class Dying(MemoryStore):
+    """A store whose process is killed after ``writes`` writes."""
+
+    writes = 0
+
+    def __init__(self, server: MemoryServer) -> None:
+        super().__init__(server)
+        for name in ("commit", "commit_range", "advance_stage"):
+            setattr(self, name, self._counted(getattr(self, name)))
+
+    def _counted(self, write: Any) -> Any:
+        def call(*args: Any) -> Any:
+            self.writes -= 1
+            if self.writes < 0:
+                raise Killed
+            return write(*args)
+
+        return call
+
+
+def test_migration_killed_after_any_write_hides_nothing_and_can_be_finished() -> None:
+    for writes in itertools.count():
+        server = unmigrated()
+        store = Dying(server)
+        store.writes = writes
+        with Client(MemoryStore(server)) as connected, Client(store) as operator:
+            before = view(connected)
+            try:
+                assert migrate(operator) == 4
+            except Killed:
+                pass
+            else:
+                break
+            with Client(MemoryStore(server)) as later:
+                assert view(later) == view(connected) == before
+                with pytest.raises(WrongHost):
+                    Host(later, "c").start("vm-1", "name of vm-1")
+                assert migrate(later) is not None
+                assert (server.stage, server.scan()) == (Stage.RANGES, [])
+                assert view(later) == view(connected) == before
+    assert writes > 15
+
+
+def test_connected_client_keeps_its_job_and_follows_the_values() -> None:
+    server = unmigrated()
+    with Client(MemoryStore(server), history=True) as client, Client(MemoryStore(server)) as other:
+        assert client.placement("vm-1").hosts == ("a",)
+        with client.begin("vm-1", "modify", api="across") as lease:
+            migrate(other)
+            with pytest.raises(WrongHost):
+                Host(client, "c").start("vm-1", "name of vm-1")
+            lease.check(ask=True)
+        client.close()
+        assert [entry.api for entry in other.history("vm-1").entries] == ["modify", "across"]
+        assert (server.scan(), migrate(other)) == ([], None)
+
+
+def test_unreadable_placement_still_admits_no_start_after_the_migration() -> None:
+    server = unmigrated()
+    server.commit(key_of("bad").stored, ABSENT, b"garbage", server.open_session(60, "test"), ())
+    with Client(MemoryStore(server)) as client:
+        migrate(client)
+        with pytest.raises(RecordError, match="corrupt"):
+            Host(client, "a").start("bad", "bad")
+
+
+def test_older_controller_on_any_shard_prevents_the_migration_of_all(monkeypatch) -> None:
+    shards = Shards(3)
+    for server in shards.servers:
+        server.stage = Stage.RESERVED_NAMES
+    with sharded_client(shards.opens) as client:
+        for vm in VMS:
+            Host(client, "a").start(vm, vm)
+        with monkeypatch.context() as patch:
+            store = client._router.open_all()[-1].store
+            patch.setattr(store, "older_controllers", lambda: ["old host-a 7"])
+            with pytest.raises(BackendUnavailable, match="in use by 'old host-a 7'"):
+                migrate(client)
+        assert {server.stage for server in shards.servers} == {Stage.RESERVED_NAMES}
+        assert migrate(client) == len(VMS)
+        assert [one.vm for one in client.placements(host="a")] == sorted(VMS)
+
+
+def test_last_release_leaves_nothing_in_the_ranges() -> None:
+    server = MemoryServer()
+    with Client(MemoryStore(server)) as client:
+        a, b = Host(client, "a"), Host(client, "b")
+        a.start("vm", "old name")
+        a.start("vm", "web-1")
+        b.start("vm", "web-1", incoming=True)
+        a.release("vm")
+        assert (named(client, "old name"), named(client, "web-1")) == (set(), {"vm"})
+        assert client.placements(host="a") == []
+        b.release("vm")
+    assert stored_in_ranges(server) == set()
+
+
+def test_repair_adds_missing_index_entries_and_removes_those_without_a_claim() -> None:
+    server = MemoryServer()
+    with Client(MemoryStore(server)) as client:
+        host = Host(client, "a")
+        host.start("vm", "web-1")
+        for lost in ("names", "host"):
+            next(values for name, values in server._ranges.items() if lost in name).clear()
+            host.repair_index(host.placements(also=["vm"]).values())
+            assert (named(client, "web-1"), len(client.placements(host="a"))) == ({"vm"}, 1)
+        server._ranges["placements"].clear()
+        assert (named(client, "web-1"), client.placements(host="a")) == (set(), [])
+        host.repair_index(())
+    assert stored_in_ranges(server) == set()
+
+
+class Wrapper:
+    """Forwards only the methods that a store of 0.3.0 has."""
+
+    def __init__(self, store: MemoryStore, *, ranges: bool) -> None:
+        self._store = store
+        self.guarantees = msgspec.structs.replace(store.guarantees, ranges=ranges)
+
+    def __getattr__(self, name: str) -> Any:
+        if "range" in name or "stage" in name:
+            raise AttributeError(name)
+        return getattr(self._store, name)
+
+
+def test_store_without_ranges_uses_reserved_names() -> None:
+    server = unmigrated()
+    with (
+        Client(Wrapper(MemoryStore(server), ranges=False)) as client,
+        Client(MemoryStore(server)) as other,
+    ):
+        assert (view(client), migrate(client), client.sweep()) == (view(other), None, [])
+        assert len(client.release_claims("a", powered_off=True)) == 2
+    assert stored_in_ranges(server) == set()
+
+
+def test_wrapper_that_hides_the_ranges_of_its_store_is_refused_for_placements() -> None:
+    with Client(Wrapper(MemoryStore(MemoryServer()), ranges=True)) as client:
+        client.begin("vm", "modify").end()
+        assert client.sweep() == []
+        with pytest.raises(ConfigError, match="Wrapper has the guarantee 'ranges'"):
+            client.placement("vm")
