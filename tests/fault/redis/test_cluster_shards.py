@@ -77,11 +77,13 @@ def test_each_shard_has_its_own_slot_sessions_and_values(
     left = keys_of(redis_cluster, fresh_namespace)
     tags = [f"{fresh_namespace}:{number}" for number in range(SHARDS)]
     shared_keys = [
-        f"{{{tag}}}:{key}" for tag in (fresh_namespace, *tags) for key in ("format", "identity")
+        f"{{{tag}}}:{key}"
+        for tag in (fresh_namespace, *tags)
+        for key in ("format", "identity", "version")
     ]
     assert left == {
         *(f"distjob:{key}" for key in shared_keys),
-        *(f"distjob:{{{tag}}}:{key}" for tag in tags for key in ("version", "epoch")),
+        *(f"distjob:{{{tag}}}:epoch" for tag in tags),
     }
 
 

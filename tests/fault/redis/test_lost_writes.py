@@ -20,6 +20,7 @@ from distjob import AsyncJob, Client, Job, OnOwnerLoss
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.placement.host import Host
+from distjob.ranges import Stage
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy
@@ -28,6 +29,7 @@ from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.layout import Layout
 from support.backends.redis import (
     connection_of,
+    create_unmigrated,
     open_async_store,
     open_blocking_store,
     open_store,
@@ -308,6 +310,24 @@ def test_a_surviving_session_loses_only_the_job_that_was_lost(client, server, fr
     with client(server.url, ttl=SHORT_TTL).begin("lost", Job.MODIFY, wait=WAIT_TIMEOUT):
         assert lost.lost
         kept.check()
+
+
+def test_a_new_stage_and_a_marked_range_value_need_the_replicas(
+    store, server, replica, fresh_namespace
+):
+    with raw_client(server) as admin:
+        create_unmigrated(admin, fresh_namespace)
+    opened = store(RedisSettings(url=server.url, timeout=0.5))
+    session, value = opened.open_session(LONG_TTL, "me"), Marked(b"x")
+    value.replicated = True
+    opened.advance_stage(Stage.MOVING)
+    replica.link.stall()
+    for _ in range(2):  # the second call finds the stage raised already
+        with pytest.raises(BackendUnavailable, match="not confirmed"):
+            opened.advance_stage(Stage.RANGES)
+    with pytest.raises(BackendUnavailable, match="not confirmed"):
+        opened.commit_range("r", "a", ABSENT, value, session)
+    assert store(RedisSettings(url=replica.promote())).read_stage() is Stage.MOVING
 
 
 @pytest.mark.long

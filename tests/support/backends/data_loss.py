@@ -12,7 +12,7 @@ def open_after_data_loss(store, ttl, owner):
     After a data loss, a store refuses new sessions for one TTL. This function sets that delay to
     zero.
     """
-    opened = getattr(store, "verbs", None) or store.store
+    opened = getattr(store, "operations", None) or store.store
     opened._identity._ttl = 0.0
 
     def assert_refused():
