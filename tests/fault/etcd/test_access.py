@@ -25,7 +25,14 @@ from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings, backend
 from distjob_etcd.client import cluster
-from support.backends.etcd import commit_waking, connection_of, open_async_etcd, open_etcd, received
+from support.backends.etcd import (
+    check_ranges_and_stages,
+    commit_waking,
+    connection_of,
+    open_async_etcd,
+    open_etcd,
+    received,
+)
 from support.servers import EtcdNode
 from support.servers.plan import skip_missing
 
@@ -43,13 +50,13 @@ def auth_server(request: pytest.FixtureRequest) -> EtcdNode:
     return enable_auth(spawn("--auth-token-ttl=1"))
 
 
-def enable_auth(node: EtcdNode) -> EtcdNode:
+def enable_auth(node: EtcdNode, prefix: str = "distjob/") -> EtcdNode:
     """Create the users root, distjob (with the documented role) and reader, and enable auth."""
     for args in (
         ("user", "add", "root:root"),
         ("user", "grant-role", "root", "root"),
         ("role", "add", "distjob"),
-        ("role", "grant-permission", "distjob", "readwrite", "distjob/", "--prefix=true"),
+        ("role", "grant-permission", "distjob", "readwrite", prefix, "--prefix=true"),
         ("role", "add", "reader"),
         ("role", "grant-permission", "reader", "read", "distjob/", "--prefix=true"),
         ("user", "add", f"distjob:{SECRET}"),
@@ -142,6 +149,16 @@ def test_documented_user_is_accepted_and_bad_credentials_are_rejected(
 
 
 @pytest.mark.second_tier
+def test_role_with_only_its_namespace_can_use_ranges_and_stages(
+    spawn_etcd: Spawn, connected: Connected
+) -> None:
+    node = spawn_etcd("--bcrypt-cost=4")
+    node.cli("put", "distjob/ns/format", "3 1")
+    enable_auth(node, prefix="distjob/ns/")
+    with connected(node, **USER) as store:
+        check_ranges_and_stages(store)
+
+
 def test_password_without_tls_logs_a_warning_except_on_loopback(
     auth_server: EtcdNode,
     connected: Connected,

@@ -33,6 +33,7 @@ from distjob.store import ABSENT, Committed, Reply, Stale, Store, Versioned
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.contract.ranges import list_all, put, with_ranges
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.commit import Commit
@@ -110,6 +111,20 @@ def test_full_server_rejects_writes_but_lets_jobs_end(small_server: EtcdNode) ->
             assert isinstance(store.commit("vm", held.version, None, session, ()), Committed)
         findings = [finding for finding in backend.examine(store) if finding.level == "danger"]
         assert any("NOSPACE" in finding.what for finding in findings)
+
+
+def test_rejected_range_commit_is_not_mistaken_for_another_with_the_same_bytes(
+    small_server: EtcdNode,
+) -> None:
+    with contextlib.closing(connected(small_server)) as opened:
+        store, session = with_ranges(opened), opened.open_session(60.0, "me")
+        replaced, current = (put(store, "r", "a", b"", session) for _ in range(2))
+        fill_from_outside(small_server)
+        assert failed(lambda: store.commit_range("r", "a", replaced.version, b"", session)).full
+        error = failed(lambda: store.commit_range("r", "a", current.version, b"", session))
+        assert not error.unanswered
+        assert list_all(store, "r") == [("a", current)]
+        put(store, "r", "a", None, session)
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

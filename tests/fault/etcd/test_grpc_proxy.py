@@ -29,7 +29,14 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.layout import lease_of
-from support.backends.etcd import commit_waking, open_etcd, ping, received, subscription_of
+from support.backends.etcd import (
+    check_ranges_and_stages,
+    commit_waking,
+    open_etcd,
+    ping,
+    received,
+    subscription_of,
+)
 from support.servers import EtcdNode
 from support.servers.etcd_fixtures import grpc_proxy
 from support.servers.plan import prepared_newer_etcd, process_plan, required
@@ -260,6 +267,16 @@ def test_login_is_checked_and_renewed_through_the_proxy(
         node.cli("auth", "enable")
         assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
         assert renew(store, session) is True
+
+
+@both_releases
+def test_ranges_and_stages_work_through_the_proxy(
+    open_store: Open, front: EtcdNode, etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
+    etcd_server.cli("put", f"distjob/{fresh_namespace}/format", "3 1")
+    section = EtcdSettings(endpoints=(front.address,), timeout=20.0)
+    with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
+        check_ranges_and_stages(store)
 
 
 def test_doctor_names_the_proxy(front: EtcdNode, fresh_namespace: str) -> None:

@@ -28,7 +28,7 @@ from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.members import REVOKE
-from support.backends.etcd import TTL, commit_waking, open_etcd, received
+from support.backends.etcd import TTL, check_ranges_and_stages, commit_waking, open_etcd, received
 from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
@@ -235,6 +235,18 @@ def test_scan_uses_smaller_pages_on_a_channel_with_a_small_message_limit(
             store.commit(f"vm-{number}", ABSENT, b"x" * 30_000, session, ())
         assert len(list(store.scan())) == 20
         store.close()
+
+
+def test_ranges_and_stages_work_on_a_channel_with_a_small_message_limit(
+    etcd_server: EtcdNode, open_with_client: Callable[[Any], Store], fresh_namespace: str
+) -> None:
+    etcd_server.cli("put", f"distjob/{fresh_namespace}/format", "3 1")
+    options = [("grpc.max_receive_message_length", 100_000)]
+    with (
+        grpc.insecure_channel(etcd_server.address, options) as channel,
+        contextlib.closing(open_with_client(channel)) as store,
+    ):
+        check_ranges_and_stages(store)
 
 
 def test_client_of_the_wrong_type_raises_config_error(open_store: Open) -> None:

@@ -44,6 +44,10 @@ for line in sys.stdin:
 """
 OPEN_STORE = "store = open_backend(settings)"
 OPEN_SESSION = "session = store.open_session(60.0, 'old 1')"
+PAUSE_AFTER_GRANT = (
+    "from distjob_etcd import layout, source; source.session_id = lambda *args: "
+    "(print('paused', flush=True), sys.stdin.readline(), layout.session_id(*args))[-1]"
+)
 Old = Callable[[str], str]
 Connect = Callable[..., RangeStore]
 
@@ -63,9 +67,8 @@ def settings(etcd_server: EtcdNode, fresh_namespace: str) -> dict[str, Any]:
 
 
 @pytest.fixture
-def old(old_tree: Path, settings: dict[str, Any], proxy: Proxy, start: Any) -> Old:
-    """Return a function that runs a statement in an older release, which connects by ``proxy``."""
-    settings = {**settings, "etcd": {**settings["etcd"], "endpoints": [proxy.address]}}
+def old(old_tree: Path, settings: dict[str, Any], start: Any) -> Old:
+    """Return a function that runs a statement in a process of an older release."""
     command = [sys.executable, "-P", "-c", OLD_RELEASE, json.dumps(settings)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     process = start(command, env=environment_for(old_tree), **pipes)
@@ -95,7 +98,6 @@ def format_key(fresh_namespace: str) -> str:
     return f"distjob/{fresh_namespace}/format"
 
 
-@pytest.mark.second_tier
 class TestOlderReleases:
     def test_live_controller_shares_the_namespace_and_prevents_the_advance(
         self, old: Old, connect: Connect, settings: dict[str, Any]
@@ -139,16 +141,13 @@ class TestOlderReleases:
         assert "format 4" in old(OPEN_SESSION)
         assert store.read("vm").value is None
 
-    def test_session_in_transit_during_the_advance_is_not_used(
-        self, old: Old, connect: Connect, proxy: Proxy
+    def test_client_paused_between_its_lease_and_its_keys_gets_no_session(
+        self, old: Old, connect: Connect
     ) -> None:
-        assert old(f"{OPEN_STORE}; from concurrent.futures import ThreadPoolExecutor") == "ok"
-        proxy.hold_next_request(holding=b"a late owner")
-        assert old("late = ThreadPoolExecutor().submit(store.open_session, 60, 'a late owner')")
-        until(proxy.holding.is_set)
+        assert old(OPEN_STORE) == old(PAUSE_AFTER_GRANT) == "ok"
+        assert old(OPEN_SESSION) == "paused"
         assert not connect().advance_stage(Stage.MOVING)
-        proxy.release()
-        assert "format 4" in old("late.result()")
+        assert "format 4" in old("continue")
 
     def test_session_opened_after_the_check_prevents_the_advance(
         self, old: Old, connect: Connect, monkeypatch: pytest.MonkeyPatch
@@ -241,7 +240,6 @@ def test_unmigrated_namespace_is_created_again_as_it_was(
     assert connect().read_stage() is Stage.RESERVED_NAMES
 
 
-@pytest.mark.second_tier
 def test_new_version_base_after_a_restore_keeps_the_stage_and_the_ranges(
     connect: Connect, spawn_etcd: Callable[..., EtcdNode], format_key: str
 ) -> None:

@@ -11,7 +11,9 @@ from distjob.backend.tasks import Tasks
 from distjob.backend.wrappers import Blocking
 from distjob.config import backends
 from distjob.errors import BackendUnavailable
+from distjob.ranges import Stage
 from distjob.store import AsyncStore, Committed, Event, Store
+from distjob.testing.contract.ranges import list_all, put, with_ranges
 from distjob_etcd import EtcdSettings
 from distjob_etcd.store_connection import EtcdStoreConnection
 from distjob_etcd.subscription import EtcdSubscription
@@ -60,6 +62,18 @@ def commit_waking(store: Store, author: str, *wake: str, value: bytes = b"woken"
     reply = store.commit("vm", store.read("vm").version, value, author, wake or (author,))
     assert isinstance(reply, Committed)
     return reply.version
+
+
+def check_ranges_and_stages(store: Store) -> None:
+    """Use each operation of `distjob.ranges` in a namespace that is at the first stage."""
+    ranged, session = with_ranges(store), store.open_session(TTL, "me")
+    stored = {name: put(ranged, "r", name, b"x" * 30_000, session) for name in "abcdefgh"}
+    assert dict(list_all(ranged, "r", limit=5)) == stored
+    assert ranged.read_stage() is Stage.RESERVED_NAMES
+    assert not ranged.older_controllers()
+    for stage in (Stage.MOVING, Stage.RANGES):
+        assert not ranged.advance_stage(stage)
+        assert ranged.read_stage() is stage
 
 
 def received(store: Store, session: str, last: Event, timeout: float = 20.0) -> list[Event]:
