@@ -53,6 +53,8 @@ class Proxy:
         """Seconds for which the proxy pauses before it forwards the data that has arrived."""
         self.requests = 0
         """The number of requests that clients have sent."""
+        self.reply_bytes = 0
+        """The number of bytes that the server has sent."""
         self.request_starts: list[bytes] = []
         """The first bytes of each request."""
         self._held: list[tuple[socket.socket, socket.socket, bytes]] = []
@@ -237,6 +239,8 @@ class Proxy:
         if data and sock in self._clients:
             self.requests += 1
             self.request_starts.append(data[:64])
+        else:
+            self.reply_bytes += len(data)
         drop = bool(data) and self._should_drop(sock, data)
         if not data or (drop and not (self._keep_open and sock in self._muted_servers)):
             self._cut(sock)

@@ -81,6 +81,13 @@ def start_contender(
     return process
 
 
+def create_namespace(release: Path, settings: dict[str, Any]) -> None:
+    """Let a release create the namespace, which the tree would create with ranges."""
+    script = "import json, sys, distjob; distjob.connect(json.loads(sys.argv[1])).close()"
+    command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+    subprocess.run(command, env=environment_for(release), check=True)
+
+
 def grants(file: Path) -> list[tuple[int, str]]:
     """Return the token and the controller of each grant that contenders logged in ``file``."""
     return [(int(token), name) for token, name in re.findall(r"(\d+) (\w+)\n", file.read_text())]
@@ -93,14 +100,13 @@ def handovers(folder: Path) -> int:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("creator", ["release", "tree"])
 @pytest.mark.parametrize("kind", STORES)
 def test_release_and_tree_contend_without_overlap(
-    kind, creator, released, start, request, tmp_path, fresh_namespace
+    kind, released, start, request, tmp_path, fresh_namespace
 ) -> None:
-    """``creator`` is the version that connects first, and so creates the namespace."""
+    """The release connects first: it is refused in a namespace that the tree has created."""
     settings = settings_of(kind, request, tmp_path, fresh_namespace)
-    sources = [released, ROOT] if creator == "release" else [ROOT, released]
+    sources = [released, ROOT]
     processes = [start_contender(start, source, settings, tmp_path) for source in sources * 2]
     until(lambda: handovers(tmp_path) > 150 or any(p.poll() for p in processes), TIMEOUT)
     for process in processes:
@@ -119,6 +125,7 @@ def test_release_neither_shows_nor_changes_a_placement(
     kind, released, request, tmp_path, fresh_namespace
 ) -> None:
     settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    create_namespace(released, settings)
     script = """if True:
         import json, sys, distjob
         with distjob.connect(json.loads(sys.argv[1])) as jobs:
@@ -141,6 +148,7 @@ def test_release_neither_shows_nor_changes_a_history(
     kind, released, request, tmp_path, fresh_namespace
 ) -> None:
     settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    create_namespace(released, settings)
     script = """if True:
         import json, sys, distjob
         with distjob.connect(json.loads(sys.argv[1])) as jobs:
@@ -168,6 +176,7 @@ def test_release_neither_shows_nor_changes_a_resource(
 ) -> None:
     """One holder's session has ended, which would make the release sweep the record of a VM."""
     settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": TTL}}
+    create_namespace(released, settings)
     script = """if True:
         import json, sys, distjob
         with distjob.connect(json.loads(sys.argv[1])) as jobs:
