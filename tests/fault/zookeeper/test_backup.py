@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distjob._util import clock
+from distjob.ranges import Stage
 from distjob.store import Gone, Store, Versioned, Void
 from distjob.testing.contract import committed, try_until
 from distjob_zookeeper import restore
@@ -55,6 +56,7 @@ def test_tokens_increase_after_a_restore_under_running_controllers(
     assert committed(stores[0], "vm", b"z", new_sessions[0]) > last
     assert committed(stores[1], "vm", b"z", new_sessions[1]) > last
     assert stores[0].keep_alive(new_sessions[0]), "the sessions must not be ended a second time"
+    assert stores[0].read_stage() is Stage.RANGES
 
 
 @pytest.mark.parametrize("first", ["renews", "commits"])
