@@ -139,7 +139,7 @@ def read_format(connection: Connection, layout: Layout, stored_node: Any) -> For
     if (decoded := decode_format(stored)) is None:
         msg = (
             f"{connection.where}: the namespace is stored in format "
-            f"{stored[:40].decode(errors='replace')}, but this version of distjob reads formats "
+            f"{stored[:40].decode(errors='replace')}, but this version of distjob reads format "
             f"{min(FORMATS.values())} to {max(FORMATS.values())}"
         )
         raise StoreError(msg, "run the same version on every controller", permanent=True)

@@ -47,7 +47,7 @@ def examine(store: Any) -> Iterator[Finding]:
     (result,) = run_sync(store_connection.connection.request(get_acls(folder)))
     # Permission bit 1 is READ. Any other bit for "world" lets every client change something.
     if not isinstance(result, NoNodeError) and any(
-        acl.id.scheme == "runtime" and acl.perms & ~1 for acl in result[0]
+        acl.id.scheme == "world" and acl.perms & ~1 for acl in result[0]
     ):
         message = f"{folder} was created before zookeeper.user was set: any client may change it"
         yield warning(message, "set the ACL of this node and all its descendants")

@@ -76,13 +76,13 @@ def test_digest_authentication_rejects_other_users(
     assert_rejected(ConfigError, "user", lambda: open_zookeeper(hosts_with_chroot))
     layout = Layout(fresh_namespace, f"/{fresh_namespace}/of/ours")
     admin.add_auth("digest", ":".join(SUPERUSER))
-    folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
+    folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes, layout.ranges)
     for path in (layout.root, layout.format, *folders):
         acls = admin.get_acls(path)[0]
         # 31 is the bit mask of all five permissions.
         assert [(acl.id.scheme, acl.perms) for acl in acls] == [("digest", 31)]
-    # The four folders, and the format and identity nodes.
-    assert nodes(admin, layout.root) == 6
+    # The five folders, and the format and identity nodes.
+    assert nodes(admin, layout.root) == 7
 
 
 def test_read_only_permission_is_rejected_at_connect(
@@ -91,9 +91,9 @@ def test_read_only_permission_is_rejected_at_connect(
     """Each parent node is checked at connect, not later while a job is held."""
     open_zookeeper(hosts)
     for path in (layout.vms, layout.sessions, layout.heartbeats, layout.wakes):
-        admin.set_acls(path, [make_acl("runtime", "anyone", read=True, admin=True)])
+        admin.set_acls(path, [make_acl("world", "anyone", read=True, admin=True)])
         assert_rejected(ConfigError, "permission denied", lambda: open_zookeeper(hosts))
-        admin.set_acls(path, [make_acl("runtime", "anyone", all=True)])
+        admin.set_acls(path, [make_acl("world", "anyone", all=True)])
     open_zookeeper(hosts)
 
 
@@ -156,7 +156,9 @@ def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
     hosts_by_name = (
         f"localhost:{node.tls_port}"  # the certificate is valid, but for another host name
     )
-    assert_rejected(ConfigError, "host name", lambda: open_zookeeper(hosts_by_name, **files))
+    assert_rejected(
+        ConfigError, "Hostname mismatch", lambda: open_zookeeper(hosts_by_name, **files)
+    )
     # A recipe can use kazoo's own TLS options instead.
     kazoo_options = {
         "use_ssl": True,

@@ -169,8 +169,8 @@ def test_opening_a_session_removes_the_nodes_of_the_expired_one(
     threading.Event().wait(1.1)
     new_session = store.open_session(1.0, "again")
     assert admin.get_children(layout.sessions) == [new_session]
-    # The namespace's six permanent nodes, and the three nodes of one session.
-    assert nodes(admin, layout.root) == 6 + 3
+    # The namespace's seven permanent nodes, and the three nodes of one session.
+    assert nodes(admin, layout.root) == 7 + 3
 
 
 def test_open_session_with_a_lost_reply_leaves_no_node(
@@ -183,8 +183,8 @@ def test_open_session_with_a_lost_reply_leaves_no_node(
     assert caught.value.unanswered
     new_session = try_until(lambda: store.open_session(TTL, "next"))
     assert admin.get_children(layout.sessions) == [new_session]
-    # The namespace's six permanent nodes, and the three nodes of one session.
-    assert nodes(admin, layout.root) == 6 + 3
+    # The namespace's seven permanent nodes, and the three nodes of one session.
+    assert nodes(admin, layout.root) == 7 + 3
 
 
 # -- connections ----------------------------------------------------------------------------------

@@ -429,7 +429,7 @@ def test_missing_permission_to_create_the_namespace_names_the_node(
     connect: Connect, hosts: str, admin: KazooClient, fresh_namespace: str
 ) -> None:
     top = f"/{fresh_namespace}"
-    admin.create(top, acl=[make_acl("runtime", "anyone", read=True)])
+    admin.create(top, acl=[make_acl("world", "anyone", read=True)])
     with pytest.raises(ConfigError, match=f"create {top}/distjob: grant this user CREATE on {top}"):
         connect(hosts=hosts + top, user="distjob", password="secret")
 

@@ -123,7 +123,7 @@ def test_session_opened_while_the_advance_is_in_transit_prevents_it(
     assert old("connect", settings) is None
     store = open_zookeeper(proxy_hosts)
     open_zookeeper(hosts).open_session(TTL, "ours")  # or the older release would raise the base
-    proxy.hold_next_request(holding=b"/session/~")
+    proxy.hold_next_request(holding=b"\x125 1")  # the length and the start of the new format
     advance = pool.submit(store.advance_stage, Stage.MOVING)
     until(proxy.holding.is_set)
     assert old("claim", CLAIM) == "Committed"

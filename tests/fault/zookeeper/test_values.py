@@ -204,7 +204,7 @@ def test_append_is_in_doubt_if_only_its_read_is_denied(
     committed(other, "vm", b"value", other_session)
     assert store.read("vm").value == b"value"
     everything_but_reading = make_acl(
-        "runtime", "anyone", write=True, create=True, delete=True, admin=True
+        "world", "anyone", write=True, create=True, delete=True, admin=True
     )
     admin.set_acls(layout.vm("vm"), [everything_but_reading])
     with pytest.raises(BackendUnavailable, match="NoAuth") as caught:
