@@ -570,6 +570,6 @@ def _load_format(cluster: Cluster, layout: Layout, response: rpc.TxnResponse) ->
             raise OldLayout(f"etcd at {cluster.name}")
         msg = (
             f"etcd at {cluster.name}: the namespace is stored in format {other}, but this version "
-            f"of distjob reads formats {min(FORMATS.values())} to {max(FORMATS.values())}"
+            f"of distjob reads format {min(FORMATS.values())} to {max(FORMATS.values())}"
         )
         raise StoreError(msg, "run the same version on every controller", permanent=True)
