@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -64,11 +64,22 @@ class BenchContext:
         baseline: A plain client of the same store.
         quick: Whether to use tiny sizes, only to check that the benchmark works.
         peers: Whether to measure the locks of other libraries too.
+        sizes: The sizes that the user has selected, if any.
     """
 
-    def __init__(self, settings: Settings, baseline: Baseline, *, quick: bool, peers: bool) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        baseline: Baseline,
+        *,
+        quick: bool,
+        peers: bool,
+        sizes: Collection[int] = (),
+    ) -> None:
         self.settings = settings
         self.baseline = baseline
+        self.sizes = sizes
+        self.more_namespaces: list[str] = []
         self._quick = quick
         self._peers = peers
         self._vm_numbers = itertools.count(1)
@@ -83,6 +94,11 @@ class BenchContext:
     def new_vm_names(self, count: int) -> list[str]:
         """Return ``count`` unused VM names. They also serve as names for other libraries' locks."""
         return [f"{self.settings.namespace}-{next(self._vm_numbers)}" for _ in range(count)]
+
+    def new_namespace(self, name: str) -> str:
+        """Return the name of a further namespace, which is removed at the end of the run."""
+        self.more_namespaces.append(f"{self.settings.namespace}-{name}")
+        return self.more_namespaces[-1]
 
     @property
     def locks(self) -> Mapping[str, LockSpec]:

@@ -28,6 +28,7 @@ from distjob.bench.measures import (
     burst,
     contention,
     features,
+    fleet,
     held,
     idle,
     kill,
@@ -63,7 +64,9 @@ MEASURES: Mapping[str, Measure] = {
     "held": Measure("one client holds many jobs", held.comparisons),
     "idle": Measure("CPU use of a process that waits for a job", idle.comparisons),
     "kill": Measure("a process is killed while it holds a job", kill.comparisons),
+    "fleet": Measure("commands beside many idle guests (runs only if named)", fleet.comparisons),
 }
+DEFAULT_MEASURES = [name for name in MEASURES if name != "fleet"]
 
 
 class Observer(NamedTuple):
@@ -110,7 +113,7 @@ def run(
     peer_locks = [spec for spec in PEERS.get(settings.backend, {}).values() if peers]
     workers.preload(*filter(importable, (spec.module for spec in peer_locks if spec.factory)))
     baseline = open_baseline(settings)
-    bench = BenchContext(settings, baseline, quick=quick, peers=peers)
+    bench = BenchContext(settings, baseline, quick=quick, peers=peers, sizes=sizes)
     try:
         plan = {name: _select_cases(bench, name, rounds, sizes) for name in names}
         rows = _run_measures(bench, plan, observer)
@@ -127,6 +130,10 @@ def run(
             try:
                 bench.close()
             finally:
+                for name in bench.more_namespaces:
+                    other = open_baseline(msgspec.structs.replace(settings, namespace=name))
+                    with closing(other):
+                        other.clear_namespace()
                 baseline.clear_namespace()
 
 

@@ -19,7 +19,7 @@ from distjob._util.extras import missing_extra
 from distjob.bench.locks.registry import DISTJOB_LOCKS
 from distjob.bench.output import markdown, plot, terminal_table
 from distjob.bench.results import FORMAT, JSON_NAMES, OLD_NAMES, Report, ResultRow
-from distjob.bench.run import MEASURES, Observer, run
+from distjob.bench.run import DEFAULT_MEASURES, MEASURES, Observer, run
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (
     EX_DATAERR,
@@ -69,7 +69,7 @@ _EPILOG = "\b\nMeasures:\n" + "\n".join(f"  {name:<12}{title}" for name, title i
     type=click.IntRange(0),
     multiple=True,
     metavar="N",
-    help="Run only the case with N processes, sessions or jobs. Can be repeated.",
+    help="Run only the case with N processes, sessions, jobs or guests. Can be repeated.",
 )
 @click.option(
     "--quick", is_flag=True, help="Only check that the benchmark works; ignore the numbers."
@@ -103,7 +103,7 @@ def bench(
         distjob bench --config distjob.yaml --peers --json redis.json --plot plots
         distjob bench --markdown redis.json
 
-    Without a MEASURE, all measures run, which takes about ten minutes. This machine and the server
+    Without a MEASURE, all but fleet run, which takes about ten minutes. This machine and the server
     should otherwise be idle. The benchmark uses a temporary namespace and removes its data
     afterwards. docs/explanation/benchmarks.md explains the results.
 
@@ -118,7 +118,7 @@ def bench(
         fail(f"--json: directory {json_file.parent} does not exist; create it first", EX_USAGE)
     for old in filter(_ALIASES.get, measures):
         print_deprecated(f"the measure {old}", f"use {_ALIASES[old]}")
-    names = [_ALIASES.get(name, name) for name in measures or MEASURES]
+    names = [_ALIASES.get(name, name) for name in measures or DEFAULT_MEASURES]
     mute_controller_warnings()
     warnings.simplefilter("ignore")  # Hide warnings from third-party libraries.
     with exit_on_signals(), _console_observer() as observer:
@@ -131,7 +131,8 @@ def bench(
     if plot_dir is not None:
         plot(report.lines, _TITLES, plot_dir)
     # ``who`` names the measured lock; ``reason`` is set if the measurement failed.
-    sys.exit(any(row.reason for row in report.lines if row.who in DISTJOB_LOCKS))
+    own = (row for row in report.lines if row.who in DISTJOB_LOCKS or row.measure == "fleet")
+    sys.exit(any(row.reason for row in own))
 
 
 @contextmanager

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
 import signal
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Collection
@@ -18,13 +20,16 @@ import grpc
 import pytest
 from kazoo.client import KazooClient
 
+import distjob
 from distjob._util import clock
+from distjob.bench import fleet
 from distjob.bench.baselines.on_redis import create_client
 from distjob.bench.baselines.on_sqlite import SqliteBaseline
 from distjob.bench.locks.registry import DISTJOB_LOCKS, PEERS
 from distjob.bench.results import JSON_NAMES
-from distjob.bench.run import MEASURES
+from distjob.bench.run import DEFAULT_MEASURES
 from distjob.config import Settings, load, open_backend
+from distjob.placement.twins import resolve
 from distjob.store import ABSENT
 from distjob_etcd import rpc_pb2 as rpc
 from support.fixtures.stores import settings_of
@@ -46,7 +51,9 @@ def leftovers(settings: Settings) -> Collection[str]:
     match settings.backend:
         case "sqlite":
             folder = Path(settings.section.path).parent
-            return [
+            with closing(sqlite3.connect(settings.section.path)) as database:
+                rows = database.execute("SELECT DISTINCT namespace FROM range_value").fetchall()
+            return [name for (name,) in rows] + [
                 file.name
                 for file in folder.glob("jobs.db-*")
                 if file.name not in ("jobs.db-wal", "jobs.db-shm")
@@ -84,7 +91,9 @@ def test_all_measures_run_with_all_peer_locks(config: Path, tmp_path: Path) -> N
     assert result.returncode == 0, result.stdout + result.stderr
     settings = load(config)
     rows: list[dict[str, Any]] = json.loads(json_file.read_text())["lines"]
-    assert {row["measure"] for row in rows} == {JSON_NAMES.get(name, name) for name in MEASURES}
+    assert {row["measure"] for row in rows} == {
+        JSON_NAMES.get(name, name) for name in DEFAULT_MEASURES
+    }
     peers = PEERS[settings.backend]
     for row in rows:
         program = row["who"] in peers and peers[row["who"]].program
@@ -96,6 +105,30 @@ def test_all_measures_run_with_all_peer_locks(config: Path, tmp_path: Path) -> N
         "held.svg",
     }
     assert leftovers(settings) == []
+
+
+@pytest.mark.timeout(600)
+def test_fleet_measures_each_command_and_removes_its_guests(config: Path, tmp_path: Path) -> None:
+    pytest.importorskip("libvirt")
+    json_file = tmp_path / "bench.json"
+    args = ("fleet", "--quick", "--size", "30", "--json", json_file, "--config", config)
+    result = subprocess.run([*COMMAND, *args], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout
+    figures = {row["who"]: row["figures"] for row in json.loads(json_file.read_text())["lines"]}
+    assert "MB per 10,000" in figures["store"]
+    for command in ("run NAME", "hook", "ls", "sync"):
+        assert figures[command].keys() == {"ms", "peak MB", "/ yardstick"}
+    assert leftovers(load(config)) == []
+
+
+def test_guests_of_the_fleet_have_a_placement_a_name_and_a_history(tmp_path: Path) -> None:
+    settings = load(f"sqlite://{tmp_path / 'jobs.db'}")
+    asyncio.run(fleet.add_guests(settings, range(fleet.GUESTS_PER_HOST + 1)))
+    with distjob.connect(settings) as jobs:
+        assert len(jobs.placements(host="host-0")) == fleet.GUESTS_PER_HOST
+        [last] = jobs.placements(host="host-1")
+        assert resolve(jobs, last.name, pytest.fail) == last.vm
+        assert len(jobs.history(last.vm).entries) == fleet.HISTORY_ENTRIES
 
 
 def test_released_names_work_as_arguments_and_stay_in_the_json_file(tmp_path: Path) -> None:

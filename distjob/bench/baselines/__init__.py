@@ -27,6 +27,9 @@ class Baseline(Protocol):
     def write(self) -> object:
         """Write `VALUE` in one round trip."""
 
+    def stored_bytes(self) -> float:
+        """Return the size of all data in the store, or NaN if the server does not tell it."""
+
     def clear_namespace(self) -> None:
         """Delete all data in the benchmark's namespace, including other libraries' locks."""
 

@@ -38,6 +38,10 @@ class EtcdBaseline:
         """Run one transaction with one put."""
         return run_sync(self._cluster.request(TXN, self._write, change=True))
 
+    def stored_bytes(self) -> float:
+        """Return the size of the database file. It does not grow while it has free pages."""
+        return float(run_sync(self._cluster.request(STATUS, rpc.StatusRequest())).dbSize)
+
     def clear_namespace(self) -> None:
         """Delete the namespace under every known prefix, in one transaction."""
         deletes = []

@@ -23,6 +23,7 @@ class RedisBaseline:
     def __init__(self, settings: Settings) -> None:
         self._namespace = settings.namespace
         self._client = create_client(settings.section)
+        self._is_cluster = settings.section.cluster is not None
         self._key = f"{settings.namespace}-bare"
 
     @property
@@ -37,6 +38,15 @@ class RedisBaseline:
     def write(self) -> object:
         """Run one SET."""
         return self._client.set(self._key, VALUE)
+
+    def stored_bytes(self) -> float:
+        """Return the memory in use. In a cluster, that of all primaries."""
+        if self._is_cluster:
+            nodes = self._client.get_primaries()
+            infos = [self._client.get_redis_connection(node).info("memory") for node in nodes]
+        else:
+            infos = [self._client.info("memory")]
+        return sum(float(info["used_memory"]) for info in infos)
 
     def clear_namespace(self) -> None:
         """Delete every key that contains the namespace, which includes other libraries' locks."""

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import sqlite3
+import subprocess
+import sys
 
 from distjob.bench.baselines import VALUE
 from distjob.bench.locks.on_files import sibling_path
 from distjob.config import Settings, open_backend
 from distjob.store import Committed
+
+_EXECUTE = """if True:
+    import sqlite3, sys
+    file = sqlite3.connect(sys.argv[1], timeout=60, isolation_level=None)
+    print(*file.execute(sys.argv[2], sys.argv[3:]).fetchone() or ())
+"""
 
 
 class SqliteBaseline:
@@ -30,8 +38,19 @@ class SqliteBaseline:
         self._sql.execute("REPLACE INTO record VALUES ('vm-42', ?)", (VALUE,))
         return self._sql.execute("COMMIT")
 
+    def stored_bytes(self) -> float:
+        """Return the size of the pages in use."""
+        query = """SELECT (page_count - freelist_count) * page_size
+            FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
+        return float(self._execute(query))
+
+    def _execute(self, statement: str, *parameters: str) -> str:
+        """Run a statement on distjob's database file, and return the first row of its result."""
+        command = [sys.executable, "-c", _EXECUTE, self._settings.section.path, statement]
+        return subprocess.check_output([*command, *parameters], text=True)
+
     def clear_namespace(self) -> None:
-        """Delete all records through the backend.
+        """Delete all records through the backend, and all ranges from another process.
 
         Nothing but the backend may open distjob's database file in this process.
         """
@@ -46,6 +65,7 @@ class SqliteBaseline:
             store.close_session(session)
         finally:
             store.close()
+        self._execute("DELETE FROM range_value WHERE namespace = ?", self._settings.namespace)
 
     def close(self) -> None:
         """Close the baseline's database, and delete it and other libraries' lock files."""

@@ -11,6 +11,8 @@ from distjob.config import Settings
 from distjob_zookeeper.client.factory import client_factory
 
 _BATCH_SIZE = 1000
+_RANGE_VALUE = re.compile(r"/range(/[^/]+){4}")
+"""The path of a value in a range, whose children have no children."""
 
 
 class ZookeeperBaseline:
@@ -42,6 +44,11 @@ class ZookeeperBaseline:
         transaction.set_data(self._path, VALUE)
         return transaction.commit()
 
+    def stored_bytes(self) -> float:
+        """Return the size of all paths and values, if the server allows the command "mntr"."""
+        size = re.search(r"approximate_data_size\s(\d+)", str(self._client.command(b"mntr")))
+        return float(size[1] if size else "nan")
+
     def clear_namespace(self) -> None:
         """Delete distjob's nodes for the namespace, and those of other libraries' locks."""
         self._path_exists = False
@@ -50,19 +57,26 @@ class ZookeeperBaseline:
 
     def _delete_tree(self, root: str) -> None:
         """Delete ``root`` recursively. Requests are pipelined, as there may be 100,000 nodes."""
-        paths = [root]
+        paths, leaves = [root], list[str]()
         visited = 0
         while visited < len(paths):
             batch = paths[visited : visited + _BATCH_SIZE]
             requests = [self._client.get_children_async(path) for path in batch]
             for path, request in zip(batch, requests, strict=True):
+                found = leaves if _RANGE_VALUE.fullmatch(path, len(root)) else paths
                 try:
-                    paths += [f"{path}/{name}" for name in request.get(timeout=30.0)]
+                    found += [f"{path}/{name}" for name in request.get(timeout=30.0)]
                 except NoNodeError:  # An ephemeral node whose session has just ended.
                     continue
             visited += len(batch)
+        paths += leaves
         while paths:
-            batch, paths = paths[-_BATCH_SIZE:][::-1], paths[:-_BATCH_SIZE]
+            batch = [paths.pop() for _ in range(min(_BATCH_SIZE, len(paths)))]
+            transaction = self._client.transaction()
+            for path in batch:
+                transaction.delete(path)
+            if not any(isinstance(result, Exception) for result in transaction.commit()):
+                continue
             for request in [self._client.delete_async(path) for path in batch]:
                 try:
                     request.get(timeout=30.0)
