@@ -55,17 +55,25 @@ def _restore_sqlite(section: Settings, namespace: str, data: list[str]) -> None:
     restore_file(section["path"], [line.replace("NAMESPACE", namespace) for line in data])
 
 
-def _dump_redis(section: Settings, namespace: str) -> dict[str, str]:
+def _dump_redis(section: Settings, namespace: str) -> dict[str, Any]:
     prefix = f"distjob:{{{namespace}}}:"
     with redis.Redis.from_url(section["url"], decode_responses=True, encoding="latin-1") as client:
         keys = sorted(key for key in client.scan_iter(f"{prefix}*") if ":session:" not in key)
-        return {key.removeprefix(prefix): client.get(key) for key in keys}
+        return {
+            key.removeprefix(prefix): (
+                client.zrange(key, 0, -1) if client.type(key) == "zset" else client.get(key)
+            )
+            for key in keys
+        }
 
 
-def _restore_redis(section: Settings, namespace: str, data: dict[str, str]) -> None:
+def _restore_redis(section: Settings, namespace: str, data: dict[str, Any]) -> None:
     with redis.Redis.from_url(section["url"], encoding="latin-1") as client:
         for key, value in data.items():
-            client.set(f"distjob:{{{namespace}}}:{key}", value)
+            if isinstance(value, list):
+                client.zadd(f"distjob:{{{namespace}}}:{key}", dict.fromkeys(value, 0))
+            else:
+                client.set(f"distjob:{{{namespace}}}:{key}", value)
         if "epoch" in data:  # it starts with the server's id, and another id means a fail-over
             server = client.info("replication")["master_replid"]
             client.setrange(f"distjob:{{{namespace}}}:epoch", 0, server)
