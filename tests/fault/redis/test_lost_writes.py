@@ -351,7 +351,12 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
 
 
 @pytest.mark.long
-def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namespace):
+@pytest.mark.parametrize("ranges", [False, True])
+def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namespace, ranges):
+    if not ranges:
+        with raw_client(server) as admin:
+            create_unmigrated(admin, fresh_namespace)
+
     def connect(url):
         store = open_blocking_store(RedisSettings(url=url, timeout=4.0), fresh_namespace, LONG_TTL)
         return stack.enter_context(Client(store, ttl=LONG_TTL))
@@ -360,7 +365,8 @@ def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namesp
     host = Host(connect(server.url), "a")
     host.start("confirmed", "web-1")
     replica.link.stall()
-    with pytest.raises(OutcomeUnknown, match="not confirmed"):
+    # With ranges, an index entry is the first write to fail, so the claim is known not to exist.
+    with pytest.raises(BackendUnavailable if ranges else OutcomeUnknown, match="not confirmed"):
         host.start("unconfirmed", "web-2")
     assert [one.vm for one in connect(replica.promote()).placements()] == ["confirmed"]
 

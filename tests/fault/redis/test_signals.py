@@ -9,15 +9,15 @@ import pytest
 
 PROGRAM = """if True:
     import os, random, signal, sys
-    from distjob.backend.runtime import now
+    from distjob.backend.runtime import run_sync
     from distjob.config import load, open_backend
 
     store = open_backend(load({"redis": {"url": sys.argv[1]}, "namespace": sys.argv[2]}))
-    router = store.verbs.source.router
-    connection = now(router.open_connection())
+    router = store.operations.connection.router
+    connection = run_sync(router.open_connection())
     numbers = range(20_000)  # so many that most signals arrive while one is encoded
     calls = {
-        "command": lambda: now(router.exchange([("PING", *numbers)])),
+        "command": lambda: run_sync(router.exchange([("PING", *numbers)])),
         # redis-py itself encodes the SELECT and HELLO of a new connection.
         "handshake": lambda: connection.pack_command("SELECT", *numbers),
     }
