@@ -242,16 +242,16 @@ def test_sync_warns_about_a_redis_without_persistence_and_restores_its_claims(
 
 
 class Interleaved:
-    """A connection that runs ``action`` once, after libvirt has listed the domains."""
+    """A connection that runs one of ``actions`` each time after libvirt has listed the domains."""
 
-    def __init__(self, conn: Any, action: Any) -> None:
+    def __init__(self, conn: Any, *actions: Any) -> None:
         self._conn = conn
-        self._actions = [action]
+        self._actions = list(actions)
 
     def listAllDomains(self, flags: int) -> Any:  # noqa: N802  libvirt's name
         domains = self._conn.listAllDomains(flags)
-        while self._actions:
-            self._actions.pop()()
+        if self._actions:
+            self._actions.pop(0)()
         return domains
 
 
@@ -270,5 +270,7 @@ def test_sync_leaves_no_claim_for_a_guest_that_stops_meanwhile(lab: Lab) -> None
     guest.create()
     host = Host(lab.client, "host-a")
     host.release(guest.UUIDString())
-    import_module("distjob.libvirt.placement").sync(host, Interleaved(lab.a.conn, guest.destroy))
-    assert lab.client.placements() == []
+    # The first round only finds the guest, and the second adds its claim.
+    conn = Interleaved(lab.a.conn, lambda: None, guest.destroy)
+    report = import_module("distjob.libvirt.placement").sync(host, conn)
+    assert (len(report.claimed), lab.client.placements()) == (1, [])
