@@ -17,9 +17,9 @@ from typing import Any
 
 import click
 import pytest
-from distjob.sqlitefile.filesystems import IN_MEMORY, filesystems
 
 from compat.releases import RELEASES, ROOT, environment_for
+from distjob._util.sqlitefile.filesystems import IN_MEMORY, filesystems
 from distjob.cli.app import cli
 from distjob.config import load
 from support.servers import require_libvirt

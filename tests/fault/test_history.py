@@ -100,7 +100,9 @@ def test_entries_outlast_an_outage_and_those_without_room_leave_a_gap(
         with outage(settings, proxy):
             may_write.set()
             listener.wait(
-                lambda: {"read", "commit"} & {e.verb for e in listener.of_type(StoreFailed)}
+                lambda: (
+                    {"read_stage", "commit_range"} & {e.verb for e in listener.of_type(StoreFailed)}
+                )
             )
             assert apis(reader) == []
         until(lambda: apis(reader) == ["0", "1", "2"])
