@@ -184,7 +184,7 @@ def test_zookeeper_refuses_only_a_late_renewal(zookeeper_server, fresh_namespace
     store: Any = open_backend(load(settings))
     try:
         session = store.open_session(37.5, "test")
-        own = store.verbs.source._sessions.own[session]
+        own = store.operations.connection._sessions.own[session]
         own.renewed_at -= 20.0
         assert store.keep_alive(session)
         own.renewed_at -= 30.0
