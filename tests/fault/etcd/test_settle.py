@@ -143,7 +143,7 @@ def test_settled_session_can_be_renewed_and_closed(
         store.settle(session)
     assert store.keep_alive(session)
     key = f"distjob/{fresh_namespace}/owner/{session}"
-    assert etcd_server.cli("get", "--print-value-only", key).strip() == "ctl-a"
+    assert etcd_server.cli("get", "--print-value-only", key).strip() == "ctl-a (knows ranges)"
     assert settle_number(etcd_server, fresh_namespace, session) == 4
     store.close_session(session)
     assert etcd_server.cli("get", "--prefix", f"distjob/{fresh_namespace}/owner/").strip() == ""
