@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from distjob._util.keys import is_reserved
+from distjob._util.keys import ANNOUNCEMENTS, VMS
 from distjob.errors import RecordError
 from distjob.placement import index
 from distjob.placement.protocol import read_many
@@ -21,7 +21,7 @@ from distjob.protocol.effects import ListRange, Op, Scan, Scanned, perform
 from distjob.protocol.retry import with_retries
 from distjob.protocol.state import ClientState
 from distjob.ranges import Stage
-from distjob.rules import codec
+from distjob.rules.keys import Key
 from distjob.rules.labels import decode_labels
 from distjob.store import Versioned
 
@@ -49,7 +49,7 @@ def find_named(state: ClientState, name: str) -> Op[Named]:
         stage = yield from ranges.current_stage(state, state.session)
         hints: set[str] = set()
         if stage < Stage.RANGES:
-            named = _search(name, (yield from perform(Scan())))
+            named = _search(state, name, (yield from perform(Scan())))
             if (yield from ranges.current_stage(state, state.session)) is Stage.RESERVED_NAMES:
                 return named
             hints = named.placed
@@ -58,7 +58,7 @@ def find_named(state: ClientState, name: str) -> Op[Named]:
         if placed := {one.vm for one in candidates if one.name == name}:
             return Named(placed, set(), has_placements=True)
         if stage is Stage.RANGES:
-            named = _search(name, (yield from perform(Scan())))
+            named = _search(state, name, (yield from perform(Scan())))
         return Named(set(), named.labelled, named.has_placements or (yield from _any_in_range()))
 
     return with_retries(state, attempt)
@@ -72,7 +72,7 @@ def _any_in_range() -> Op[bool]:
     return bool(page.entries)
 
 
-def _search(name: str, scanned: Scanned) -> Named:
+def _search(state: ClientState, name: str, scanned: Scanned) -> Named:
     """Search the result of a scan."""
     placed, labelled, has_placements = set(), set(), False
     as_json = msgspec.json.encode(name)  # only the few values that contain the name are decoded
@@ -83,12 +83,15 @@ def _search(name: str, scanned: Scanned) -> Named:
             with suppress(RecordError):
                 if vm and decode(vm, stored.version, stored.value).name == name:
                     placed.add(vm)
-                elif not is_reserved(key) and name in _labelled_names(key, stored):
-                    labelled.add(key)
+                elif (found := state.record_key(key)) and name in _labelled_names(found, stored):
+                    labelled.add(found.name)
     return Named(placed, labelled, has_placements)
 
 
-def _labelled_names(vm: str, stored: Versioned) -> set[str | None]:
-    record = codec.decode(vm, stored.version, stored.value)
+def _labelled_names(key: Key, stored: Versioned) -> set[str | None]:
+    """Return the names in the labels of a VM's jobs, or of its requests that wait for a permit."""
+    if key.kind.space not in (VMS, ANNOUNCEMENTS):
+        return set()
+    record = key.kind.decode(key.name, stored.version, stored.value)
     tickets = (*(holder.ticket for _, holder in record.holders()), *record.queue)
     return {decode_labels(ticket.more).get("name") for ticket in tickets}

@@ -255,3 +255,12 @@ def test_evict_warns_if_the_request_got_its_permit_during_the_question(
         call.result().end()
     assert result.exit_code == 1
     assert "no longer waits for a permit, and may be running" in result.stderr
+
+
+def test_waiting_request_is_found_by_the_name_of_its_domain(client: Client) -> None:
+    uuid, labels = "11111111-1111-1111-1111-111111111111", {"name": "web-1"}
+    with ThreadPoolExecutor(1) as pool, client.acquire("out"):
+        call = pool.submit(client.begin_async, uuid, "backup", limits={"out": 1}, labels=labels)
+        until(partial(has_waiters, client, uuid))
+        assert invoke("abort", "web-1").exit_code == 0
+        assert isinstance(call.exception(30), errors.JobEvicted)
