@@ -7,7 +7,9 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from distjob import Client
+from distjob.history.protocol import buffer_of
 from distjob.placement.host import Host
+from support.wait import until
 
 GUESTS_PER_HOST = 10
 
@@ -26,3 +28,4 @@ def add_guests(client: Client, numbers: Iterable[int]) -> None:
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(add, numbers))
+    until(lambda: not buffer_of(client._state).size, 120)  # a close has little time to write
