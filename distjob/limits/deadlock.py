@@ -6,7 +6,7 @@ released before the call proceeds. If they include all holders of the resource t
 for, it reports a deadlock.
 
 The ticket of an ``acquire``, or of an earlier release, has no such list. If the search meets one,
-every holder without an async job counts as blocked. A false report costs the call only its turn.
+every holder without an async job may be blocked. A false report costs the call only its turn.
 """
 
 from __future__ import annotations
@@ -30,8 +30,13 @@ def read_resource(state: ClientState, name: str) -> Op[ResourceRecord]:
     return as_resource((yield from read_record(state, Key(RESOURCE, name))).record)
 
 
-def is_deadlocked(state: ClientState, held: Iterable[str], holders: Iterable[Permit]) -> Op[bool]:
-    """Return whether all ``holders`` may be waiting for a call with permits in ``held``."""
+def is_deadlocked(
+    state: ClientState, held: Iterable[str], holders: Iterable[Permit], *, guess: bool
+) -> Op[bool]:
+    """Return whether all ``holders`` wait for a call with permits in ``held``.
+
+    With ``guess``, a holder counts as waiting if the tickets cannot show that it does not.
+    """
     names = list(held)
     blocked: set[str] = set()
     sessions: set[str] = set()
@@ -48,6 +53,8 @@ def is_deadlocked(state: ClientState, held: Iterable[str], holders: Iterable[Per
     def is_blocked(permit: Permit) -> bool:
         # A waiter's list lacks the permits that its program has taken with ``acquire``.
         is_nested = caller_of(permit.ticket) is None and permit.ticket.session in sessions
-        return permit.ticket.id in blocked or (not permit.bound and (unknown or is_nested))
+        return permit.ticket.id in blocked or (
+            guess and not permit.bound and (unknown or is_nested)
+        )
 
     return all(map(is_blocked, holders))

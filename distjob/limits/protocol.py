@@ -5,12 +5,14 @@ its jobs (protocol/begin_many.py). So it holds no job while it waits for a permi
 for one busy host do not fill a resource of the whole cluster. While a call waits for a permit, its
 VMs have an announcement (announcements.py). A call releases its permits early in two cases:
 
-- It is in a deadlock (deadlock.py), which needs a caller with another order. It starts again with
-  the resource that it was waiting for.
+- It is in a deadlock (deadlock.py), which needs a caller with another order. The order of the names
+  settles that, as it does for 0.3.0 and for nested ``acquire`` calls: a call that has gone against
+  this order starts again in it. If the deadlock stays, because that call cannot release its
+  permits, another one starts again with the resource that it was waiting for.
 - It has waited too long for its jobs. It waits on without permits. When the jobs are granted, it
   takes the permits if all are free, or else ends the jobs and starts again.
 
-Each time, the call doubles the wait after which it does so again. Therefore it cannot starve.
+The waits before these steps double each time, so that no call starves.
 
 When all is held, the permits are bound to the async jobs (binding.py). Only then can a new job
 outlive its owner. permit_set.py releases the permits.
@@ -19,7 +21,6 @@ outlive its owner. permit_set.py releases the permits.
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -71,7 +72,7 @@ JOB_WAIT = 0.5
 MAX_JOB_WAIT = 5.0
 """Up to this time, it keeps them for twice as long as it has waited for them."""
 DEADLOCK_CHECK = 0.5
-"""A waiter with permits looks for a deadlock at an interval from this to twice this, in seconds."""
+"""A waiter with permits looks for a deadlock at this interval, in seconds."""
 RECEIVER_CHECK = 0.25
 """Seconds after which an ``add_limits`` that receives the client's messages looks at its job."""
 MAX_NAMED_VMS = 16
@@ -196,8 +197,8 @@ class _Call(Generic[R]):
         self.permits: dict[str, Held[R]] = {}
         self.waited: dict[str, float] = {}
         """The seconds that the call has spent in the queue of each resource."""
-        self.patience = 0.0
-        """For how long the same holders must block the call before it believes in a deadlock."""
+        self.patience = 2 * DEADLOCK_CHECK
+        """For how long a deadlock must last before the call gives way, if it is in name order."""
 
     def run(self, plan: Plan[R, None]) -> Plan[R, None]:
         """Run ``plan``, and release everything if it fails."""
@@ -227,8 +228,6 @@ class _Call(Generic[R]):
         for name in [name for name in self.order if name not in self.permits]:
             runner, request = self.request(name)
             if not (yield runner, _PermitWait(self, name).begin(runner.state, request)):
-                self.order = [name, *(other for other in self.order if other != name)]
-                self.patience = max(2 * self.patience, 2 * DEADLOCK_CHECK)
                 yield from self.release()
                 return False
         return True
@@ -456,7 +455,7 @@ class _PermitWait(Supervisor):
         self._retry_at = self._check_at = self._search_at = -math.inf
         self._holders: list[str] = []
         """The resource's holders at the last check."""
-        self._unchanged_since = math.inf
+        self._give_way_at = math.inf
 
     def begin(self, state: ClientState, request: Request) -> Op[bool]:
         """Take the permit, or return False at a deadlock. Changes of the call's job call `set`."""
@@ -509,8 +508,7 @@ class _PermitWait(Supervisor):
                     yield from on_shard(state, each.key.name, write)
                 self._announced, self._retry_at = ticket_id, -math.inf
             elif call.permits and now >= self._check_at:
-                # The jitter keeps two calls from giving way to each other at the same moment.
-                self._check_at = now + DEADLOCK_CHECK * (1 + zlib.crc32(ticket_id.encode()) / 2**32)
+                self._check_at = now + DEADLOCK_CHECK
                 if self._holders:
                     record = yield from read_resource(state, self._name)
                 yield from self._check(state, as_resource(record), ticket_id, now)
@@ -521,20 +519,27 @@ class _PermitWait(Supervisor):
     def _check(
         self, state: ClientState, record: ResourceRecord, ticket_id: str, now: float
     ) -> Op[None]:
-        """Raise `_Deadlock` if the resource has kept its holders, and they wait for this call."""
-        holders = [permit.ticket.id for permit in record.permits]
-        if holders != self._holders or not record.waits(ticket_id) or record.due():
-            self._holders, self._unchanged_since = holders, now
+        """Raise `_Deadlock` if the resource's holders wait for this call."""
+        call, holders = self._call, [permit.ticket.id for permit in record.permits]
+        if is_new := holders != self._holders:
+            self._holders, self._give_way_at = holders, math.inf
             self._search_at = now + state.ttl / 2
-            return
         # A job that has begun waits only in ``add_limits``, so look for that less often.
-        if any(permit.bound for permit in record.permits) and now < self._search_at:
+        is_running = any(permit.bound for permit in record.permits) and now < self._search_at
+        if is_running or record.due() or not record.waits(ticket_id):
             return
-        self._search_at = now + state.ttl / 2
-        if now >= self._unchanged_since + self._call.patience and (
-            yield from is_deadlocked(state, self._call.holds(), record.permits)
-        ):
-            raise _Deadlock
+        if not (yield from is_deadlocked(state, call.holds(), record.permits, guess=not is_new)):
+            self._search_at, self._give_way_at = now + state.ttl / 2, math.inf
+            return
+        self._give_way_at = min(self._give_way_at, now + call.patience)
+        if max(call.permits) > self._name:
+            call.order = sorted(call.order)
+        elif now >= self._give_way_at:
+            call.order = [self._name, *(name for name in call.order if name != self._name)]
+            call.patience *= 2
+        else:
+            return
+        raise _Deadlock
 
 
 def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:
