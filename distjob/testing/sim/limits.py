@@ -187,9 +187,15 @@ class LimitsSimulation(Simulation):
         profile = self.profile
         loses_messages = profile.lossy or profile.lost_events or profile.slow_events
         allowance = STALL + (2 * self.ttl if loses_messages or self.unclean else 0.0)
-        if self.now > max(self._progress_at, self.disturbed_until) + allowance:
+        stalled_for = self.now - max(self._progress_at, self.disturbed_until) - allowance
+        if stalled_for > 0 and not self._discard_was_cancelled(self.now - self.ttl / 2 - STALL):
             self.fail("liveness", f"nothing was held since {self._progress_at:.1f}: {calls}")
         self.after(0.1, self._check_liveness)
+
+    def _discard_was_cancelled(self, since: float) -> bool:
+        """Return whether a discard may have left permits, which a waiter finds in half a TTL."""
+        discards = (call for call in self._calls if call["what"] == "discard")
+        return any(c["at"] > since and c["result"].get("error") == "JobCancelled" for c in discards)
 
     def _is_ownerless(self, record: ModelRecord) -> bool:
         job = record.async_job

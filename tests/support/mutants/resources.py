@@ -103,7 +103,7 @@ def permits_of_discarded_jobs_kept(patch: Mutation) -> None:
 def deadlocks_not_broken(patch: Mutation) -> None:
     """Keep all permits while waiting for another one, even if requests disagree about the order."""
 
-    def never(*args):
+    def never(*args, **kwargs):
         yield from ()
         return False
 
