@@ -63,7 +63,7 @@ def test_invariants_hold_with_and_without_history(profile: str) -> None:
 def test_invariants_hold_and_every_situation_occurs() -> None:
     stats = Counter[str]()
     for profile in PROFILES:
-        for seed in range(8):
+        for seed in range(14):
             stats += run(seed, profile).stats
     assert not {name: stats[name] for name, least in MIN_COUNTS.items() if stats[name] < least}
 

@@ -123,7 +123,7 @@ class User:
     def served_round(self, wait: float) -> Script[None]:
         """Make a random request that is neither cancelled nor allowed to time out."""
         yield from self._sleep(0.1)
-        request = self._random_request() | {"wait": wait, "patient": True}
+        request: Entry = {**self._random_request(), "wait": wait, "patient": True}
         request.pop("cancel", None)
         if "late" in request:  # jobs that have permits and add others can wait for each other
             request["late"] = list(request["limits"])
