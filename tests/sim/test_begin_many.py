@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -68,7 +69,7 @@ class MultiVmWorker(Worker):
         assert self.state.clock.monotonic() - started <= WAIT + SLACK
         self.outcomes["done" if held else "timed out" if names_blocker else "no blocker named"] += 1
         if held:
-            assert [job.vm for _, job in held] == [part.name for part in parts]
+            assert [job.key.name for _, job in held] == [part.name for part in parts]
             yield from perform(Wait(self.rng.random()))
             yield from self.run_plan(end_many(held))
 
@@ -116,7 +117,7 @@ def world(seed: int, monkeypatch: pytest.MonkeyPatch) -> RandomSimulation:
         leases[held.ticket.id].finished = leases[held.ticket.id].call.end_called = True
         return end(state, held)
 
-    monkeypatch.setattr(many.begin, "begin", checked_begin)
+    monkeypatch.setattr(many, "begin", SimpleNamespace(begin=checked_begin))
     monkeypatch.setattr(many.lease, "end_later", checked_end_later)
     monkeypatch.setattr(many.lease, "end", checked_end)
     return world

@@ -47,7 +47,7 @@ class LostPermit(Simulation):
         parts: list[tuple[Any, Item]] = [
             (self, part) for part in arguments.many_requests(jobs, "", None, policy)
         ]
-        permits = [(self, part) for _, part in resources.permit_items({RESOURCE: 1}, {}, "")]
+        permits = [(self, part) for part in resources.permit_items({RESOURCE: 1}, {}, "")]
         _, (_, job) = yield from run_plan(begin_limited(permits, parts, state.clock.monotonic(), 5))
         yield from perform(Wait(1.0))
         with suppress(DistjobError):

@@ -348,7 +348,7 @@ def test_interrupted_receive_reports_missed_events(
     store = MemoryStore(server)
     session = store.open_session(60.0, "me")
     assert list(store.receive(session, 0.0)) == []
-    subscription = store.operations.listening._subscriptions[0].subscription
+    subscription = store.operations.listening._entries[0].subscription
     original_take = subscription.take
 
     async def take() -> None:
