@@ -136,7 +136,7 @@ def run_workers(world: RandomSimulation, *, ordered: bool) -> Counter[str]:
     assert workload.all_workers_done(world)
     world.run_until(world.now + world.ttl)  # let the background cleanup finish
     # Only the reserved VM that elects the client for periodic cleanup may still have a record.
-    assert {vm for vm, _ in world.server.scan()} <= {SWEEPER}
+    assert {vm for vm, _ in world.server.scan()} <= {SWEEPER.stored}
     return sum((worker.outcomes for worker in workers), Counter())
 
 

@@ -12,7 +12,8 @@ from distjob.drivers import arguments
 from distjob.errors import DistjobError
 from distjob.limits import arguments as resources
 from distjob.limits.protocol import begin_limited
-from distjob.protocol import async_job, lease, status
+from distjob.limits.status import resource
+from distjob.protocol import async_job, lease
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.state import ClientState, HeldJob
@@ -51,7 +52,7 @@ class LostPermit(Simulation):
         _, (_, job) = yield from run_plan(begin_limited(permits, parts, state.clock.monotonic(), 5))
         yield from perform(Wait(1.0))
         with suppress(DistjobError):
-            step = yield from arguments.begin(state, VM, arguments.nested_spec(job, ""), 9, None)
+            step = yield from arguments.begin(state, VM, arguments.nested_request(job, ""), 9, None)
             if self.rng.random() < 0.5:
                 yield from async_job.detach_job(state, job)
             yield from perform(Wait(3.0))
@@ -67,7 +68,7 @@ class LostPermit(Simulation):
 
     def evict(self, state: ClientState) -> Op[None]:
         yield from perform(Wait(3.0))
-        [permit] = (yield from status.resource(state, RESOURCE)).holders
+        [permit] = (yield from resource(state, RESOURCE)).holders
         yield from resources.evict(state, RESOURCE, [permit.ticket], "")
 
 
