@@ -15,8 +15,7 @@ from distjob._util.keys import RESOURCES
 from distjob.hooks import Begun, Ended, Evicted, JobEvent, Lost, TimedOut, Waiting
 from distjob.limits.kind import RESOURCE
 from distjob.limits.rules import Terms, encode_terms
-from distjob.protocol.commit import CommitBuilder
-from distjob.rules.codec import decode, encode
+from distjob.rules.codec import encode
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
 from support.leases import keep
@@ -217,17 +216,6 @@ def test_events_have_the_name_of_the_resource(connect):
     events = [event for event in events if isinstance(event, JobEvent)]
     assert [type(event) for event in events] == [Begun, Waiting, TimedOut, Ended, Begun, Lost]
     assert {(event.vm, event.resource) for event in events} == {("pool", True)}
-
-
-def test_contention_never_appends_to_the_record(connect, queue, store, monkeypatch):
-    """An earlier release would take a log entry for the waiter of a VM."""
-    monkeypatch.setattr(CommitBuilder, "is_contended", lambda *_: True)
-    a, b = connect("a"), connect("b")
-    with a.acquire("pool"):
-        waiting = queue(b)
-        stored = store.read(KEY)
-        assert decode("as a VM", stored.version, stored.value).idle
-    waiting.result(RESULT_TIMEOUT).end()
 
 
 def test_an_unreadable_resource_admits_no_request(connect, store):

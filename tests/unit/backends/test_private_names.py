@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import redis.asyncio
+from kazoo.client import KazooClient
 
 ROOT = Path(__file__).parents[3]
 LIBRARIES = {"distjob_redis": "redis", "distjob_zookeeper": "kazoo", "distjob_etcd": "hpack"}
@@ -46,7 +47,11 @@ CANARIES: dict[str, dict[str, tuple[Callable[[], Any], ...]]] = {
         "_writer": (asyncio_connection,),
         "_re_auth_token": (asyncio_connection,),
     },
-    "distjob_zookeeper": {},
+    "distjob_zookeeper": {
+        "_call": (KazooClient,),
+        "_connection": (KazooClient,),
+        "_write_sock": (lambda: KazooClient()._connection,),
+    },
     "distjob_etcd": {},
 }
 

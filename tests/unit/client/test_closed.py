@@ -146,6 +146,14 @@ class HangingStore(HangingMixin, MemoryStore):
         self._hang()
         return super().commit(*args)
 
+    def read_range(self, *args: Any) -> Versioned:
+        self._hang()
+        return super().read_range(*args)
+
+    def list_range(self, *args: Any) -> Any:
+        self._hang()
+        return super().list_range(*args)
+
     def scan(self) -> Iterator[tuple[str, Versioned]]:
         self._hang()
         return super().scan()
@@ -163,6 +171,14 @@ class HangingAsyncStore(HangingMixin, AsyncMemoryStore):
     async def commit(self, *args: Any) -> Reply:
         await asyncio.to_thread(self._hang)
         return await super().commit(*args)
+
+    async def read_range(self, *args: Any) -> Versioned:
+        await asyncio.to_thread(self._hang)
+        return await super().read_range(*args)
+
+    async def list_range(self, *args: Any) -> Any:
+        await asyncio.to_thread(self._hang)
+        return await super().list_range(*args)
 
     async def scan(self) -> Any:
         await asyncio.to_thread(self._hang)

@@ -44,8 +44,8 @@ def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
     assert derived == set()
 
 
-def test_fault_is_not_a_distjob_error() -> None:
+def test_store_error_is_not_a_distjob_error() -> None:
     """Otherwise a handler for `DistjobError` could catch this internal error by mistake."""
     all_classes = {name: bases for _, name, bases in classes()}
-    assert all_classes["Fault"] == {"Exception"}
-    assert "Fault" not in PUBLIC
+    assert all_classes["StoreError"] == {"Exception"}
+    assert "StoreError" not in PUBLIC
