@@ -34,15 +34,15 @@ _BATCH = 200
 """Values between two reports of progress."""
 
 
-def pending_values(stores: Sequence[Store]) -> int | None:
-    """Return the number of values that `migrate` would move, or None if all shards use ranges.
+def pending_keys(stores: Sequence[Store]) -> list[Key[RangeKind]] | None:
+    """Return the keys of the values that `migrate` would move, or None if all shards use ranges.
 
     Raises:
         BackendUnavailable: An older release has a session, or the store is unreachable.
     """
     if not (unmigrated := _unmigrated(stores)):
         return None
-    return sum(len(_reserved_keys(store)) for store in unmigrated)
+    return [key for store in unmigrated for key in _reserved_keys(store)]
 
 
 def migrate(client: Client, progress: Callable[[int, int], object] = lambda *_: None) -> int | None:
@@ -65,21 +65,23 @@ def migrate(client: Client, progress: Callable[[int, int], object] = lambda *_: 
     unmigrated = _unmigrated([shard.store for shard in shards])
     for store in unmigrated:
         _check_none_older(_ranges(store).advance_stage(Stage.MOVING))
-    # A shard that is already migrated can have values from clients that crashed during the move.
-    work = [(shard, key) for shard in shards for key in _reserved_keys(shard.store)]
-    pool = ThreadPoolExecutor(_WORKERS, "distjob-migrate")
+    moved, pool = 0, ThreadPoolExecutor(_WORKERS, "distjob-migrate")
     try:
-        for start in range(0, len(work), _BATCH):
-            progress(start, len(work))
-            list(pool.map(lambda item: _move(*item), work[start : start + _BATCH]))
+        # Scan until nothing is left, because a restart of the store can undo the latest moves.
+        # A shard that is already migrated can have values from clients that crashed in the move.
+        while work := [(shard, key) for shard in shards for key in _reserved_keys(shard.store)]:
+            for start in range(0, len(work), _BATCH):
+                progress(moved + start, moved + len(work))
+                list(pool.map(lambda item: _move(*item), work[start : start + _BATCH]))
+            moved += len(work)
     finally:
         pool.shutdown(cancel_futures=True)
     for store in unmigrated:
         _ranges(store).advance_stage(Stage.RANGES)
     if not unmigrated:
         return None
-    progress(len(work), len(work))
-    return len(work)
+    progress(moved, moved)
+    return moved
 
 
 def _move(shard: Connection, key: Key[RangeKind]) -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 import uuid
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 
 import click
 
 from distjob import _migration
+from distjob._internal import connections
 from distjob._util import clock
 from distjob.backend.identity import Identity
 from distjob.cli.options import Source, store_options
@@ -17,6 +19,8 @@ from distjob.client import connect
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find, records_to_migrate
 from distjob.errors import ConfigError
+from distjob.placement.rules import PLACEMENT
+from distjob.store import Store
 
 _PROGRESS_INTERVAL = 5.0
 """Seconds between two lines of progress, if stderr is not a terminal."""
@@ -47,6 +51,7 @@ def migrate(source: Source, dry_run: bool) -> None:
             values = _pending_values(settings) if records is None else None
         else:
             with connect(settings) as client:
+                _inspect([shard.store for shard in connections(client)])
                 values = _migration.migrate(client, _Progress())
     action = "would migrate" if dry_run else "migrated"
     results = []
@@ -66,7 +71,20 @@ def _pending_values(settings: Settings) -> int | None:
             stack.enter_context(closing(open_backend(settings, shard, identity)))
             for shard, identity in enumerate(identities_of(settings))
         ]
-        return _migration.pending_values(stores)
+        return _inspect(stores)
+
+
+def _inspect(stores: Sequence[Store]) -> int | None:
+    """Return the number of values to move, if a migration is due. Warn if any is a placement."""
+    if (keys := _migration.pending_keys(stores)) is None:
+        return None
+    if any(key.kind is PLACEMENT for key in keys):
+        print_note(
+            "every host needs the libvirt hook of 0.4.0, which this command cannot check. Once the"
+            " migration has begun, the hook of 0.3.0 starts no guest, or, with"
+            " DISTJOB_HOOK_NO_STORE=allow, starts every guest unchecked"
+        )
+    return len(keys)
 
 
 def _has_identity(settings: Settings) -> bool:

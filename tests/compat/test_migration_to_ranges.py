@@ -62,12 +62,16 @@ def command(settings, tmp_path):
 
 def test_recorded_placements_and_histories_are_moved_whole(settings, recorded, command) -> None:
     assert "then run 'distjob migrate'" in command("doctor").stdout
-    count = command("migrate", "--dry-run").stdout.partition("would migrate ")[2].split()[0]
-    result = command("migrate")
+    dry_run, result = command("migrate", "--dry-run"), command("migrate")
+    count = dry_run.stdout.partition("would migrate ")[2].split()[0]
+    for output in (dry_run.stderr, result.stderr.partition("moved 0 of")[0]):
+        assert "DISTJOB_HOOK_NO_STORE=allow" in output
     assert f"migrated {count} placements and histories" in result.stdout
     assert f"moved {count} of {count} " in result.stderr
     for options in ((), ("--dry-run",)):
-        assert "nothing to migrate" in command("migrate", *options).stdout
+        again = command("migrate", *options)
+        assert "nothing to migrate" in again.stdout
+        assert "DISTJOB_HOOK_NO_STORE" not in again.stderr
     assert "distjob migrate" not in command("doctor").stdout
 
     with distjob.connect(settings) as client:

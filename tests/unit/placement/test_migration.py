@@ -103,6 +103,24 @@ def test_migration_killed_after_any_write_hides_nothing_and_can_be_finished() ->
     assert writes > 15
 
 
+def test_moves_that_the_store_forgets_during_the_migration_are_repeated(monkeypatch) -> None:
+    """Redis without ``appendfsync always`` loses its latest writes in a restart."""
+    monkeypatch.setattr("distjob._migration._BATCH", 2)
+    server = unmigrated()
+    snapshots = [dict(server._values)]
+
+    def restart_after_first_batch(done: int, _total: int) -> None:
+        if done and snapshots:
+            server._values.update(snapshots.pop())
+            server._ranges.clear()
+            server._sessions.clear()
+
+    with Client(MemoryStore(server)) as client:
+        before = view(client)
+        migrate(client, restart_after_first_batch)
+        assert (snapshots, view(client)) == ([], before)
+
+
 def test_connected_client_keeps_its_job_and_follows_the_values() -> None:
     server = unmigrated()
     with Client(MemoryStore(server), history=True) as client, Client(MemoryStore(server)) as other:
