@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from distjob import connect
+from distjob import RecordError, connect
 from distjob.config import load, open_backend
+from distjob.placement.host import Host
 from support.fixtures.stores import settings_of
 from support.wait import until
 
@@ -75,6 +78,30 @@ def test_idle_controller_has_the_documented_number_of_connections(
     before = count_connections()
     with connect(settings):
         until(lambda: count_connections() == before + int(documented[1]))
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_documented_command_deletes_only_the_broken_placement(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
+) -> None:
+    [command] = re.findall(
+        rf"^{kind}: +(.*placements.*)", OPERATIONS_PAGE.read_text(), re.MULTILINE
+    )
+    command = command.replace("default", fresh_namespace)
+    settings = load(settings_of(kind, request, tmp_path, fresh_namespace))
+    with connect(settings) as client, closing(open_backend(settings)) as store:
+        for vm in ("vm-4", "vm-42", "vm-420"):
+            Host(client, "a").start(vm, vm)
+        version = store.read_range("placements", "vm-42").version
+        store.commit_range("placements", "vm-42", version, b"bad", store.open_session(30, "test"))
+        with pytest.raises(RecordError):
+            client.placement("vm-42")
+
+        with closing(sqlite3.connect(tmp_path / "jobs.db")) as conn, conn:
+            conn.execute(command)
+
+        assert [one.vm for one in client.placements()] == ["vm-4", "vm-420"]
+        Host(client, "b").start("vm-42", "vm-42")
 
 
 def count_connections() -> int:
