@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -80,7 +81,7 @@ def test_idle_controller_has_the_documented_number_of_connections(
         until(lambda: count_connections() == before + int(documented[1]))
 
 
-@pytest.mark.parametrize("kind", ["sqlite"])
+@pytest.mark.parametrize("kind", SINGLE_NODE_STORES)
 def test_documented_command_deletes_only_the_broken_placement(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
@@ -97,8 +98,15 @@ def test_documented_command_deletes_only_the_broken_placement(
         with pytest.raises(RecordError):
             client.placement("vm-42")
 
-        with closing(sqlite3.connect(tmp_path / "jobs.db")) as conn, conn:
-            conn.execute(command)
+        if kind == "sqlite":
+            with closing(sqlite3.connect(tmp_path / "jobs.db")) as conn, conn:
+                conn.execute(command)
+        else:
+            for letter, name in (("A", b"placements"), ("B", b"vm-42")):
+                command = command.replace(f"/{letter}/", f"/{sha256(name).hexdigest()[:2]}/")
+            as_at_prompt = ["--quoted-input"] if kind == "redis" else []
+            words = command.removeprefix("etcdctl ").split()
+            request.getfixturevalue(f"{kind}_server").cli(*as_at_prompt, *words)
 
         assert [one.vm for one in client.placements()] == ["vm-4", "vm-420"]
         Host(client, "b").start("vm-42", "vm-42")
