@@ -2,16 +2,17 @@
 
 A waiter's ticket lists the permits that its call holds (`Caller`). The search starts at the permits
 of the call itself, and collects those of all waiters behind them, recursively. None of these can be
-released before the call proceeds. If they include all holders of the resource that the call waits
-for, it reports a deadlock.
+released before the call proceeds. If they include a holder of the resource that the call waits for,
+it reports a deadlock. One is enough, because the other holders may run for hours.
 
 The ticket of an ``acquire``, or of an earlier release, has no such list. If the search meets one,
-every holder without an async job may be blocked. A false report costs the call only its turn.
+every holder without an async job may be blocked, and it reports a deadlock if all holders may be.
+A false report costs the call only its turn.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from distjob.limits.kind import RESOURCE, as_resource
@@ -31,9 +32,9 @@ def read_resource(state: ClientState, name: str) -> Op[ResourceRecord]:
 
 
 def is_deadlocked(
-    state: ClientState, held: Iterable[str], holders: Iterable[Permit], *, guess: bool
+    state: ClientState, held: Iterable[str], holders: Sequence[Permit], *, guess: bool
 ) -> Op[bool]:
-    """Return whether all ``holders`` wait for a call with permits in ``held``.
+    """Return whether one of the ``holders`` waits for a call with permits in ``held``.
 
     With ``guess``, a holder counts as waiting if the tickets cannot show that it does not.
     """
@@ -53,8 +54,7 @@ def is_deadlocked(
     def is_blocked(permit: Permit) -> bool:
         # A waiter's list lacks the permits that its program has taken with ``acquire``.
         is_nested = caller_of(permit.ticket) is None and permit.ticket.session in sessions
-        return permit.ticket.id in blocked or (
-            guess and not permit.bound and (unknown or is_nested)
-        )
+        return permit.ticket.id in blocked or (guess and is_nested and not permit.bound)
 
-    return all(map(is_blocked, holders))
+    all_may_wait = guess and unknown and not any(permit.bound for permit in holders)
+    return all_may_wait or any(map(is_blocked, holders))

@@ -259,6 +259,13 @@ class _Call(Generic[R]):
             change = partial(bind, ticket_id=permit.ticket.id, jobs=jobs)
             yield runner, _change(runner.state, permit, change, self.deadline)
 
+    def check_job(self, state: ClientState, resource: str) -> None:
+        """Raise if `job` is no longer held, or was asked to abort."""
+        if self.job is not None:
+            lease.require_held(state, self.job)
+            if abort := self.job.abort:
+                raise called_off(resource, "aborted", abort.by, abort.reason)
+
     def note_waits(self, job: HeldJob) -> None:
         """Have the history say how long ``job`` has waited for which permits."""
         waits = (f"waited {time:.1f} s for resource {name!r}" for name, time in self.waited.items())
@@ -421,6 +428,7 @@ class _AddCall(_Call[R]):
                 yield shard, _adopt_permit(shard.state, name, job, job_id, on_granted)
             if not (yield from self.take_permits()):
                 continue
+            self.check_job(runner.state, self.order[-1])
             yield from self.finish_announcements(self.time_left())
             # The job may outlive its owner already, so it must name a permit before that is bound.
             permit_set.resources = tuple(dict.fromkeys((*permit_set.resources, *self.order)))
@@ -496,10 +504,7 @@ class _PermitWait(Supervisor):
 
     def run(self, state: ClientState, record: Record, ticket_id: str) -> Op[None]:
         call, now = self._call, state.clock.monotonic()
-        if call.job is not None:
-            lease.require_held(state, call.job)
-            if abort := call.job.abort:
-                raise called_off(self._name, "aborted", abort.by, abort.reason)
+        call.check_job(state, self._name)
         with suppress(*STORE_ERRORS):  # another shard may be down; the request keeps its turn
             if self._must_announce(ticket_id) and now >= self._retry_at:
                 self._retry_at = now + GRACE
@@ -519,7 +524,7 @@ class _PermitWait(Supervisor):
     def _check(
         self, state: ClientState, record: ResourceRecord, ticket_id: str, now: float
     ) -> Op[None]:
-        """Raise `_Deadlock` if the resource's holders wait for this call."""
+        """Raise `_Deadlock` if a holder of the resource waits for this call."""
         call, holders = self._call, [permit.ticket.id for permit in record.permits]
         if is_new := holders != self._holders:
             self._holders, self._give_way_at = holders, math.inf

@@ -75,6 +75,14 @@ def test_request_gives_way_to_acquire_calls_that_are_nested_by_name(a, b, pool):
     waiting.result().end()
 
 
+def test_request_gives_way_although_a_long_job_has_the_other_permit(clients, a, pool):
+    with a.begin_async("long", OUT, limits={"cluster": 2}), a.acquire("cluster", limit=2):
+        waiting = pool.submit(clients("c", ttl=4).begin, "vm", "modify", limits=LIMITS, wait=TTL)
+        waiter_of(a, "vm", "cluster")
+        a.acquire("host/out").end()
+    waiting.result().end()
+
+
 def test_request_gives_way_to_a_job_that_adds_its_permit(clients, a, pool):
     with a.begin_async("vm1", OUT, limits={"cluster": 1}) as job:
         waiting = pool.submit(clients("c", ttl=4).begin, "vm2", "modify", limits=LIMITS, wait=TTL)
@@ -216,6 +224,16 @@ def test_add_limits_stops_waiting_when_its_job_must_stop(a, b, pool, how, error)
         assert holders(a) == {"cluster": [()]}
     if how == "abort":
         job.end()
+
+
+def test_job_that_was_asked_to_abort_gets_no_free_permit(a, b):
+    a.begin_async("vm", OUT, on_owner_loss="orphan", limits={"old": 1}).detach()
+    a.abort("vm", reason="stays")
+    with b.adopt("vm", OUT) as job:
+        job.add_limits({"old": 1})
+        with pytest.raises(JobEvicted, match="stays"):
+            job.add_limits(LIMITS)
+        assert holders(a) == {"old": [("vm",)]}
 
 
 def test_job_and_its_running_step_are_lost_with_an_added_permit(a, b):

@@ -34,6 +34,7 @@ from distjob.testing.limits.workload import (
     Script,
     User,
     random_settings,
+    split_limits,
 )
 from distjob.testing.sim import workload
 from distjob.testing.sim.faults import schedule_faults
@@ -184,7 +185,7 @@ class LimitsSimulation(Simulation):
         if (
             not any(call["what"] == "request" for call in calls)
             or any(thread.leases for thread in threads)
-            or any("late" in call for call in calls)  # it may hold its job already
+            or any(thread.adding and self._may_block_others(thread.call) for thread in threads)
             or any(self._is_ownerless(record) for record in records)
         ):
             self._progress_at = self.now
@@ -195,6 +196,12 @@ class LimitsSimulation(Simulation):
         if stalled_for > 0 and not self._discard_was_cancelled(self.now - self.ttl / 2 - STALL):
             self.fail("liveness", f"nothing was held since {self._progress_at:.1f}: {calls}")
         self.after(0.1, self._check_liveness)
+
+    def _may_block_others(self, call: Entry | None) -> bool:
+        """Return whether a job that adds limits has earlier permits, or a waiter on its VM."""
+        assert call is not None
+        earlier, _ = split_limits(call)
+        return bool(earlier or ModelRecord(self.server.read(call["vm"]).value).queue)
 
     def _discard_was_cancelled(self, since: float) -> bool:
         """Return whether a discard may have left permits, which a waiter finds in half a TTL."""

@@ -48,6 +48,8 @@ class Thread:
         """The leases that the script has not released yet, by request and VM."""
         self.call: Entry | None = None
         """The call in progress."""
+        self.adding = False
+        """The call holds its job, and is in ``add_limits``."""
         self._calls = calls
         self.task: Task = machine.spawn(name, self._run(script))
 
@@ -93,6 +95,7 @@ class Thread:
         sim.log(self.name, f"{call['what']} returns", result)
         if call.get("on_owner_loss") == "orphan" and "tokens" in result:
             maybe_disrupt_owner(sim, self.machine, 0.2)
+        self.adding = False
         self.call, call["result"] = None, {**result, "at": sim.now}
         return result
 
@@ -178,6 +181,7 @@ class Thread:
                 )
                 yield from _run_plan(plan)
                 if late:
+                    self.adding = True
                     adding = add_limits(self, granted[vm], late, started_at, call["wait"])
                     yield from _run_plan(adding)
         except (DistjobError, Cancelled):
