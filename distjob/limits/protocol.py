@@ -64,7 +64,9 @@ from distjob.protocol.state import ClientState, HeldJob, Waiter
 from distjob.protocol.state.extension import Failure
 from distjob.protocol.update import update_record
 from distjob.protocol.wait import Supervisor
+from distjob.rules.async_job import amend
 from distjob.rules.queue import Record
+from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket, Verdict
 
 JOB_WAIT = 0.5
@@ -312,6 +314,7 @@ class _BeginCall(_Call[R]):
                 yield from self.take_jobs(self.time_left(), brief=False)
             if (yield from self.take_free_permits()) and (yield from self.bind()):
                 break
+            yield from self.check_aborts()
             yield from self.release()
         for runner, job in self.jobs:
             self.note_waits(job)
@@ -338,6 +341,17 @@ class _BeginCall(_Call[R]):
                 if name not in self.permits:
                     return False
         return True
+
+    def check_aborts(self) -> Plan[R, None]:
+        """Raise if a job that the call is about to give back was asked to abort."""
+        for runner, job in self.jobs if self.order else ():
+            if job.is_async:
+                # This commit finds an earlier abort request, and its mask refuses later ones.
+                close = partial(_allow_nothing, job.ticket.id, self.clock.wall())
+                with suppress(LeaseLost, NotOwner, *STORE_ERRORS):
+                    yield runner, _change(runner.state, job, close, deadline=0.0)
+                if abort := job.abort:
+                    raise called_off(self.order[0], "aborted", abort.by, abort.reason)
 
     def bind(self) -> Plan[R, bool]:
         """Link the jobs and their permits. Return False if one of them was lost in the meantime."""
@@ -545,6 +559,10 @@ class _PermitWait(Supervisor):
         else:
             return
         raise _Deadlock
+
+
+def _allow_nothing(ticket_id: str, wall: float, record: JobRecord) -> JobRecord:
+    return amend(record, ticket_id, wall=wall, mask=()) or record
 
 
 def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:

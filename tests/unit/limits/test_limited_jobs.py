@@ -398,6 +398,31 @@ def test_abort_ends_a_wait_on_another_shard(shards: Shards, pool: Any, held: boo
             waiting.result(EVENT_TIMEOUT)
 
 
+def test_request_does_not_start_again_after_its_job_was_asked_to_abort(
+    pool: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = MemoryServer()
+    store = MemoryStore(server)
+    commit = store.commit
+
+    def abort_first(*args: Any) -> Any:
+        if (running := operator.status("vm").long) and not running.abort:
+            monkeypatch.undo()
+            operator.abort("vm", reason="stays")
+        return commit(*args)
+
+    with Client(MemoryStore(server)) as operator, Client(store, wait=EVENT_TIMEOUT) as jobs:
+        blocker = operator.begin("vm", "modify")
+        waiting = pool.submit(jobs.begin_async, "vm", OUT, limits={"out": 1})
+        until(lambda: operator.status("vm").waiters)
+        with operator.acquire("out"):  # the request now waits for its VM without the permit
+            monkeypatch.setattr(store, "commit", abort_first)
+            blocker.end()
+            with pytest.raises(JobEvicted, match="stays"):
+                waiting.result(EVENT_TIMEOUT)
+        assert (operator.list(), operator.resources()) == ([], [])
+
+
 def test_request_that_is_called_off_while_its_resource_is_unreachable_never_begins(
     shards: Shards, pool: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
