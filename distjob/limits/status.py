@@ -90,6 +90,8 @@ def _with_waiters(
     """Add the ``announced`` requests to a VM's status. Read the resources not ``known``."""
     waiters = []
     for job in cast("tuple[PermitWaiter, ...]", announced.waiters):
+        if not job.alive:  # no request for the VM removes it, so it would show until a sweep
+            continue
         if (key := Key(RESOURCE, job.resource)) not in known:
             try:
                 read = partial(status, name=key.name, kind=RESOURCE)

@@ -18,6 +18,7 @@ import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -77,6 +78,13 @@ def environment_for(root: Path) -> dict[str, str]:
     """Return an environment in which Python imports distjob from the source tree ``root``."""
     inherited = {key: value for key, value in os.environ.items() if not key.startswith("DISTJOB_")}
     return {**inherited, "PYTHONPATH": f"{root}{os.pathsep}{root / 'backends'}"}
+
+
+def create_namespace(release: Path, settings: dict[str, Any]) -> None:
+    """Let a release create the namespace, which the tree would create with ranges."""
+    script = "import json, sys, distjob; distjob.connect(json.loads(sys.argv[1])).close()"
+    command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+    subprocess.run(command, env=environment_for(release), check=True)
 
 
 def read_surface(

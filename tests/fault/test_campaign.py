@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from compat.releases import RELEASES
+from compat.releases import RELEASES, create_namespace
 from distjob.testing.campaign.limits import HISTORY, LimitsCampaign, check_limits
 from distjob.testing.campaign.outcome import check
 from distjob.testing.campaign.run import Campaign
@@ -129,6 +129,7 @@ def test_guarantees_hold_beside_the_last_release(
     campaign.release = tmp_path / "release"
     campaign.release.mkdir()
     release.check_out(campaign.release)
+    create_namespace(campaign.release, target.settings)
     played = campaign.run(SECONDS)
     title = f"{name}, {SECONDS:.0f} s"
     command = (

@@ -157,9 +157,9 @@ def test_a_thousand_held_jobs_need_no_extra_requests_or_threads(clients, new_com
     threading.Event().wait(1.5)
     commands = new_commands()
     # A renewal is one PEXPIRE, and one script that reads the epoch (the key that reveals a
-    # failover) and writes it once per TTL.
+    # failover) and writes it once per TTL. A second GET reads the stage of the namespace.
     renewal = ("pexpire", "evalsha", "get", "set")
-    assert all(commands.get(name, 0) <= 5 for name in renewal)
+    assert all(commands.get(name, 0) <= (10 if name == "get" else 5) for name in renewal)
     assert not any(commands[name] for name in commands.keys() - {*renewal, "info", "ping", "time"})
     assert threading.active_count() == threads
     assert not any(lease.lost for lease in leases)

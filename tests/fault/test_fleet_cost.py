@@ -34,7 +34,7 @@ MAX_CALLS = {
     "resources": 1,
     "ls and serve": 2,
     "sweep": 6,
-    "name lookup": 3,  # the first finds that no VM of this name is busy
+    "name lookup": 4,  # the first two are a status, which finds that no VM of this name is busy
     "history": 3,
     "placements of a host": 1 + GUESTS_PER_HOST,
     "sync": 2 + 2 * GUESTS_PER_HOST,

@@ -164,6 +164,7 @@ def test_permits_follow_a_job_that_an_earlier_release_adopts_and_discards(
         command = [sys.executable, "-P", "-c", program, config]
         subprocess.run(command, env=environment_for(release), check=True, timeout=120)
 
+    run_release("pass")  # the release creates the namespace
     with distjob.connect(config) as jobs:
         jobs.begin_async(VM, OUT, limits=LIMITS).detach()
         run_release(f"job = jobs.adopt({VM!r}, {OUT!r}); job.set_progress(1); job.detach()")

@@ -172,10 +172,6 @@ def test_locks_beside_a_member_of_0_2_0(
     (source := tmp_path / "release").mkdir()
     release.check_out(source)
     url = f"{coordinator_url(kind, request, tmp_path)}?namespace={fresh_namespace}"
-    coordinator = coordination.get_coordinator(url, b"current")
-    coordinator.start()
-    request.addfinalizer(coordinator.stop)
-    lock = coordinator.get_lock(b"x")
     with subprocess.Popen(
         [sys.executable, "-P", "-c", EARLIER_MEMBER, url],
         env=environment_for(source),
@@ -188,6 +184,12 @@ def test_locks_beside_a_member_of_0_2_0(
             print(call, file=member.stdin, flush=True)
             return {"True\n": True, "False\n": False}[member.stdout.readline()]
 
+        assert earlier("acquire")  # the earlier member must create the namespace
+        assert earlier("release")
+        coordinator = coordination.get_coordinator(url, b"current")
+        coordinator.start()
+        request.addfinalizer(coordinator.stop)
+        lock = coordinator.get_lock(b"x")
         with lock:
             assert not earlier("acquire")
         assert earlier("acquire")

@@ -21,7 +21,7 @@ import msgspec
 import pytest
 
 import distjob
-from compat.releases import RELEASES, WITH_FEATURES, environment_for
+from compat.releases import RELEASES, WITH_FEATURES, create_namespace, environment_for
 from distjob import Job
 from distjob._util import clock
 from distjob._util.keys import RESOURCES
@@ -80,13 +80,6 @@ def start_contender(
     )
     assert process.stdout.readline().decode() == f"{source}/distjob/__init__.py\n"
     return process
-
-
-def create_namespace(release: Path, settings: dict[str, Any]) -> None:
-    """Let a release create the namespace, which the tree would create with ranges."""
-    script = "import json, sys, distjob; distjob.connect(json.loads(sys.argv[1])).close()"
-    command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
-    subprocess.run(command, env=environment_for(release), check=True)
 
 
 def grants(file: Path) -> list[tuple[int, str]]:
@@ -225,6 +218,7 @@ def test_release_tolerates_a_waiter_that_joins_a_resource_by_a_log_entry(
     """
     command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
     key, runs = RESOURCES.key_of("pool"), []
+    create_namespace(released, settings)
     with distjob.connect(settings) as near, distjob.connect(settings) as far:
         commit = far._store.commit
 
@@ -260,6 +254,7 @@ def test_deadlock_with_a_release_is_broken(released, start, tmp_path, pool) -> N
             jobs.begin("other", "modify", limits={"b": 1}, wait=60).end()
     """
     command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+    create_namespace(released, settings)
     process = start(command, stdin=subprocess.PIPE, env=environment_for(released))
     with distjob.connect(settings) as jobs:
         until(lambda: jobs.resource("a").holders, TIMEOUT)

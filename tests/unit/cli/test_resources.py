@@ -264,3 +264,18 @@ def test_waiting_request_is_found_by_the_name_of_its_domain(client: Client) -> N
         until(partial(has_waiters, client, uuid))
         assert invoke("abort", "web-1").exit_code == 0
         assert isinstance(call.exception(30), errors.JobEvicted)
+
+
+def test_request_of_a_killed_controller_leaves_its_vm_idle(client: Client, config: Path) -> None:
+    script = (
+        "import distjob, sys;"
+        " distjob.connect(sys.argv[1]).begin('vm', 'modify', limits={'out': 1}, wait=60)"
+    )
+    short = config.with_name("short.yaml")
+    short.write_text(config.read_text() + "session: {ttl: 2}\n")
+    with client.acquire("out"):
+        with subprocess.Popen([sys.executable, "-c", script, short]) as waiter:
+            until(partial(has_waiters, client, "vm"))
+            waiter.kill()
+        until(lambda: client.status("vm").idle)
+        assert client.list() == []
