@@ -28,4 +28,4 @@ def test_alert_is_permanent_only_if_it_names_a_wrong_setting(
             "zookeeper": {"hosts": address, "tls": True},
         }[backend]
         with pytest.raises(kind, match=text):
-            connect({backend: {**section, "timeout": 1.0}})
+            connect({backend: {**section, "timeout": 5.0}})
