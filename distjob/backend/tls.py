@@ -51,7 +51,8 @@ _CAUSES = {
     "HANDSHAKE_FAILURE|PROTOCOL_VERSION|UNSUPPORTED_PROTOCOL|APPLICATION_PROTOCOL|"
     "INSUFFICIENT_SECURITY|UNRECOGNIZED_NAME|NO_CIPHERS|No cipher": Cause(
         "the TLS handshake failed ({detail})",
-        "check {section}.cert_file, and the server's TLS versions and cipher suites",
+        "if the server requires a client certificate, set {section}.cert_file; otherwise check its"
+        " TLS versions and cipher suites",
         permanent=True,
     ),
     r"PEM|\[X509|KEY_VALUES_MISMATCH": Cause(
