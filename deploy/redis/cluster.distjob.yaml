@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a Redis Cluster. Needs pip install "distjob-vm[redis]". Every key is optional except
 # cluster.hosts; docs/reference/configuration.md explains each. After a fail-over, grants pause
-# for one TTL: docs/reference/backends.md.
+# for one TTL: docs/reference/stores/redis.md.
 
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.
 namespace: prod

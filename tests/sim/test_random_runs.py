@@ -1,6 +1,6 @@
 """Run thousands of random simulations of the real protocol, with virtual time and faults.
 
-See docs/explanation/simulation.md. A failure names its seed and profile, shows the last steps, and
+See docs/development/simulation.md. A failure names its seed and profile, shows the last steps, and
 says how to replay that run.
 
 A profile is a named mix of faults. `run` checks the invariants and raises `InvariantViolation`, so

@@ -1,1 +1,1 @@
-"""A fault-injection campaign on two libvirt daemons; see docs/explanation/campaigns.md."""
+"""A fault-injection campaign on two libvirt daemons; see docs/development/campaigns.md."""

@@ -6,7 +6,7 @@ after each test. `spawn_etcd`, `spawn_newer_etcd` and `spawn_zookeeper` start a 
 own settings. `redis_socket` and `redis_clock` are always processes. `libvirtd` and `libvirt_pair`
 are libvirt daemons.
 
-`support.servers.plan` chooses where the servers come from; docs/howto/tests.md lists its settings.
+`support.servers.plan` chooses where the servers come from; see docs/development/tests.md.
 """
 
 from __future__ import annotations
