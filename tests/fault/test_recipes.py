@@ -74,26 +74,40 @@ def test_fastapi_example_returns_a_fence_or_409_if_the_vm_is_busy(
         assert "held by monitor=resize" in json.load(busy.value)["detail"]
 
 
-def test_celery_example_runs_its_tasks_and_leaves_no_record(
-    redis_server: RedisServer, settings: Path
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
+def test_celery_example_finishes_its_tasks_and_closes_its_client_in_every_pool(
+    redis_server: RedisServer, settings: Path, pool: str
 ) -> None:
-    """Each child process of a prefork worker opens and closes its own client."""
+    """The worker gets SIGTERM while its last task waits for a job."""
     settings.write_text(f"namespace: celery\nbackend: redis\nredis: {{url: {redis_server.url}}}\n")
-    (settings.parent / "tasks.py").write_text(_example_containing("Celery("))
-    environ = os.environ | {"BROKER": redis_server.url}
-    options = ["--pool=prefork", "--concurrency=2", "--loglevel=ERROR", "--without-mingle"]
-    worker = subprocess.Popen(
-        [sys.executable, "-m", "celery", "-A", "tasks", "worker", *options, "--without-gossip"],
-        cwd=settings.parent,
-        env=environ,
-    )
-    try:
-        with Celery(broker=redis_server.url, backend=redis_server.url) as app:
+    patient = _example_containing("Celery(").replace("wait=5", "wait=60")
+    (settings.parent / "tasks.py").write_text(patient)
+    log = settings.parent / "worker.log"
+    options = [f"--pool={pool}", "--concurrency=2", "--without-mingle", "--without-gossip"]
+    with (
+        log.open("w") as output,
+        distjob.connect(settings) as jobs,
+        Celery(broker=redis_server.url, backend=redis_server.url) as app,
+        subprocess.Popen(
+            [sys.executable, "-m", "celery", "-A", "tasks", "worker", *options],
+            cwd=settings.parent,
+            env=os.environ | {"BROKER": redis_server.url, "PYTHONWARNINGS": "default"},
+            stdout=output,
+            stderr=output,
+        ) as worker,
+    ):
+        try:
             tasks = [app.send_task("tasks.resize", args=(f"vm-{n}", n)) for n in range(4)]
             results = [task.get(timeout=60) for task in tasks]
-    finally:
-        worker.send_signal(signal.SIGTERM)
-        assert worker.wait(60) == 0
-    assert [text.partition(" by ")[0] for text in results] == [f"vm-{n} is {n}" for n in range(4)]
-    with distjob.connect(settings) as jobs:
+            with jobs.begin("vm-4", Job.MODIFY):
+                last = app.send_task("tasks.resize", args=("vm-4", 4))
+                until(lambda: jobs.status("vm-4").waiters)
+                worker.send_signal(signal.SIGTERM)
+                until(lambda: "Warm shutdown" in log.read_text())
+            results.append(last.get(timeout=60))
+            assert worker.wait(60) == 0
+        finally:
+            worker.kill()
         assert jobs.list() == []
+    assert [text.partition(" by ")[0] for text in results] == [f"vm-{n} is {n}" for n in range(5)]
+    assert "never closed" not in log.read_text()
