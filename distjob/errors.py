@@ -32,6 +32,7 @@ from distjob._util import install_check
 
 if TYPE_CHECKING:
     from distjob.rules.delays import Delay
+    from distjob.rules.status import JobStatus
     from distjob.rules.ticket import Holder, Owner
 
 # Checked here because every program imports this module, even if __init__.py was overwritten.
@@ -63,6 +64,8 @@ class _NotGranted(_AboutJob):
     """The job's name, such as ``modify``, ``agent query`` or ``async migration out``."""
     blockers: tuple[Holder, ...]
     """The holders that blocked the request. Empty if only earlier requests blocked it."""
+    holders: tuple[JobStatus, ...]
+    """For `JobTimeout` and `QueueFull`, all holders at that time, as in `VMStatus.holders`."""
     libvirt_text: str
     """The message that libvirt gives in this case. The exception's message starts with it."""
 
@@ -75,10 +78,12 @@ class _NotGranted(_AboutJob):
         blockers: tuple[Holder, ...] = (),
         libvirt_text: str = "",
         resource: bool = False,
+        holders: tuple[JobStatus, ...] = (),
     ) -> None:
         super().__init__(message, vm, resource)
         self.job = job
         self.blockers = blockers
+        self.holders = holders
         self.libvirt_text = libvirt_text
 
 
@@ -91,6 +96,8 @@ class JobTimeout(_NotGranted):
 
     delays: tuple[Delay, ...]
     """Where the time went: the jobs that blocked the request, in order, and for how long."""
+    paused: bool
+    """Whether the store was refusing all grants, as Redis does for a while after a failover."""
 
     def __init__(
         self,
@@ -102,11 +109,13 @@ class JobTimeout(_NotGranted):
         libvirt_text: str = "",
         delays: tuple[Delay, ...] = (),
         resource: bool = False,
+        holders: tuple[JobStatus, ...] = (),
+        paused: bool = False,
     ) -> None:
         super().__init__(
             message, vm=vm, job=job, blockers=blockers, libvirt_text=libvirt_text, resource=resource
         )
-        self.delays = delays
+        self.delays, self.holders, self.paused = delays, holders, paused
 
 
 class JobEvicted(_NotGranted):

@@ -16,7 +16,7 @@ from distjob.errors import JobTimeout, NotOwner, WrongJob
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.extension import Removal
-from distjob.protocol.status import job_status
+from distjob.protocol.status import holder_statuses, job_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import find_async_job, request_abort
@@ -75,6 +75,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
             vm=vm,
             job=Job.ABORT,
             blockers=(running,),
+            holders=holder_statuses(key, _jobs(update), wall),
             libvirt_text=text,
         )
     if running.abort == request:  # written by an earlier attempt whose reply was lost

@@ -39,6 +39,7 @@ from distjob.protocol.retry import GRACE, SessionEnded, live_session, lose_sessi
 from distjob.protocol.state import ClientState, HeldJob, Session, Snapshot
 from distjob.protocol.state.extension import Failure
 from distjob.protocol.state.locks import LockTimeout
+from distjob.protocol.status import holder_statuses
 from distjob.protocol.update import NO_SESSIONS, no_edit, update_record
 from distjob.protocol.wait import probe, wait_in_queue
 from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_tickets
@@ -457,6 +458,7 @@ class _Attempt:
                 kind.full_text(key.name, record, ticket, state.max_queued, wall),
                 job=name,
                 blockers=tuple(holder for _, holder in record.blockers(ticket)),
+                holders=holder_statuses(key, record, wall),
                 libvirt_text=kind.libvirt_text(record, ticket, full=True),
                 **key.fields,
             )
@@ -483,6 +485,9 @@ class _Attempt:
             blockers=tuple(holder for _, holder in record.blockers(ticket)),
             libvirt_text=kind.libvirt_text(record, ticket),
             delays=delays,
+            holders=holder_statuses(self.key, record, wall),
+            # A pause that has ended is the cause only if no holder blocks the request.
+            paused=state.paused() or (was_paused and not record.blockers(ticket)),
         )
 
     def outcome_unknown(self, cause: Exception) -> OutcomeUnknown:

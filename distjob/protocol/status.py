@@ -13,6 +13,7 @@ from distjob.protocol.update import interrupt_if_needed
 from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.labels import decode_labels
+from distjob.rules.queue import Record
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AsyncHolder, Holder, Left
 from distjob.rules.vm import SWEEPER, VM
@@ -141,6 +142,11 @@ def _record_status(key: Key, snapshot: Snapshot, alive: set[str], wall: float) -
     return VMStatus(
         vm=key.name, version=version, holders=tuple(holders), waiters=tuple(waiters), mask=mask
     )
+
+
+def holder_statuses(key: Key, record: Record, wall: float) -> tuple[JobStatus, ...]:
+    """Describe the holders of ``record`` without a request. Their sessions count as alive."""
+    return tuple(job_status(key, job, slot, wall, alive=True) for slot, job in record.holders())
 
 
 def job_status(

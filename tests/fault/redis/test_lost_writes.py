@@ -146,8 +146,9 @@ def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, r
     assert second.try_begin("vm", Job.MODIFY) is None
     # The pause follows the first client's TTL of 600 s, not the second client's.
     reason = r"grants are paused for another 5\d\d\.\d s because Redis has restarted or failed over"
-    with pytest.raises(JobTimeout, match=reason):
+    with pytest.raises(JobTimeout, match=reason) as caught:
         second.begin("vm", Job.MODIFY, wait=0.2)
+    assert (caught.value.paused, caught.value.holders) == (True, ())
     assert not lease.lost
     assert second.status("vm").idle
 
@@ -157,8 +158,10 @@ def test_a_lost_permit_is_not_given_again_while_its_lease_is_valid(client, serve
     replica.link.stall()
     lease = keep(first.acquire("pool", limit=1))
     second = client(replica.promote())
-    with pytest.raises(JobTimeout, match=r"^resource 'pool': .* grants are paused for another"):
+    reason = r"^resource 'pool': .* grants are paused for another"
+    with pytest.raises(JobTimeout, match=reason) as caught:
         second.acquire("pool", limit=1, wait=0.2)
+    assert caught.value.paused
     assert not lease.lost
     assert second.resource("pool").idle
 
