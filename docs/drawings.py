@@ -1,4 +1,4 @@
-"""Generate the SVG files for docs/explanation/drawings.md: python docs/drawings.py
+"""Generate the SVG drawings in docs/images: python docs/drawings.py
 
 The default mask is taken from the code. A test regenerates the drawings and compares them with the
 committed files.

@@ -19,7 +19,7 @@ from support.fixtures.stores import settings_of
 from support.wait import until
 
 SINGLE_NODE_STORES = ["sqlite", "redis", "etcd", "zookeeper"]
-OPERATIONS_PAGE = Path(__file__).parents[2] / "docs" / "howto" / "operations.md"
+MAINTENANCE_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "maintenance.md"
 
 
 def distjob(*args: str | Path) -> subprocess.CompletedProcess[str]:
@@ -72,7 +72,7 @@ def test_idle_controller_has_the_documented_number_of_connections(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
     documented = re.search(
-        rf"^\| {kind} \| (\d)", OPERATIONS_PAGE.read_text(), re.IGNORECASE | re.MULTILINE
+        rf"^\| {kind} \| (\d)", MAINTENANCE_PAGE.read_text(), re.IGNORECASE | re.MULTILINE
     )
     assert documented
     settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": 30}}
@@ -86,7 +86,7 @@ def test_documented_command_deletes_only_the_broken_placement(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
     [command] = re.findall(
-        rf"^{kind}: +(.*placements.*)", OPERATIONS_PAGE.read_text(), re.MULTILINE
+        rf"^{kind}: +(.*placements.*)", MAINTENANCE_PAGE.read_text(), re.MULTILINE
     )
     command = command.replace("default", fresh_namespace)
     settings = load(settings_of(kind, request, tmp_path, fresh_namespace))

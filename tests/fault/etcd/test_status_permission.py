@@ -36,10 +36,10 @@ DOCS = Path(__file__).parent.parent.parent.parent / "docs"
 
 @pytest.fixture
 def auth_server(spawn_newer_etcd: Callable[..., EtcdNode]) -> EtcdNode:
-    """Return a server with auth enabled, and the role and user from docs/howto/operations.md."""
+    """Return a server with auth enabled, and the role and user from the docs' page on etcd."""
     node = spawn_newer_etcd()
     assert tuple(map(int, node.version.split("."))) >= NEWER_ETCD
-    text = (DOCS / "howto" / "operations.md").read_text()
+    text = (DOCS / "reference" / "stores" / "etcd.md").read_text()
     commands = re.findall(r"etcdctl ((?:role|user) [^&\n]+)", text)
     assert len(commands) == 4
     for command in commands:

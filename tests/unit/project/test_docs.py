@@ -262,12 +262,12 @@ def test_ci_runs_the_readme_commands() -> None:
 def test_drawings_are_up_to_date() -> None:
     """To regenerate the drawings, run ``python docs/drawings.py``."""
     drawings = runpy.run_path(str(ROOT / "docs" / "drawings.py"))["DRAWINGS"]
-    page = (ROOT / "docs" / "explanation" / "drawings.md").read_text()
+    text = "".join(page.read_text() for page in PAGES)
     for name, draw in drawings.items():
         file = ROOT / "docs" / "images" / f"{name}.svg"
         assert file.read_text() == str(draw())
         ElementTree.fromstring(file.read_text())
-        assert f"](../images/{name}.svg)" in page
+        assert f"images/{name}.svg)" in text
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Run the README's example for existing redis, etcd3 and kazoo clients against real servers."""
+"""Run the docs' example for existing redis, etcd3 and kazoo clients against real servers."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from kazoo.client import KazooState
 from distjob import Client, Job
 from support.servers import EtcdNode, RedisServer, ZookeeperNode
 
-README = Path(__file__).parents[2] / "README.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "backends.md"
 
 
 @pytest.fixture
 def example() -> dict[str, Any]:
     """Execute the example and return the names that it defines."""
-    blocks = re.findall(r"^```python\n(.*?)^```$", README.read_text(), re.MULTILINE | re.DOTALL)
+    blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     [code] = [block for block in blocks if "def connect_etcd(" in block]
     names: dict[str, Any] = {}
-    exec(compile(code, str(README), "exec"), names)
+    exec(compile(code, str(PAGE), "exec"), names)
     return names
 
 
