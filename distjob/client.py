@@ -460,7 +460,8 @@ class Client(BaseClient):
 
         Args:
             vm: The VM's name.
-            ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+            ticket: A `JobStatus.ticket` of the job, which can be from before an adoption. None
+                accepts any job.
             reason: An explanation for display, at most 255 printable characters.
             api: Deprecated. If ``api`` or ``wait`` is given and the mask does not allow an abort,
                 the call waits like ``begin(vm, "abort")``.
@@ -471,7 +472,7 @@ class Client(BaseClient):
             request. In that case the earlier request stays in effect instead of yours.
 
         Raises:
-            WrongJob: No async job is running, or it has another ticket.
+            WrongJob: No async job is running, or ``ticket`` belongs to another job.
             JobTimeout: The mask does not allow an abort now. ``begin(vm, "abort")`` waits until it
                 does.
             BackendUnavailable: The store is unreachable. The abort was not requested.

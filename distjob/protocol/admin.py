@@ -19,7 +19,7 @@ from distjob.protocol.state.extension import Removal
 from distjob.protocol.status import holder_statuses, job_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
 from distjob.protocol.wait import probe
-from distjob.rules.async_job import find_async_job, request_abort
+from distjob.rules.async_job import find_async_job, find_to_abort, request_abort
 from distjob.rules.eviction import evict_tickets
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
@@ -34,8 +34,9 @@ from distjob.rules.vm import VM
 def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStatus]:
     """Ask the async job of ``vm`` to stop, and return its status from before the request.
 
-    ``ticket`` selects the job; empty means the one that is running. The job is identified by a read
-    first, so that a retry after a conflict or a lost reply never aborts its successor.
+    ``ticket`` selects the job by its present or an earlier owner; empty means the one that is
+    running. The job is identified by a read first, so that a retry after a conflict or a lost reply
+    never aborts its successor.
 
     Raises:
         WrongJob: No async job is running, or a different one.
@@ -46,7 +47,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     """
     key = Key(VM, vm)
     read = yield from update_with_any_session(
-        state, key, lambda record: (record, find_async_job(record, ticket))
+        state, key, lambda record: (record, find_to_abort(record, ticket))
     )
     wall = state.clock.wall()
     if (target := read.result) is None:
@@ -58,7 +59,7 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     request = AbortRequest(state.owner, round(wall, 3), reason)
 
     def edit(record: JobRecord) -> tuple[JobRecord, tuple[Verdict, AsyncHolder]]:
-        if not record.has_holder(target):
+        if not (record.has_holder(target) and find_to_abort(record, ticket)):
             return record, (Verdict.WRONG_JOB, target)
         verdict, new = request_abort(record, request)
         return new, (verdict, record.async_ or target)

@@ -20,6 +20,9 @@ from distjob.rules.labels import copy_labels
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
 
+MAX_EARLIER_TICKETS = 64
+"""A job remembers this many tickets of its earlier owners: the first, and the most recent ones."""
+
 
 def amend(
     record: JobRecord,
@@ -67,6 +70,13 @@ def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
     return running if running and ticket_id in ("", running.ticket.id) else None
 
 
+def find_to_abort(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
+    """Like `find_async_job`, but also accept the ticket id of an earlier owner of the job."""
+    if record.async_ and ticket_id in _earlier_tickets(record.async_):
+        return record.async_
+    return find_async_job(record, ticket_id)
+
+
 def request_abort(record: JobRecord, abort: AbortRequest) -> tuple[Verdict, JobRecord]:
     """Record a request that the current or next owner stop the async job.
 
@@ -102,13 +112,29 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     policy = running.ticket.on_owner_loss
     more = copy_labels(running.ticket.more, ticket.more)
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=more)
+    earlier = [*_earlier_tickets(running), running.ticket.id]
+    del earlier[1 : 1 - MAX_EARLIER_TICKETS]
+    more = _with_field(running.more, "tickets", earlier)
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.
-    adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None)
+    adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None, more=more)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)
 
 
 def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:
     return record.with_lasting(running, msgspec.structs.replace(running, **changes))
+
+
+class _Adopted(msgspec.Struct):
+    """The ticket ids of an async job's earlier owners. An adoption by 0.3.0 does not add one."""
+
+    tickets: tuple[str, ...] = ()
+
+
+def _earlier_tickets(holder: AsyncHolder) -> tuple[str, ...]:
+    try:
+        return msgspec.json.decode(holder.more, type=_Adopted).tickets if holder.more else ()
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return ()
 
 
 class _Extension(msgspec.Struct):
@@ -123,11 +149,15 @@ class _Extension(msgspec.Struct):
 
 def with_progress_time(more: msgspec.Raw, progress: Progress, wall: float) -> msgspec.Raw:
     """Return the extension data ``more`` with ``wall`` as the time of ``progress``."""
+    return _with_field(more, "progress", (wall, progress.done))
+
+
+def _with_field(more: msgspec.Raw, name: str, value: object) -> msgspec.Raw:
     try:
         fields = msgspec.json.decode(more, type=dict[str, msgspec.Raw]) if more else {}
     except (msgspec.DecodeError, UnicodeDecodeError):
         return more  # Data of another shape belongs to a newer release, and must be preserved.
-    return msgspec.Raw(msgspec.json.encode({**fields, "progress": (wall, progress.done)}))
+    return msgspec.Raw(msgspec.json.encode({**fields, name: value}))
 
 
 def progress_time(holder: AsyncHolder) -> float | None:

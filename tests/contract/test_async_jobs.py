@@ -131,13 +131,52 @@ def test_stale_ticket_argument_does_not_affect_the_next_job(clients):
     current = b.status("vm").long
     assert current.abort is None
     with b.adopt("vm", MIGRATION_OUT, ticket=current.ticket) as adopted, pytest.raises(WrongJob):
-        b.abort("vm", ticket=current.ticket)
+        b.abort("vm", ticket=old_ticket)
     assert adopted.abort_requested is None
     for call in (b.abort, b.discard, adopt):
         with pytest.raises(
             WrongJob, match=f"there is no async job to.*{current.ticket} .it has ended"
         ):
             call("vm", ticket=current.ticket)
+
+
+def test_abort_accepts_the_ticket_of_every_earlier_owner(clients):
+    a, b = clients("a"), clients("b")
+    job, tickets = a.begin_async("vm", MIGRATION_OUT, limits={"pool": 1}), []
+    for adopter in (b, a, b):
+        tickets.append(a.status("vm").long.ticket)
+        job.set_progress(len(tickets))
+        job.detach()
+        job = adopter.adopt("vm", MIGRATION_OUT)
+    for ticket in tickets:
+        assert a.abort("vm", ticket=ticket, reason=ticket).token == job.token
+    assert job.wait_abort(EVENT_TIMEOUT).reason == tickets[0]
+    job.detach()
+    for call in (a.discard, partial(a.adopt, kind=MIGRATION_OUT)):
+        with pytest.raises(WrongJob):  # these need the ticket of the last owner
+            call("vm", ticket=tickets[0])
+    a.discard("vm")
+    a.begin_async("vm", MIGRATION_OUT).detach()
+    with b.adopt("vm", MIGRATION_OUT):
+        for ticket in tickets:
+            with pytest.raises(WrongJob):
+                a.abort("vm", ticket=ticket)
+        assert a.status("vm").long.abort is None
+
+
+@pytest.mark.parametrize("open_store", ["memory"], indirect=True)
+def test_job_remembers_its_first_ticket_and_the_last_63(clients):
+    a, tickets = clients("a"), []
+    job = a.begin_async("vm", MIGRATION_OUT)
+    for _ in range(66):
+        tickets.append(a.status("vm").long.ticket)
+        job.detach()
+        job = a.adopt("vm", MIGRATION_OUT)
+    with job:
+        with pytest.raises(WrongJob):
+            a.abort("vm", ticket=tickets[2])
+        for ticket in (tickets[0], *tickets[3:]):
+            assert a.abort("vm", ticket=ticket).token == job.token
 
 
 def test_wait_abort_without_a_request_times_out_or_raises_at_end(clients, pool):
