@@ -33,7 +33,7 @@ PAGES = [
     *(README, CONTRIBUTING, ROOT / "CHANGELOG.md", ROOT / "SECURITY.md"),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
-KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json"}
+KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json", "sql"}  # sql: test_sql_recipes.py
 SPHINX_DIRECTIVES = {"{toctree}"}  # checked by the Sphinx build in test_site.py
 _CODE_BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\]\(([^()\s]+)\)")

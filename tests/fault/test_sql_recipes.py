@@ -1,0 +1,237 @@
+"""Run the SQL recipes of docs/explanation/fencing.md on PostgreSQL and MariaDB."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+import distjob
+from distjob import Fence, Slot, StaleToken
+from distjob.rules.fence import MAX_TOKEN
+from support.guards import Guard, sync
+from support.servers import sql
+from support.sql_recipes import recipe
+from support.wait import until
+
+pytestmark = pytest.mark.xdist_group("sql")
+NAMES = ["a", "A", "a ", "ä", "a\u0308", "\N{PENGUIN}", "\N{TURTLE}", "x" * 255, "x" * 254 + "y"]
+"""Names that a collation or a short column would confuse."""
+
+
+class Resource:
+    """A database with the recipe's table, and a counter that the recipe protects."""
+
+    def __init__(self, database):
+        self.database, self.recipe = database, recipe(database.server)
+
+    @contextmanager
+    def transaction(self, connection):
+        try:
+            with connection.cursor() as cursor:
+                yield cursor
+        except StaleToken:
+            connection.rollback()
+            raise
+        connection.commit()
+
+    def admit(self, connection, name, fence, kind="vm"):
+        with self.transaction(connection) as cursor:
+            self.recipe.admit(cursor, name, fence, kind)
+
+    def read(self, cursor):
+        cursor.execute("SELECT n FROM counter")
+        return cursor.fetchone()[0]
+
+    def increment(self, connection, fence, name="vm"):
+        """Read and write the counter in one fenced transaction; return the new value."""
+        with self.transaction(connection) as cursor:
+            self.recipe.admit(cursor, name, fence)
+            value = self.read(cursor) + 1
+            cursor.execute("UPDATE counter SET n = %s", (value,))
+        return value
+
+    @property
+    def counter(self):
+        return self.database.query("SELECT n FROM counter")[0][0]
+
+
+@pytest.fixture(scope="module", params=[sql.postgresql, sql.mariadb])
+def server(request):
+    with request.param() as database:
+        yield database
+
+
+@pytest.fixture
+def resource(server):
+    resource = Resource(server.create())
+    for statement in (
+        resource.recipe.create,
+        "CREATE TABLE counter (n bigint)",
+        "INSERT INTO counter VALUES (0)",
+    ):
+        resource.database.query(statement)
+    return resource
+
+
+def refusal(admit, *arguments):
+    """Return the details of the StaleToken that ``admit`` raises, or None."""
+    try:
+        admit(*arguments)
+    except StaleToken as error:
+        return error.vm, error.slot, error.token, error.highest
+    return None
+
+
+def random_fence(rng, now):
+    """Return the kind and the fence of a grant around the token ``now``."""
+    token, *others = (now - rng.randrange(150) for _ in range(4))
+    if rng.random() < 0.3:
+        return "resource", Fence((Slot.SYNC,), token, token, token, "resource")
+    own = rng.choice([*((slot,) for slot in Slot), (Slot.SYNC, Slot.AGENT)])
+    floors = (token if slot in own else rng.choice([token, *others]) for slot in Slot)
+    return "vm", Fence(own, *floors)
+
+
+@pytest.mark.parametrize("first", [1000, MAX_TOKEN - 2000], ids=["small", "largest"])
+def test_recipe_and_guard_agree_on_random_fences(resource, tmp_path, first):
+    rng, outcomes = random.Random(first), Counter()
+    with (
+        Guard(tmp_path / "marks.db", separate_resources=True) as guard,
+        resource.database.connect() as connection,
+    ):
+        for now in range(first, first + 600):
+            name, (kind, fence) = rng.choice(NAMES), random_fence(rng, now)
+            expected = refusal(guard.admit, name, fence)
+            for _ in range(2):  # the second call changes no row
+                assert refusal(resource.admit, connection, name, fence, kind) == expected
+            outcomes[expected and expected[1]] += 1
+    assert min(outcomes[slot] for slot in (None, "sync", "agent", "async")) > 10
+
+
+def test_real_holders_are_admitted_until_a_later_grant_supersedes_them(resource, tmp_path):
+    with (
+        distjob.connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs,
+        resource.database.connect() as connection,
+    ):
+        with jobs.begin_async("x", "migration out") as migration:
+            with jobs.begin("x", "query") as query, jobs.acquire("x") as permit:
+                resource.admit(connection, "x", permit.fence, "resource")
+                resource.admit(connection, "x", query.fence)
+            resource.admit(connection, "x", migration.fence)
+        with jobs.begin("x", "modify") as modify:
+            resource.admit(connection, "x", modify.fence)
+        with pytest.raises(StaleToken):
+            resource.admit(connection, "x", migration.fence)
+
+
+def test_concurrent_writers_lose_no_update_and_write_in_the_order_of_their_tokens(resource):
+    """All writers reach each VM together, so they also race to create its row."""
+    writers, tokens, written = 6, itertools.count(1), []
+    together = threading.Barrier(writers, timeout=60)
+
+    def write(_):
+        with resource.database.connect() as connection:
+            for number in range(30):
+                token = next(tokens)
+                together.wait()
+                for _ in range(3):
+                    with suppress(StaleToken):
+                        value = resource.increment(connection, sync(token), f"vm-{number}")
+                        written.append((value, token))
+                together.wait()
+
+    with ThreadPoolExecutor(writers) as pool:
+        list(pool.map(write, range(writers)))
+    values, order = zip(*sorted(written), strict=True)
+    assert list(values) == list(range(1, resource.counter + 1))
+    assert list(order) == sorted(order)
+    assert all(order.count(newest) == 3 for newest in range(writers, 31 * writers, writers))
+    assert len(written) < 30 * writers * 3, "no writer was refused"
+
+
+@pytest.mark.parametrize(("fence_first", "lost"), [(True, 0), (False, 1)])
+def test_update_is_lost_unless_the_fence_comes_before_the_first_read(resource, fence_first, lost):
+    with resource.database.connect() as old, resource.database.connect() as new:
+        with resource.transaction(new) as cursor:
+            if fence_first:
+                resource.recipe.admit(cursor, "vm", sync(2))
+            value = resource.read(cursor)
+        accepted = 1 + (refusal(resource.increment, old, sync(1)) is None)
+        with resource.transaction(new) as cursor:
+            resource.recipe.admit(cursor, "vm", sync(2))
+            cursor.execute("UPDATE counter SET n = %s", (value + 1,))
+    assert accepted - resource.counter == lost
+
+
+FROZEN_HOLDER = """
+import os, signal, sys
+from support.guards import sync
+from support.servers.sql import ERRORS, Database
+from support.sql_recipes import recipe
+
+server, port, name, setting = sys.argv[1:]
+connection = Database(server, int(port), name).connect()
+cursor = connection.cursor()
+if setting == "timeout":
+    cursor.execute(recipe(server).timeout)
+    connection.commit()
+recipe(server).admit(cursor, "vm", sync(1))
+cursor.execute("UPDATE counter SET n = 100")
+os.kill(os.getpid(), signal.SIGSTOP)
+try:
+    connection.commit()
+    print("committed")
+except ERRORS:
+    print("disconnected")
+"""
+
+
+@pytest.fixture
+def freeze(resource, start):
+    """Return a function that starts a holder, which freezes inside its transaction."""
+
+    def freeze(setting):
+        command = [sys.executable, "-c", FROZEN_HOLDER, *map(str, resource.database), setting]
+        holder = start(command, cwd=Path(__file__).parents[1], stdout=subprocess.PIPE, text=True)
+        state = os.waitid(os.P_PID, holder.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        assert state.si_code == os.CLD_STOPPED
+        return holder
+
+    return freeze
+
+
+def test_frozen_holder_blocks_the_next_one_without_the_timeout(resource, freeze):
+    waiting = {
+        "PostgreSQL": "SELECT 1 FROM pg_locks WHERE NOT granted",
+        "MariaDB": "SELECT 1 FROM information_schema.global_status"
+        " WHERE variable_name = 'INNODB_ROW_LOCK_CURRENT_WAITS' AND variable_value > 0",
+    }[resource.database.server]
+    holder = freeze("none")
+    with resource.database.connect() as connection, ThreadPoolExecutor() as pool:
+        newer = pool.submit(resource.increment, connection, sync(2))
+        try:
+            until(lambda: resource.database.query(waiting))
+        finally:
+            holder.send_signal(signal.SIGCONT)
+        assert holder.communicate(timeout=60)[0] == "committed\n"
+        assert newer.result() == 101
+
+
+def test_timeout_rolls_a_frozen_holder_back_and_admits_the_next_one(resource, freeze):
+    holder = freeze("timeout")
+    with resource.database.connect() as connection:
+        assert resource.increment(connection, sync(2)) == 1
+    holder.send_signal(signal.SIGCONT)
+    assert holder.communicate(timeout=60)[0] == "disconnected\n"
+    assert resource.counter == 1

@@ -1,0 +1,29 @@
+"""The SQL recipes of docs/explanation/fencing.md, read from the page."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+PAGE = Path(__file__).parents[2] / "docs" / "explanation" / "fencing.md"
+
+
+class Recipe(NamedTuple):
+    create: str
+    timeout: str
+    upsert: str
+    admit: Callable[..., None]
+
+
+def recipe(server: str) -> Recipe:
+    """Return the statements under the heading ``server``, and the page's function ``admit``."""
+    text = PAGE.read_text()
+    sql = re.findall(r"```sql\n(.*?)```", text.partition(f"### {server}\n")[2], re.DOTALL)[0]
+    create, timeout, upsert = map(str.strip, re.sub(r" *--.*", "", sql).split(";")[:-1])
+    blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    [code] = [block for block in blocks if "def admit(" in block]
+    names: dict[str, Any] = {"RAISE_MARKS": upsert}
+    exec(compile(code, str(PAGE), "exec"), names)
+    return Recipe(create, timeout, upsert, names["admit"])
