@@ -175,7 +175,7 @@ class BaseLease:
 
     @property
     def fence(self) -> Fence:
-        """The value to pass to a guard with each change to the VM.
+        """The value to pass to a guard before the first read and with each change to the VM.
 
         The guard uses it to reject earlier holders; see `distjob.fencing`.
         """

@@ -15,6 +15,7 @@ Guarantees:
 Limits:
 
 - Deleting the file, or restoring an older copy, loses marks.
+- A stale fence is admitted until a newer one has arrived, so admit yours before the first read.
 - Access to the resource that bypasses the guard is not checked.
 - `Guard.admit` does not stop a change that is still running when a newer fence arrives.
   `Guard.exclusively` makes the newer fence wait.

@@ -36,7 +36,8 @@ _volatile_option = click.option(
 def guard() -> None:
     """Reject changes from a controller that no longer holds its job.
 
-    In a script under "distjob run", call this before each change, on the host that makes it:
+    In a script under "distjob run", call this before the first read and before each change, on
+    the host that makes the change:
 
     \b
         distjob guard admit /var/lib/vms/marks.db || exit

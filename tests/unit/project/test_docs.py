@@ -2,6 +2,7 @@
 
 Every fenced code block must use a language in `KINDS`, because an example that is never checked
 soon becomes outdated. Blocks of ``text``, ``toml`` and ``json`` are allowed but not checked.
+Those of ``sql`` run in tests/fault/test_sql_recipes.py.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ PAGES = [
     *(README, CONTRIBUTING, ROOT / "CHANGELOG.md", ROOT / "SECURITY.md"),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
-KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json", "sql"}  # sql: test_sql_recipes.py
+KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json", "sql"}
 SPHINX_DIRECTIVES = {"{toctree}"}  # checked by the Sphinx build in test_site.py
 _CODE_BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\]\(([^()\s]+)\)")
