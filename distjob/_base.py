@@ -166,6 +166,11 @@ class BaseLease:
         return decode_labels(self._held.ticket.more)
 
     @property
+    def ticket(self) -> str:
+        """The job's `JobStatus.ticket`, with which `Client.abort` and `Client.evict` select it."""
+        return self._held.ticket.id
+
+    @property
     def token(self) -> int:
         """The fencing token, which is larger than that of every earlier grant of this slot.
 

@@ -140,6 +140,15 @@ def test_stale_ticket_argument_does_not_affect_the_next_job(clients):
             call("vm", ticket=current.ticket)
 
 
+def test_lease_has_the_ticket_that_status_shows_also_after_a_detach(clients):
+    a = clients("a")
+    job = a.begin_async("vm", MIGRATION_OUT, limits={"pool": 1})
+    job.detach()
+    assert job.ticket == a.status("vm").long.ticket
+    with a.adopt("vm", MIGRATION_OUT, ticket=job.ticket) as adopted, adopted.nested() as step:
+        assert {held.ticket for held in a.status("vm").holders} == {adopted.ticket, step.ticket}
+
+
 def test_abort_accepts_the_ticket_of_every_earlier_owner(clients):
     a, b = clients("a"), clients("b")
     job, tickets = a.begin_async("vm", MIGRATION_OUT, limits={"pool": 1}), []
