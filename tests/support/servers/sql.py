@@ -62,19 +62,25 @@ class Database(NamedTuple):
             return False
 
 
-@contextmanager
-def postgresql() -> Iterator[Database]:
-    """Run a PostgreSQL server until the block ends."""
+def postgresql_program() -> Path:
+    """Return the path of the PostgreSQL server; skip the test if there is none."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     if not found:
         skip_missing("no PostgreSQL server; run: sudo apt-get install postgresql")
+    return found[-1]
+
+
+@contextmanager
+def postgresql() -> Iterator[Database]:
+    """Run a PostgreSQL server until the block ends."""
+    program = postgresql_program()
     with _folder() as folder:
-        initdb = [found[-1].with_name("initdb"), "-D", "data", "-U", "test", "-A", "trust"]
+        initdb = [program.with_name("initdb"), "-D", "data", "-U", "test", "-A", "trust"]
         options = ["--no-sync", "--encoding=UTF8", "--no-locale"]
         subprocess.run(["setpriv", *_AS_NOBODY, *initdb, *options], cwd=folder, check=True)
         database = Database("PostgreSQL", free_port())
         listen = ["-h", "127.0.0.1", "-p", str(database.port), "-k", ""]
-        command = [str(found[-1]), "-D", "data", "-F", *listen]
+        command = [str(program), "-D", "data", "-F", *listen]
         with _running(command, folder, database.answers, stop=signal.SIGQUIT):
             yield database
 
