@@ -408,6 +408,7 @@ class Client(BaseClient):
         ticket: str | None = None,
         on_error: Literal["end", "detach"] = "end",
         api: str = "",
+        hold: Seconds | None = None,
     ) -> AsyncJobLease:
         """Take over an async job that was detached or whose owner has died.
 
@@ -424,6 +425,8 @@ class Client(BaseClient):
             on_error: "detach" detaches the job if any exception leaves the ``with`` block. By
                 default, only the exceptions that `AsyncJobLease` lists do so.
             api: A description of your operation, as for `begin`.
+            hold: The time limit of the lease, as for `begin`. It starts at the adoption. When it
+                expires, the job's ``on_owner_loss`` decides whether the job stays.
 
         Returns:
             The lease of the async job.
@@ -435,9 +438,9 @@ class Client(BaseClient):
         """
         connection = self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        request = arguments.adopt_request(vm, kind, ticket, api, on_error).with_on_granted(
-            lease._attach
-        )
+        request = arguments.adopt_request(
+            vm, kind, ticket, api, on_error, hold=hold
+        ).with_on_granted(lease._attach)
         return lease._acquire(limits_ops.adopt(connection.state, check_vm(vm), request))
 
     def abort(

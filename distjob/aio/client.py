@@ -274,13 +274,14 @@ class AsyncClient(BaseClient):
         ticket: str | None = None,
         on_error: Literal["end", "detach"] = "end",
         api: str = "",
+        hold: Seconds | None = None,
     ) -> AsyncJobLease:
         """Take over an async job that was detached or whose owner has died."""
         connection = await self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        request = arguments.adopt_request(vm, kind, ticket, api, on_error).with_on_granted(
-            lease._attach
-        )
+        request = arguments.adopt_request(
+            vm, kind, ticket, api, on_error, hold=hold
+        ).with_on_granted(lease._attach)
         return await lease._acquire(limits_ops.adopt(connection.state, check_vm(vm), request))
 
     @copy_doc(blocking.Client.abort)

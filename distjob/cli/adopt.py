@@ -17,6 +17,7 @@ from distjob.cli.options import (
     EnumChoice,
     Source,
     WrapperCommand,
+    hold_option,
     stop_options,
     store_options,
     ticket_option,
@@ -40,6 +41,7 @@ from distjob.rules.jobs import AsyncJob
 @vm_argument()
 @click.argument("kind", type=EnumChoice(AsyncJob))
 @ticket_option
+@hold_option
 @stop_options
 @click.option("--api", default="", help="A name for the operation, shown to waiters.")
 @store_options
@@ -49,6 +51,7 @@ def adopt(
     kind: str,
     command: tuple[str, ...],
     ticket: str | None,
+    max_hold: float,
     kill_after: float,
     leave_running: bool,
     api: str,
@@ -83,7 +86,7 @@ def adopt(
                 command,
                 settings=settings,
                 finish=lambda code: _finish(lease, code),
-                policy=Policy(kill_after=kill_after, leave_running=leave_running),
+                policy=Policy(max_hold, kill_after, leave_running),
                 descriptors=descriptors,
                 DISTJOB_PHASE=lease.phase,
                 DISTJOB_PROGRESS="" if progress is None else f"{progress.done:.12g}",

@@ -8,6 +8,7 @@ is given in both places, the later value wins.
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import Callable, Iterable
 from enum import StrEnum
@@ -397,6 +398,21 @@ def vms_argument() -> Callable[[F], F]:
     return lambda command: argument(literal_option(command))
 
 
+def _check_hold(ctx: click.Context, _param: click.Parameter, seconds: float) -> float:
+    if seconds <= 0:
+        raise click.UsageError(f"--hold must be greater than 0, got {seconds:g}", ctx)
+    return seconds
+
+
+hold_option = click.option(
+    "--hold",
+    "max_hold",
+    type=Seconds(),
+    default=math.inf,
+    callback=_check_hold,
+    metavar="S",
+    help="Stop COMMAND after S.",
+)
 ticket_option = click.option(
     "--ticket", metavar="ID", help='Act only on the job with this ticket (see "distjob status").'
 )

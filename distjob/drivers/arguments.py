@@ -204,7 +204,13 @@ def async_request(
 
 
 def adopt_request(
-    vm: str, kind: object, ticket: str | None, api: str, on_error: object = "end"
+    vm: str,
+    kind: object,
+    ticket: str | None,
+    api: str,
+    on_error: object = "end",
+    *,
+    hold: Seconds | None = None,
 ) -> AdoptRequest:
     """Describe the adoption of an async job whose last owner had ``ticket``, or of any."""
     kind, ticket = parse_enum(AsyncJob, kind, vm), _optional_ticket(vm, ticket)
@@ -212,6 +218,7 @@ def adopt_request(
         check_label("api", api or kind),
         kind=kind,
         last_ticket=ticket,
+        hold=math.inf if hold is None else check_hold(hold),
         detaches_on_error=_detaches_on_error(vm, on_error),
     )
 

@@ -188,6 +188,22 @@ def test_job_remembers_its_first_ticket_and_the_last_63(clients):
             assert a.abort("vm", ticket=ticket).token == job.token
 
 
+@pytest.mark.parametrize("policy", ["orphan", "release"])
+def test_adopted_job_is_lost_at_its_hold_limit(clients, policy):
+    a, b = clients("a"), clients("b", ttl=5)
+    a.begin_async("vm", MIGRATION_OUT, on_owner_loss=policy, limits={"pool": 1}).detach()
+    with pytest.raises(BadRequest, match="hold"):
+        b.adopt("vm", MIGRATION_OUT, hold=0)
+    job = b.adopt("vm", MIGRATION_OUT, hold=1)
+    with pytest.raises(LeaseLost, match=r"time limit \(hold=1\)"):
+        job.wait_abort(EVENT_TIMEOUT)
+    if policy == "orphan":
+        until(a.orphans)
+        assert a.resource("pool").holders
+        a.adopt("vm", MIGRATION_OUT).end()
+    a.begin("vm", Job.MODIFY, limits={"pool": 1}).end()
+
+
 def test_wait_abort_without_a_request_times_out_or_raises_at_end(clients, pool):
     a = clients("a")
     job = a.begin_async("vm", MIGRATION_OUT)

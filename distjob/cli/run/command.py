@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from math import inf
 from pathlib import Path
 
 import click
@@ -23,6 +22,7 @@ from distjob.cli.options import (
     Seconds,
     Source,
     WrapperCommand,
+    hold_option,
     stop_options,
     store_options,
     vms_argument,
@@ -71,9 +71,7 @@ from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label
 )
 @permit_options
 @click.option("--wait", type=Seconds(), metavar="S", help="How long to wait, in total.")
-@click.option(
-    "--hold", "max_hold", type=Seconds(), default=inf, metavar="S", help="Stop COMMAND after S."
-)
+@hold_option
 @stop_options
 @click.option("--api", default="", help="A name for the operation, shown to waiters.")
 @store_options
@@ -141,8 +139,6 @@ def run(
             raise click.UsageError(f"{option} works with one VM only")
     migrates = kind == AsyncJob.MIGRATION_OUT and len(vms) == 1
     orphans = on_owner_loss == OnOwnerLoss.ORPHAN or (migrates and on_owner_loss is None)
-    if max_hold <= 0:
-        raise click.UsageError(f"--hold must be greater than 0, got {max_hold:g}")
     require_linux()
     descriptors = inherited_descriptors()
     settings = load(source)

@@ -105,6 +105,16 @@ def test_adopt_is_stopped_only_by_a_new_abort(harness: RunHarness, when: str, co
         assert operator.status("vm").idle == (code == 0)
 
 
+def test_adopt_stops_its_command_at_the_hold_limit_and_detaches(harness: RunHarness) -> None:
+    args = [*DISTJOB, "adopt", "vm", "backup", "--config", str(harness.config), "--hold", "0.5"]
+    with harness.client() as operator:
+        operator.begin_async("vm", "backup").detach()
+        adopt = subprocess.Popen([*args, "--", "sh", "-c", "trap 'exit 0' TERM; sleep 600 & wait"])
+        harness.running.append(adopt)
+        assert wait_for_exit(adopt)[0] == 70
+        assert operator.status("vm").long.left == "detached"
+
+
 # -- background processes -------------------------------------------------------------------------
 
 
