@@ -141,7 +141,7 @@ _LAZY_NAMES = {
     "Ticket": "distjob.rules.ticket",
 }
 """The module that defines each public name that is imported on first use."""
-_LAZY_MODULES = {"aio", "client", "lease", "sharded"}
+_LAZY_MODULES = {"aio", "client", "lease", "sharded", "testing"}
 
 __all__ = [
     "AbortRequest",

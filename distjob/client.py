@@ -554,6 +554,24 @@ class Client(BaseClient):
         connection = self._router.route(vm)
         return connection.runner.run(vm_status(connection.state, check_vm(vm)))
 
+    def wait_idle(self, vm: str, wait: Seconds | None = None) -> None:
+        """Wait until the VM has no live holder and no async job without an owner.
+
+        This takes no job, so another one can begin at any moment. To change the VM, use `begin`.
+        The call reads the VM about once a second, and removes the jobs of expired sessions.
+
+        Args:
+            vm: The VM's name.
+            wait: The timeout, as for `begin`. None means the client's default.
+
+        Raises:
+            JobTimeout: The VM is still busy, or on a manual hold. The error has the ``holders``.
+            DistjobError: Any error of `status`. The call retries an unreachable store until the
+                timeout.
+        """
+        connection = self._router.route(vm)
+        connection.runner.run(arguments.wait_idle(connection.state, vm, wait))
+
     def history(
         self, vm: str, *, since: TimeLike | None = None, at: TimeLike | None = None
     ) -> History:

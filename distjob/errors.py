@@ -88,7 +88,7 @@ class _NotGranted(_AboutJob):
 
 
 class JobTimeout(_NotGranted):
-    """The job was not granted within ``wait`` seconds.
+    """The job was not granted, or the VM of `Client.wait_idle` was not idle, within ``wait``.
 
     The job is not held, and the request no longer waits. ``blockers`` lists the holders that
     blocked it at the end. It is safe to try again.

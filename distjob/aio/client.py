@@ -327,6 +327,12 @@ class AsyncClient(BaseClient):
         connection = await self._router.route(vm)
         return await connection.runner.run(vm_status(connection.state, check_vm(vm)))
 
+    @copy_doc(blocking.Client.wait_idle)
+    async def wait_idle(self, vm: str, wait: Seconds | None = None) -> None:
+        """Wait until the VM has no live holder and no async job without an owner."""
+        connection = await self._router.route(vm)
+        await connection.runner.run(arguments.wait_idle(connection.state, vm, wait))
+
     @copy_doc(blocking.Client.history)
     async def history(
         self, vm: str, *, since: TimeLike | None = None, at: TimeLike | None = None

@@ -29,7 +29,7 @@ from distjob._validation import (
 )
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
-from distjob.protocol import admin
+from distjob.protocol import admin, idle
 from distjob.protocol import begin as begin_ops
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op, Signal
@@ -143,6 +143,11 @@ def evict(state: ClientState, vm: str, tickets: Iterable[str], reason: str) -> O
     """Build the operation that removes jobs and requests by force."""
     tickets, reason = check_tickets(vm, tickets), check_label("reason", reason)
     return admin.evict(state, check_vm(vm), tickets, reason)
+
+
+def wait_idle(state: ClientState, vm: str, wait: Seconds | None) -> Op[None]:
+    """Build the operation that waits until the VM has no holder."""
+    return idle.wait_idle(state, check_vm(vm), _timeout(state, wait))
 
 
 def _with_hold(request: JobRequest, hold: Seconds | None) -> JobRequest:

@@ -1,7 +1,8 @@
 """Test tools for distjob itself, for backend authors and for programs that use distjob.
 
     memory.py        the in-memory store, which is also the smallest example of a backend
-    inprocess.py     ``backend: memory``, for the tests of programs that use distjob
+    inprocess.py     ``backend: memory`` and `outage`, for the tests of programs that use distjob
+    crashes.py       `crash`, for the same tests
     contract/        the pytest suites that every backend must pass (requires pytest)
     replay.py        replays recorded libvirt traces through the client, on any store
     sync_adapter.py  blocking wrappers for asyncio stores and clients, so that one test covers both
@@ -15,3 +16,8 @@
 bench.py, onloop.py and world.py are deprecated aliases. The rest of `distjob` imports this package
 only for ``backend: memory`` and for ``distjob bench``.
 """
+
+from distjob.testing.crashes import crash
+from distjob.testing.inprocess import outage
+
+__all__ = ["crash", "outage"]

@@ -6,7 +6,8 @@ and lost leases behave as on a real store. All data is lost when the process exi
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Annotated
 
 import msgspec
@@ -15,9 +16,33 @@ from distjob.backend import Backend
 from distjob.backend.connection import StoreConnection
 from distjob.backend.runtime import Runtime
 from distjob.backend.sections import InvalidSetting, url_parts
+from distjob.errors import BadRequest
 from distjob.testing.memory import MemoryServer, MemoryStoreConnection
 
 _SERVERS: dict[tuple[str, str], MemoryServer] = {}
+_OUTAGES: list[str] = []
+"""The store name of each `outage` block that is running."""
+
+
+@contextmanager
+def outage(name: str = "default") -> Iterator[None]:
+    """Make a memory store unreachable inside a ``with`` block, for all clients and namespaces.
+
+    The store keeps its data. Sessions expire as usual, so a long outage loses the leases.
+
+    Args:
+        name: The store's name, as in ``memory://name``.
+
+    Raises:
+        BadRequest: By the end of the block, no client has tried to connect to such a store.
+    """
+    _OUTAGES.append(name)
+    try:
+        yield
+    finally:
+        _OUTAGES.remove(name)
+        if name not in [known for known, _ in list(_SERVERS)]:
+            raise BadRequest(f"no memory store is named {name!r}; for memory://test, pass 'test'")
 
 
 class MemorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -41,7 +66,8 @@ async def _open_connection(
     shard: int,  # noqa: ARG001  this backend has only one shard
 ) -> StoreConnection:
     """Connect to the `MemoryServer` for this name and namespace, creating it on first use."""
-    server = _SERVERS.setdefault((settings.name, namespace), MemoryServer())
+    new = MemoryServer(is_down=lambda: settings.name in _OUTAGES)
+    server = _SERVERS.setdefault((settings.name, namespace), new)
     return MemoryStoreConnection(server, runtime)
 
 

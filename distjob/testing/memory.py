@@ -22,7 +22,7 @@ import msgspec
 from distjob._util import clock
 from distjob.backend._renamed import old_names
 from distjob.backend.appending import appended
-from distjob.backend.connection import Subscription
+from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.runtime import Runtime, WakeupEvent
 from distjob.backend.settling import Settling
 from distjob.backend.tasks import Tasks
@@ -88,9 +88,15 @@ class MemoryServer:
 
     Args:
         clock: Returns the current time in seconds. The default is the monotonic clock.
+        is_down: Returns whether connections cannot reach the server now.
     """
 
-    def __init__(self, clock: Callable[[], float] = clock.monotonic) -> None:
+    def __init__(
+        self,
+        clock: Callable[[], float] = clock.monotonic,
+        is_down: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_down = is_down
         self.changed = _NotifyingLock()
         """The lock that connections hold around each call. The server itself never takes it."""
         self._clock = clock
@@ -101,6 +107,11 @@ class MemoryServer:
         self._ranges: dict[str, dict[str, Versioned]] = {}
         self.stage = Stage.RANGES
         """Lower it before the first use to get a namespace as an older release leaves it."""
+
+    def check_reachable(self) -> None:
+        """Raise `StoreError` if the server is down. Connections call this before each request."""
+        if self._is_down():
+            raise StoreError("the memory store is unreachable, because of distjob.testing.outage")
 
     def open_session(self, ttl: float, owner: str) -> str:
         """Open a session that expires ``ttl`` seconds after its last renewal, and return its id.
@@ -363,6 +374,7 @@ class MemoryStoreConnection:
 
         def locked() -> T:
             with self._server.changed:
+                self._server.check_reachable()
                 return call()
 
         return await self._runtime.run_blocking(locked, lane="memory")
@@ -405,11 +417,13 @@ class MemorySubscription(Subscription):
         return self._sessions[-1] if self._sessions else ""
 
     async def open(self) -> bool:
+        self._server.check_reachable()
         with self._server.changed:
             self._server.changed.wakeups.add(self._runtime.wakeup)
         return False  # no event was missed: the server queues them
 
     async def take(self) -> Sequence[tuple[str, Event]]:
+        self._server.check_reachable()
         events: list[tuple[str, Event]] = []
         with self._server.changed:
             for session in list(self._sessions):
@@ -420,7 +434,7 @@ class MemorySubscription(Subscription):
         return events
 
     async def prod(self) -> None:
-        """Do nothing: a ping is unnecessary, because there is no connection that could fail."""
+        """Do nothing: a ping is unnecessary, because `take` notices an outage."""
 
     def pause(self) -> float:
         with self._server.changed:

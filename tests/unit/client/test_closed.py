@@ -44,6 +44,7 @@ CLIENT_CALLS: dict[str, Callable[[Any], object]] = {
     "discard": lambda client: client.discard("vm"),
     "evict": lambda client: client.evict("vm", ["ticket"]),
     "status": lambda client: client.status("vm"),
+    "wait_idle": lambda client: client.wait_idle("vm"),
     "list": lambda client: client.list(),
     "orphans": lambda client: client.orphans(),
     "sweep": lambda client: client.sweep(),

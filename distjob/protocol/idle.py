@@ -1,0 +1,67 @@
+"""Wait until a VM has no holder, without requesting a job.
+
+The store wakes only the sessions that are in a record, so this polls, with exponential backoff.
+"""
+
+from __future__ import annotations
+
+from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.retry import GRACE
+from distjob.protocol.state import ClientState
+from distjob.protocol.status import holder_statuses
+from distjob.protocol.update import no_edit, read_record, update_with_any_session
+from distjob.protocol.wait import find_expired
+from distjob.rules.keys import Key
+from distjob.rules.messages import describe_holder
+from distjob.rules.queue import Record
+from distjob.rules.vm import VM
+
+FIRST_INTERVAL, MAX_INTERVAL = 0.1, 1.0
+"""Seconds between two reads. The interval doubles, but never exceeds a third of the TTL."""
+
+
+def wait_idle(state: ClientState, vm: str, wait: float) -> Op[None]:
+    """Wait for at most ``wait`` seconds until ``vm`` has no live holder and no job without owner.
+
+    Raises `JobTimeout`, `BackendUnavailable`, `RecordError` or `ClientClosed`.
+    """
+    key, started_at, interval = Key(VM, vm), state.clock.monotonic(), FIRST_INTERVAL
+    while True:
+        state.check_open()
+        state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+        try:
+            record = yield from _read_without_expired(state, key)
+        except BackendUnavailable as error:
+            time_left = started_at + max(wait, GRACE) - state.clock.monotonic()
+            if time_left <= 0 or error.full:
+                raise
+        else:
+            if not list(record.holders()):
+                return
+            time_left = started_at + wait - state.clock.monotonic()
+            if time_left <= 0:
+                raise _timeout(key, record, wait - time_left, state.clock.wall())
+        yield from perform(Wait(min(interval, state.ttl / 3, time_left)))
+        interval = min(2 * interval, MAX_INTERVAL)
+
+
+def _read_without_expired(state: ClientState, key: Key) -> Op[Record]:
+    """Read the record. As a request would, first remove the jobs of expired sessions."""
+    record = (yield from read_record(state, key)).record
+    if not (ended := (yield from find_expired(state, record))):
+        return record
+    try:
+        return (yield from update_with_any_session(state, key, no_edit, ended)).snapshot.record
+    except OutcomeUnknown as error:  # the caller has asked for no change
+        raise BackendUnavailable(str(error)) from error
+
+
+def _timeout(key: Key, record: Record, waited: float, wall: float) -> JobTimeout:
+    details = "; ".join(describe_holder(slot, holder, wall) for slot, holder in record.holders())
+    return JobTimeout(
+        f"{key} is not idle after {waited:.1f} s: {details}",
+        **key.fields,
+        blockers=tuple(holder for _, holder in record.holders()),
+        holders=holder_statuses(key, record, wall),
+    )
