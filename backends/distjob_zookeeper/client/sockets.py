@@ -320,6 +320,10 @@ class KazooLogger(logging.Logger):
         """kazoo's message about rejected credentials; empty if there was none."""
         self.addHandler(logging.NullHandler())
 
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        """Ignore `logging.disable`, which must not change the class or the text of an error."""
+        return level >= self.level
+
     def handle(self, record: logging.LogRecord) -> None:
         message = record.getMessage()
         if record.exc_info and record.exc_info[1] is not None:

@@ -6,6 +6,7 @@ has a TLS port and requires a SASL login.
 
 from __future__ import annotations
 
+import logging
 import shutil
 import socket
 import threading
@@ -169,6 +170,17 @@ def test_wrong_tls_or_login_setting_is_a_config_error(
     with pytest.raises(ConfigError, match=message) as caught:
         connect(**{key: value for key, value in section.items() if value != ""})
     assert PASSWORD not in str(caught.value)
+
+
+@pytest.mark.second_tier
+def test_missing_client_certificate_is_named_while_logging_is_disabled(
+    connect: Connect, secure: ZookeeperNode, tls: dict[str, Any], request: pytest.FixtureRequest
+) -> None:
+    """kazoo reports the failure only to its logger."""
+    request.addfinalizer(partial(logging.disable, logging.NOTSET))
+    logging.disable()
+    with pytest.raises(ConfigError, match=r"client certificate.*set zookeeper\.cert_file"):
+        connect(hosts=f"{secure.host}:{secure.tls_port}", tls=True, ca_file=tls["ca_file"])
 
 
 @pytest.mark.second_tier
