@@ -78,7 +78,24 @@ DNS_ADVICE = "check the host names in etcd.endpoints, and this host's DNS"
 SILENT_ADVICE = "check that etcd is running, and that no firewall drops its traffic"
 CUT_ADVICE = "check that etcd is running behind the proxy or load balancer, if there is one"
 NOT_ETCD_ADVICE = "use the client port of etcd in etcd.endpoints; a proxy must forward gRPC"
+ROUTE_ADVICE = "check etcd.endpoints, and that the proxy has a gRPC route to a running etcd"
 FILE_ADVICE = "correct the file or the setting"
+_CLIENT_CERTIFICATE_ADVICE = (
+    "if it requires a client certificate, set etcd.cert_file and etcd.key_file to one that its CA "
+    "has signed; otherwise see its log"
+)
+_DENIED_ADVICE = "allow this client's address or certificate in the proxy, without an HTTP login"
+_HTTP_REFUSALS = {
+    **dict.fromkeys(("400", "495", "496"), _CLIENT_CERTIFICATE_ADVICE),
+    **dict.fromkeys(("401", "403", "407"), _DENIED_ADVICE),
+}
+"""The advice for each HTTP status with which a proxy refuses a client until it is reconfigured.
+
+Any other status may pass. For example, Traefik answers 404 until it has found the route.
+"""
+_GRPCIO_HTTP_STATUS = re.compile(r"Received http2 header with status: (\d+)")
+_OTHER_SERVICE = re.compile("unknown (service|method)|Method not found")
+"""Matches the UNIMPLEMENTED of a gRPC server. A proxy without a route may send that code too."""
 _NO_LEADER = "etcdserver: no leader"
 _REJECTION_CODES = frozenset(
     {
@@ -118,14 +135,29 @@ class Failure(NamedTuple):
     Only distjob's own gRPC client (its "channel") can know this; grpcio does not say.
     """
     advice: str = ""
-    """The advice for the user, if distjob's own channel knows the cause."""
+    """The advice for the user, if the cause is known and is not a rejection by etcd."""
     permanent: bool = False
     """Whether connecting fails until the operator changes something."""
 
     @classmethod
     def from_status(cls, code: Code, text: str) -> Failure:
         """Return the failure for a gRPC status, with the code that etcd itself has sent."""
+        if http := _GRPCIO_HTTP_STATUS.search(text):
+            return cls.from_http(http[1])
+        if code is Code.UNIMPLEMENTED:
+            if _OTHER_SERVICE.search(text):
+                return cls(code, text, advice=NOT_ETCD_ADVICE, permanent=True)
+            return cls(code, text or "the method is not implemented", advice=ROUTE_ADVICE)
         return cls(_CODES_LOST_BY_PROXY.get(text, code) if code is Code.UNKNOWN else code, text)
+
+    @classmethod
+    def from_http(cls, status: str) -> Failure:
+        """Return the failure for a response that has an HTTP status, but no gRPC status.
+
+        No status proves that a write was not applied, because the proxy may have forwarded it.
+        """
+        text, advice = f"a proxy answers HTTP {status}", _HTTP_REFUSALS.get(status, ROUTE_ADVICE)
+        return cls(Code.UNAVAILABLE, text, advice=advice, permanent=status in _HTTP_REFUSALS)
 
     @property
     def rejected(self) -> bool:
@@ -215,11 +247,8 @@ class Failure(NamedTuple):
             prefix: The key prefix on which the user's role needs permissions.
         """
         text, advice = f"etcd at {where}: {self.text}", ""
-        wrong_server = self.code is Code.UNIMPLEMENTED
-        if self.before_send:
+        if self.before_send or self.advice:
             advice = self.advice
-        elif wrong_server:
-            advice = NOT_ETCD_ADVICE
         elif self.rejected:
             advice = _advice(self.text).format(prefix=prefix)
         elif self.untrusted:
@@ -234,7 +263,6 @@ class Failure(NamedTuple):
                 advice = "check the network and the load of etcd, or raise etcd.timeout"
         permanent = (
             self.permanent
-            or wrong_server
             or self.untrusted
             or (self.rejected and _advice(self.text) in (_LOGIN_ADVICE, _PERMISSION_ADVICE))
         )

@@ -17,6 +17,7 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import RANGE, Member
 from distjob_etcd.client.streams import Stream, TaskStream, ThreadStream
+from distjob_etcd.client.wire import ROTATED
 from distjob_etcd.faults import CANCELLED, Failure, watch_refused
 from distjob_etcd.layout import Layout
 from distjob_etcd.watches import Requests, Watches, WatchRejected
@@ -71,6 +72,17 @@ class EtcdSubscription(Subscription):
 
     async def open(self) -> bool:
         """Open a stream and wait for etcd to confirm it. Return whether events were lost."""
+        deadline = self._cluster.deadline()
+        stream, lost = await self._open_stream()
+        while stream.end_reason is ROTATED and self._runtime.monotonic() < deadline:
+            stream, lost_again = await self._open_stream()
+            lost |= lost_again
+        if stream.end_reason is not None:
+            raise self._fault(stream, stream.end_reason)
+        return lost
+
+    async def _open_stream(self) -> tuple[Stream, bool]:
+        """Return a new stream once it is confirmed or has ended, and whether events were lost."""
         with self._lock:
             positions = self._watches.positions()
         # This read also refreshes the auth token. etcd rejects a stream with an expired token.
@@ -93,9 +105,7 @@ class EtcdSubscription(Subscription):
             # This may consume a signal meant for other callers. That is safe, because they check
             # for events before they wait.
             await self._runtime.wakeup.wait(remaining)
-        if stream.end_reason is not None:
-            raise self._fault(stream, stream.end_reason)
-        return lost
+        return stream, lost
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
         """Return the queued events, or None if no response has arrived since the last call.

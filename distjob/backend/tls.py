@@ -48,8 +48,19 @@ _CAUSES = {
         "set {section}.cert_file and {section}.key_file to one that the server's CA has signed",
         permanent=True,
     ),
-    "HANDSHAKE_FAILURE|PROTOCOL_VERSION|UNSUPPORTED_PROTOCOL|APPLICATION_PROTOCOL|"
-    "INSUFFICIENT_SECURITY|UNRECOGNIZED_NAME|NO_CIPHERS|No cipher": Cause(
+    # Only the etcd client asks for a protocol.
+    "(?i)no.application.protocol": Cause(
+        "the server does not offer HTTP/2 (ALPN h2)",
+        "turn on HTTP/2 in the proxy, which must forward gRPC",
+        permanent=True,
+    ),
+    # A proxy sends this alert until it has a route for the name.
+    "UNRECOGNIZED_NAME": Cause(
+        "the server does not know this name ({detail})",
+        "check {names}, and that the proxy has a route for it",
+    ),
+    "HANDSHAKE_FAILURE|PROTOCOL_VERSION|UNSUPPORTED_PROTOCOL|INSUFFICIENT_SECURITY|NO_CIPHERS|"
+    "No cipher": Cause(
         "the TLS handshake failed ({detail})",
         "if the server requires a client certificate, set {section}.cert_file; otherwise check its"
         " TLS versions and cipher suites",

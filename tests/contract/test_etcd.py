@@ -1,4 +1,4 @@
-"""Run the store contract on etcd, with a single server and with a cluster of three.
+"""Run the store contract on etcd, with a single server, a cluster of three, and through proxies.
 
 The tests are inherited from `StoreContract`. Of its fixtures, ``entries`` counts the namespace's
 keys, ``asked`` counts the server's requests, and ``lose`` erases the server's data.
@@ -21,6 +21,7 @@ from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from support.backends.etcd import open_async_etcd, open_etcd
 from support.servers import EtcdCluster, EtcdNode
+from support.servers.proxies import haproxy, nginx
 
 TIMEOUT = 10.0
 """In seconds. Generous, because the machine may be busy with other tests."""
@@ -161,6 +162,24 @@ class TestEtcdOnAsyncioWithRecipe(OnAsyncio, TestEtcd):
 
         factory_calls: list[Any] = []
         return EtcdRecipe(endpoints=tuple(endpoints), timeout=TIMEOUT, make=make)
+
+
+@pytest.mark.second_tier
+class TestEtcdBehindNginx(TestEtcd):
+    """nginx closes each connection after 20 requests, so that most tests see a GOAWAY."""
+
+    @pytest.fixture
+    def endpoints(self, etcd_server: EtcdNode) -> Iterator[list[str]]:
+        with nginx(etcd_server.address, "keepalive_requests 20;") as front:
+            yield [front.address]
+
+
+@pytest.mark.second_tier
+class TestEtcdOnAsyncioBehindHaproxy(OnAsyncio, TestEtcd):
+    @pytest.fixture
+    def endpoints(self, etcd_server: EtcdNode) -> Iterator[list[str]]:
+        with haproxy(etcd_server.address) as front:
+            yield [front.address]
 
 
 class TestEtcdCluster(EtcdContract):

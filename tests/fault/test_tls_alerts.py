@@ -15,7 +15,8 @@ pytestmark = pytest.mark.second_tier
     ("alert", "kind", "text"),
     [
         (10, BackendUnavailable, "UNEXPECTED_MESSAGE.*check the log"),
-        (112, ConfigError, "UNRECOGNIZED_NAME"),
+        (70, ConfigError, "PROTOCOL_VERSION.*TLS versions"),
+        (112, BackendUnavailable, "UNRECOGNIZED_NAME.*has a route"),
     ],
 )
 def test_alert_is_permanent_only_if_it_names_a_wrong_setting(

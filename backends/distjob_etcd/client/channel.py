@@ -3,8 +3,8 @@
 distjob speaks gRPC itself instead of through grpcio, whose C threads make child processes abort or
 hang after a fork. `distjob_etcd.client.supplied` adapts the grpcio channels that a user supplies.
 
-A request is started again only if it has not left this client, or if etcd itself has rejected its
-group.
+A request is started again only if it is unsent by the rule of `distjob_etcd.client.wire`, or if
+etcd itself has rejected its group.
 
 After a request has timed out, all connections to the member are retired, so that the next request
 resolves the name, reads the TLS files and connects again. Other requests in flight keep their own
@@ -33,12 +33,15 @@ from distjob_etcd.client.group import SEND_ALONE
 from distjob_etcd.client.http2 import Headers
 from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, GroupKey, Metadata, Watch
 from distjob_etcd.client.results import TaskResults, ThreadResults, Timeouts
-from distjob_etcd.client.wire import BUSY, REFUSED
+from distjob_etcd.client.wire import BUSY, REFUSED, ROTATED
 from distjob_etcd.faults import CANCELLED, SILENT_ADVICE, Code, Failure
 from distjob_etcd.settings import EtcdSettings
 
 _ATTEMPTS = 4
-"""The most attempts to send a request that is refused each time."""
+"""The most attempts to send a request that is refused each time.
+
+`ROTATED` does not count: nginx closes a connection after 1,000 requests, however many more wait.
+"""
 _CLOSED = Failure(Code.CANCELLED, "the channel was closed", before_send=True)
 
 
@@ -71,7 +74,8 @@ class Http2Channel:
         deadline = clock.monotonic() + timeout
         headers, message = self._headers(method, metadata), request.SerializeToString()
         result: bytes | Failure = REFUSED
-        for _ in range(_ATTEMPTS):
+        attempts = 0
+        while attempts < _ATTEMPTS:
             separate = result is BUSY  # a renewal must not wait for a stream
             if (connection := self._connection(separate=separate)) is None:
                 return _CLOSED
@@ -91,8 +95,9 @@ class Http2Channel:
                 return self._timed_out(connection, timeout, sent=sent)
             if (result := outcome) is SEND_ALONE:
                 group_key = None
-            elif result is not REFUSED and result is not BUSY:
+            elif result not in (REFUSED, ROTATED, BUSY):
                 break
+            attempts += result is not ROTATED
             if clock.monotonic() >= deadline:
                 return self._timed_out(connection, timeout, sent=False)
         return _decode(METHODS[method][1], result)

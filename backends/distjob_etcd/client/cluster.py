@@ -209,7 +209,7 @@ class Cluster:
                     # The connection was closing. Retry the read once on a new connection.
                     retried, untried = True, 1
                     continue
-            if failure.before_send:
+            if failure.before_send or failure.permanent:
                 member, failure = _most_specific(failures)
             fault = failure.fault(member.name, change=change, prefix=self.prefix)
             fault.applied = "unknown" if in_doubt else "no"
@@ -300,7 +300,7 @@ class Cluster:
 
 
 def _most_specific(failures: Sequence[tuple[Member, Failure]]) -> tuple[Member, Failure]:
-    """Choose the failure to report after the last member could not be reached.
+    """Choose the failure to report after the last member was unreachable or refused the client.
 
     A wrong setting is reported in preference to an outage. It is permanent only if all members
     show one: otherwise the request can succeed as soon as another member is back.

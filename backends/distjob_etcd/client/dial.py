@@ -7,7 +7,8 @@ client's handshake has finished.
 A failure is permanent only if the server has said what is wrong. A connection that is closed
 without a reply may be an outage behind a proxy, but etcd also does that if one side uses TLS and
 the other does not. To tell these apart, the same address is tried once with the other protocol.
-That probe carries no request and no password.
+That probe carries no request and no password. A second kind of probe reads a certificate that is
+not trusted, because it may be the placeholder of a proxy that has not found its route yet.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ READ_SIZE = 1 << 16
 """More than a TLS record, so that no decrypted data remains where `select.poll` cannot see it."""
 _SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
 """Bytes 3 to 8 of the first frame of every HTTP/2 server."""
+_PLACEHOLDERS = (b"TRAEFIK DEFAULT CERT", b"Kubernetes Ingress Controller Fake Certificate")
+"""The common names of the certificates that proxies present for a name without a route."""
 _TLS = tls.TlsDiagnosis(
     "etcd",
     names="etcd.endpoints or etcd.server_name",
@@ -151,7 +154,8 @@ class Dialer:
             except TimeoutError:
                 raise
             except OSError as error:
-                raise DialError(*(_TLS.explain(error) or self._closed_early(attempt))) from None
+                cause = self._placeholder(attempt, error) or _TLS.explain(error)
+                raise DialError(*(cause or self._closed_early(attempt))) from None
             except ValueError as error:
                 text = f"the TLS server name is invalid ({error})"
                 raise DialError(text, "correct etcd.server_name", permanent=True) from None
@@ -164,6 +168,21 @@ class Dialer:
                 raise DialError(text, faults.NOT_ETCD_ADVICE, permanent=True)
             closing.pop_all()
             return attempt.socket, reply
+
+    def _placeholder(self, attempt: _Attempt, error: OSError) -> tls.Cause | None:
+        """Return the cause if ``error`` is about a proxy's placeholder certificate."""
+        if not isinstance(error, ssl.SSLCertVerificationError):
+            return None
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        with contextlib.suppress(OSError):
+            attempt.close()
+            attempt.connect()
+            secure = attempt.start_tls(context, self._server_name)
+            certificate = secure.getpeercert(binary_form=True) or b""
+            if any(name in certificate for name in _PLACEHOLDERS):
+                return tls.Cause("a proxy presents its default certificate", faults.ROUTE_ADVICE)
+        return None
 
     def _closed_early(self, attempt: _Attempt) -> tls.Cause:
         """Return the cause of a connection that was closed without a reply."""
@@ -195,11 +214,12 @@ class _Attempt:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._finish(self._try_connect, select.POLLOUT)
 
-    def start_tls(self, context: ssl.SSLContext, name: str) -> None:
+    def start_tls(self, context: ssl.SSLContext, name: str) -> ssl.SSLSocket:
         self.socket = secure = context.wrap_socket(
             self.socket, server_hostname=name, do_handshake_on_connect=False
         )
         self._finish(secure.do_handshake, select.POLLIN)
+        return secure
 
     def greet(self) -> bytes:
         """Send the preface of HTTP/2, and return the beginning of the reply."""

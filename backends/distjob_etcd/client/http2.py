@@ -84,8 +84,8 @@ class Listener(Protocol):
     def on_end(self, stream_id: int, reset: ErrorCode | None) -> None:
         """Handle the end of a stream: the response is complete, or the server has ``reset`` it."""
 
-    def on_goaway(self, last_stream_id: int) -> None:
-        """Handle a shutdown of the server, which answers no stream after ``last_stream_id``."""
+    def on_goaway(self, last_stream_id: int, graceful: bool) -> None:
+        """Handle the end of the connection. No stream after ``last_stream_id`` gets a response."""
 
 
 class _Stream:
@@ -299,8 +299,8 @@ class Http2:
         if kind == _WINDOW_UPDATE:
             self._connection.credit += _NUMBER.unpack(payload)[0] & MAX_STREAM_ID
         elif kind == _GOAWAY:
-            last_stream_id, _code = struct.unpack_from(">II", payload)
-            listener.on_goaway(last_stream_id & MAX_STREAM_ID)
+            last_stream_id, code = struct.unpack_from(">II", payload)
+            listener.on_goaway(last_stream_id & MAX_STREAM_ID, code == ErrorCode.NO_ERROR)
         elif kind not in (_PING, _SETTINGS):
             raise ProtocolError(f"a frame of type {kind} has no stream")
         elif flags & _ACK:

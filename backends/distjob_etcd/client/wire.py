@@ -2,8 +2,9 @@
 
 `distjob_etcd.client.http2` implements HTTP/2. This module adds gRPC's status, a queue for calls
 that wait for a stream, and the rule that decides whether a failed call was sent: **a call is unsent
-only if no stream was opened for it.** By RFC 9113, REFUSED_STREAM and GOAWAY also prove that a
-request was not processed. But HAProxy refuses streams whose requests it has already forwarded.
+only if no stream was opened for it, or if a GOAWAY without an error excludes its stream.** By
+RFC 9113, REFUSED_STREAM also proves that a request was not processed. But HAProxy refuses streams
+whose requests it has already forwarded. The tests check GOAWAY on real proxies.
 
 No PING is ever sent, so etcd's limit on keep-alive pings does not apply. Renewals keep the
 connection in use, and their timeouts detect a dead one.
@@ -25,9 +26,12 @@ from distjob_etcd.faults import ENDED, Code, Failure
 
 REFUSED = Failure(Code.UNAVAILABLE, "the connection accepts no more requests", before_send=True)
 """The result of a call that may be started again on a new connection."""
+ROTATED = Failure(Code.UNAVAILABLE, "the server has closed the connection", before_send=True)
+"""Like `REFUSED`, but the server has accepted other calls, so that starting again is progress."""
 BUSY = Failure(Code.UNAVAILABLE, "all streams of the connection are in use", before_send=True)
 """The result of an urgent call that would have to wait for other calls."""
 
+_ABORTED = Failure(Code.UNAVAILABLE, "the server is closing the connection after an error")
 _IS_URGENT = attrgetter("urgent")
 _MAX_CALLS = 256
 """The most calls in flight, except urgent ones, which must not queue behind them in the server."""
@@ -94,7 +98,7 @@ class Wire:
         for call in list(self._active.values()):
             if not call.unary:
                 self.cancel(call)
-                call.deliver(ENDED)
+                call.deliver(ROTATED if self.refusal is ROTATED else ENDED)
 
     def fail(self, failure: Failure) -> None:
         """End all calls, because the connection is lost or could not be made."""
@@ -171,22 +175,21 @@ class Wire:
         else:
             call.deliver(Failure(Code.UNAVAILABLE, f"the server reset the stream ({reset.name})"))
 
-    def on_goaway(self, last_stream_id: int) -> None:
+    def on_goaway(self, last_stream_id: int, graceful: bool) -> None:
+        accepted_calls = last_stream_id > 0 and self.http.next_stream_id > 1
+        self._refuse(refusal := ROTATED if graceful and accepted_calls else REFUSED)
         self.retire()
         for call in list(self._active.values()):
             if call.stream_id > last_stream_id and not call.response_headers:
                 self.cancel(call)
-                call.deliver(Failure(Code.UNAVAILABLE, "the server is closing the connection"))
+                call.deliver(refusal if graceful else _ABORTED)
 
 
 def _result(call: Call) -> bytes | Failure:
     """Return the response or the failure of a call whose stream the server has ended."""
     headers = call.response_headers
     if (status := headers.get(b"grpc-status")) is None:  # a proxy or a web server has answered
-        http = headers.get(b":status", b"").decode(errors="replace")
-        wrong_server = http in ("400", "404", "405", "415", "501")
-        code = Code.UNIMPLEMENTED if wrong_server else Code.UNAVAILABLE
-        return Failure(code, f"the reply has the HTTP status {http} and no gRPC status")
+        return Failure.from_http(headers.get(b":status", b"").decode(errors="replace"))
     if status != b"0":
         known = status.isdigit() and len(status) <= 2 and int(status) <= max(Code)
         text = unquote(headers.get(b"grpc-message", b"").decode(errors="replace"))

@@ -12,18 +12,21 @@ import socketserver
 import ssl
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 import trustme
 
 from distjob.errors import BackendUnavailable, ConfigError
-from distjob_etcd import EtcdSettings
+from distjob_etcd import EtcdRecipe, EtcdSettings
 from support.servers import EtcdNode
 from support.servers.machine import free_port
+from support.servers.proxies import haproxy, nginx
 
 Check = Callable[..., None]
 Spawn = Callable[..., EtcdNode]
@@ -35,7 +38,9 @@ def fails(open_store: Any, record_property: Any) -> Check:
     """Return a function that connects, and asserts the error's class and parts of its message."""
 
     def fails(cause: str, kind: type[Exception], words: str, *endpoints: str, **keys: Any) -> None:
-        section = EtcdSettings(endpoints=endpoints, **{"timeout": 20.0, **keys})
+        section = (EtcdRecipe if "make" in keys else EtcdSettings)(
+            endpoints=endpoints, **{"timeout": 20.0, **keys}
+        )
         with pytest.raises(kind, match=words) as caught:
             open_store(section, "ns", 60.0).close()
         # `unanswered` would mean that a write may have been applied.
@@ -202,6 +207,100 @@ def test_tls_failures_of_a_proxy_are_classified(fails: Check, tmp_path: Path) ->
 
         with serving(shake_hands) as address:
             fails(cause, kind, words, f"https://{address}", ca_file=str(tmp_path / "ca.crt"))
+
+
+def grpcio_channel(module: Any, name: str) -> Any:
+    return module.insecure_channel(name)
+
+
+both_transports = pytest.mark.parametrize(
+    "keys", [{}, {"make": grpcio_channel}], ids=["own", "grpcio"]
+)
+
+
+@both_transports
+def test_proxy_that_denies_the_client_is_a_wrong_setting(
+    fails: Check, etcd_server: EtcdNode, keys: dict[str, Any]
+) -> None:
+    for start, lines, words in (
+        (nginx, "deny all;", "HTTP 403: allow this client"),
+        (nginx, "auth_basic etcd; auth_basic_user_file /dev/null;", "HTTP 401.*HTTP login"),
+        (haproxy, "http-request deny", "HTTP 403: allow this client"),
+    ):
+        with start(etcd_server.address, lines) as front:
+            fails("a proxy", ConfigError, words, front.address, **keys)
+
+
+@both_transports
+def test_proxy_without_a_backend_or_a_route_is_an_outage(
+    fails: Check, keys: dict[str, Any]
+) -> None:
+    for start, lines, words in (
+        (nginx, "", "HTTP 502"),
+        (haproxy, "retries 0", "HTTP 503"),
+        (nginx, "return 404;", "HTTP 404"),  # as Traefik does without a route
+        (nginx, "return 405;", "HTTP 405"),  # a default route to a web application
+        (nginx, "default_type application/grpc; add_header grpc-status 12; return 200;", ""),
+    ):
+        with start(f"127.0.0.1:{free_port()}", lines) as front:
+            fails("a proxy", BackendUnavailable, f"{words}.*gRPC route", front.address, **keys)
+
+
+def test_refusal_may_pass_while_the_backend_of_another_proxy_is_down(fails: Check) -> None:
+    nowhere = f"127.0.0.1:{free_port()}"
+    with nginx(nowhere, "deny all;") as denying, nginx(nowhere) as waiting:
+        for _ in range(8):  # the order of the endpoints is random
+            fails("a proxy", BackendUnavailable, "HTTP (403|502)", denying.address, waiting.address)
+
+
+def test_other_grpc_service_is_a_wrong_setting(fails: Check) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        server = grpc.server(pool)
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        try:
+            fails("a proxy", ConfigError, "Method not found.*client port", f"127.0.0.1:{port}")
+        finally:
+            server.stop(None).wait()
+
+
+def test_tls_refusals_of_a_proxy_are_wrong_settings(
+    fails: Check, etcd_server: EtcdNode, certificates: Path, tmp_path: Path
+) -> None:
+    ca, pem = certificates / "ca.crt", certificates / "server.pem"
+    tls = f"ssl_certificate {pem}; ssl_certificate_key {pem};"
+    verify = f"{tls} ssl_verify_client on; ssl_client_certificate {ca};"
+    foreign = issue(trustme.CA(), tmp_path / "foreign", "client.test")
+    certificate = "client certificate.*etcd.cert_file"
+    for start, lines, listen, words, keys in (
+        (nginx, tls, "ssl", "not offer HTTP/2.*turn on HTTP/2", {}),
+        (nginx, verify, "ssl http2", f"HTTP 400.*{certificate}", {}),
+        (nginx, verify, "ssl http2", f"HTTP 400.*{certificate}", foreign),
+        (haproxy, "", f"ssl crt {pem} alpn h2 ca-file {ca} verify required", certificate, {}),
+    ):
+        with start(etcd_server.address, lines, listen) as front:
+            fails(
+                "a proxy", ConfigError, words, f"https://{front.address}", ca_file=str(ca), **keys
+            )
+
+
+def test_tls_proxy_without_a_route_for_the_name_is_an_outage(
+    fails: Check, etcd_server: EtcdNode, tmp_path: Path
+) -> None:
+    issued = trustme.CA().issue_cert("default.test", common_name="TRAEFIK DEFAULT CERT")
+    issued.private_key_and_cert_chain_pem.write_to_path(pem := tmp_path / "default.pem")
+    for lines, words in (
+        (f"ssl_certificate {pem}; ssl_certificate_key {pem};", "default certificate.*route"),
+        ("ssl_reject_handshake on;", "not know this name.*route"),
+    ):
+        with nginx(etcd_server.address, lines, "ssl http2") as front:
+            fails(
+                "a proxy",
+                BackendUnavailable,
+                words,
+                f"https://{front.address}",
+                server_name="etcd.test",
+            )
 
 
 def test_refused_login_and_missing_rights_are_wrong_settings(

@@ -5,13 +5,9 @@ HAProxy then resets the client's stream with REFUSED_STREAM, although it has for
 
 from __future__ import annotations
 
-import shutil
-import socket
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,9 +17,7 @@ from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdRecipe
 from support.backends.etcd import open_async_etcd, open_etcd
-from support.servers import EtcdNode
-from support.servers.machine import free_port
-from support.servers.plan import skip_missing
+from support.servers import EtcdNode, proxies
 from support.wait import until
 
 pytestmark = pytest.mark.second_tier
@@ -32,36 +26,13 @@ TTL = 60.0
 VM = "vm-1"
 WRITE = b"/vm/vm-1/value"
 """A read does not contain this key, because it names only the range of the VM's keys."""
-CONFIG = """\
-defaults
-  mode http
-  timeout connect 5s
-  timeout client 60s
-  timeout server 60s
-listen etcd
-  bind 127.0.0.1:{port} proto h2
-  server member {server} proto h2
-"""
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as sock:
-        return sock.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.fixture
-def haproxy(proxy: Proxy, tmp_path: Path) -> Iterator[str]:
+def haproxy(proxy: Proxy) -> Iterator[str]:
     """Yield the address of a HAProxy that reaches etcd through ``proxy``."""
-    program = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")
-    port, config = free_port(), tmp_path / "haproxy.cfg"
-    config.write_text(CONFIG.format(port=port, server=proxy.address))
-    command = [program or skip_missing("haproxy is not installed"), "-db", "-f", str(config)]
-    with subprocess.Popen(command) as process:
-        try:
-            until(lambda: listens(port))
-            yield f"127.0.0.1:{port}"
-        finally:
-            process.kill()
+    with proxies.haproxy(proxy.address) as front:
+        yield front.address
 
 
 def channel_without_retries(module: Any, name: str) -> Any:

@@ -60,7 +60,7 @@ class Peer:
     def on_end(self, stream_id: int, reset: ErrorCode | None) -> None:
         self.reported.append((stream_id, reset))
 
-    def on_goaway(self, last_stream_id: int) -> None:
+    def on_goaway(self, last_stream_id: int, graceful: bool) -> None:
         self.reported.append((0, last_stream_id))
 
     def exchange(self) -> None:

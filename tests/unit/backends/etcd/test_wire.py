@@ -13,7 +13,7 @@ from h2.settings import SettingCodes
 
 from distjob_etcd.client.call import Call
 from distjob_etcd.client.members import GroupKey
-from distjob_etcd.client.wire import BUSY, REFUSED, Wire
+from distjob_etcd.client.wire import BUSY, REFUSED, ROTATED, Wire
 from distjob_etcd.faults import ENDED, Code, Failure
 
 HEADERS = ((":method", "POST"), (":scheme", "http"), (":path", "/x"), (":authority", "etcd"))
@@ -24,9 +24,9 @@ def framed(message: bytes) -> bytes:
     return struct.pack(">BI", 0, len(message)) + message
 
 
-def goaway(last_stream_id: int) -> bytes:
+def goaway(last_stream_id: int, code: int = ErrorCodes.NO_ERROR) -> bytes:
     """Return a GOAWAY frame. h2 would refuse to send anything after its own."""
-    return b"\x00\x00\x08\x07\x00\x00\x00\x00\x00" + struct.pack(">II", last_stream_id, 0)
+    return b"\x00\x00\x08\x07\x00\x00\x00\x00\x00" + struct.pack(">II", last_stream_id, code)
 
 
 class Peer:
@@ -82,14 +82,14 @@ def test_call_that_its_caller_has_claimed_is_never_sent() -> None:
     assert peer.streams(events.RequestReceived) == [first.stream_id, last.stream_id]
 
 
-def test_goaway_leaves_later_streams_in_doubt_and_lets_earlier_ones_finish() -> None:
+def test_goaway_after_an_error_leaves_later_streams_in_doubt_and_lets_earlier_ones_finish() -> None:
     peer = Peer()
     peer.start("watch", None)
     early = peer.start("early")
     peer.start("late")
-    peer.wire.receive_data(goaway(2**31 - 1))
+    peer.wire.receive_data(goaway(2**31 - 1, ErrorCodes.INTERNAL_ERROR))
     assert peer.results == {"watch": [ENDED], "early": [], "late": []}
-    peer.wire.receive_data(goaway(early.stream_id))
+    peer.wire.receive_data(goaway(early.stream_id, ErrorCodes.INTERNAL_ERROR))
     peer.start("new")
     assert not peer.wire.finished
     peer.reply(early, framed(b"!"))
@@ -98,6 +98,26 @@ def test_goaway_leaves_later_streams_in_doubt_and_lets_earlier_ones_finish() -> 
     assert late.disconnected
     assert peer.results == {"watch": [ENDED], "early": [b"!"], "new": [REFUSED]}
     assert peer.wire.finished
+
+
+def test_graceful_goaway_leaves_only_later_streams_unsent() -> None:
+    peer = Peer(streams=3)
+    early, _, answered = peer.start("early"), peer.start("late"), peer.start("answered")
+    peer.start("waiting")
+    peer.server.send_headers(answered.stream_id, [(":status", "200")])
+    peer.exchange()
+    peer.wire.receive_data(goaway(early.stream_id))
+    peer.wire.fail(LOST)
+    unsent = {"late": [ROTATED], "waiting": [ROTATED]}
+    assert peer.results == {"early": [LOST], "answered": [LOST], **unsent}
+
+
+@pytest.mark.parametrize(("streams", "last_stream_id"), [(1, 0), (0, 2**31 - 1)])
+def test_goaway_that_accepts_no_call_uses_up_an_attempt(streams: int, last_stream_id: int) -> None:
+    peer = Peer(streams)
+    peer.start("call")
+    peer.wire.receive_data(goaway(last_stream_id))
+    assert peer.results == {"call": [REFUSED]}
 
 
 @pytest.mark.parametrize("code", list(ErrorCodes))
@@ -132,7 +152,7 @@ def test_reply_without_success_and_a_whole_message_is_a_failure(
     assert (failure.code, failure.unchanged) == (code, unchanged)
 
 
-@pytest.mark.parametrize(("status", "permanent"), [("404", True), ("503", False)])
+@pytest.mark.parametrize(("status", "permanent"), [("403", True), ("404", False), ("503", False)])
 def test_http_error_of_a_proxy_leaves_the_outcome_unknown(status: str, permanent: bool) -> None:
     peer = Peer()
     peer.server.send_headers(peer.start("call").stream_id, [(":status", status)], end_stream=True)
@@ -221,10 +241,10 @@ def test_stream_of_a_group_is_reset_when_its_last_member_is_cancelled() -> None:
     assert (peer.streams(events.StreamReset), peer.wire.finished) == ([last.stream_id], True)
 
 
-def test_goaway_leaves_all_members_of_a_later_group_in_doubt() -> None:
+def test_goaway_after_an_error_leaves_all_members_of_a_later_group_in_doubt() -> None:
     peer = Peer()
     start_group(peer, "first", "last")
-    peer.wire.receive_data(goaway(0))
+    peer.wire.receive_data(goaway(0, ErrorCodes.INTERNAL_ERROR))
     [first], [last] = peer.results.values()
     assert all(isinstance(failure, Failure) and failure.disconnected for failure in (first, last))
     assert peer.wire.finished
