@@ -265,6 +265,27 @@ def test_deadlock_with_a_release_is_broken(released, start, tmp_path, pool) -> N
         waiting.result(TIMEOUT).end()
 
 
+def test_release_preserves_the_earlier_tickets_of_a_job(
+    released, request, tmp_path, fresh_namespace
+) -> None:
+    settings = settings_of("sqlite", request, tmp_path, fresh_namespace)
+    create_namespace(released, settings)
+    script = """if True:
+        import json, sys, distjob
+        with distjob.connect(json.loads(sys.argv[1])) as jobs:
+            job = jobs.adopt("vm", "backup")
+            job.set_progress(1)
+            job.detach()
+    """
+    with distjob.connect(settings) as client:
+        client.begin_async("vm", "backup").detach()
+        first = client.status("vm").long.ticket
+        client.adopt("vm", "backup").detach()
+        command = [sys.executable, "-P", "-c", script, json.dumps(settings)]
+        subprocess.run(command, env=environment_for(released), check=True)
+        assert client.abort("vm", ticket=first).progress.done == 1
+
+
 def test_contenders_on_separate_stores_detect_an_overlap(start, tmp_path) -> None:
     stores = [{"sqlite": {"path": str(tmp_path / name)}} for name in ("a.db", "b.db")]
     processes = [start_contender(start, ROOT, settings, tmp_path) for settings in stores]

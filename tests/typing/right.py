@@ -25,6 +25,7 @@ from distjob.config import Settings, load, open_backend
 from distjob.fencing import Fence, Guard
 from distjob.hooks import Event, Lost
 from distjob.store import Store, Versioned
+from distjob.testing import crash, outage
 from distjob.testing.memory import MemoryServer, MemoryStore
 
 
@@ -54,6 +55,12 @@ def controller(guard: Guard) -> None:
         for vm in jobs.list():
             for job in (*vm.holders, *vm.waiters):
                 assert_type(job.slot, Slot | None)
+
+
+async def crashes(blocking: Client, asynchronous: aio.AsyncClient) -> None:
+    with outage("test"):
+        crash(blocking)
+        await crash(asynchronous, expire=False)
 
 
 def strings_and_enum_members(jobs: Client, job: Job, kind: AsyncJob, text: str) -> None:
