@@ -19,7 +19,7 @@ that were written first, and ``max_age`` is measured against a time that a secon
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate, pairwise
 from math import inf
@@ -37,6 +37,8 @@ ALL_VMS = ""
 MAX_BYTES = 256 * 1024
 """The largest value. A larger history loses its oldest entries, whatever ``keep`` is."""
 MAX_BATCHES = 16
+_MAX_TEXT = 64 * 2**20
+"""The most bytes of JSON in all batches. `MAX_KEEP` entries with the longest texts need less."""
 _STAMP_INTERVAL = 3600.0
 """Seconds between a sweeper's stamps on a history whose age is not confirmed yet."""
 _LATER_TIMES = ("granted", "ended", "left_at")
@@ -191,9 +193,9 @@ def decode(vm: str, value: bytes) -> StoredHistory:
     """
     packed = _unpack(vm, value)
     try:
-        batches = [_decompress(data) for data in packed.batches]
+        batches = list(_decompress(packed.batches))
         first, *appended = (_from_columns(batch.columns) for batch in batches)
-    except (KeyError, TypeError, ValueError, msgspec.DecodeError, zlib.error) as error:
+    except (*codec.MALFORMED, TypeError, OverflowError, zlib.error) as error:
         raise _unreadable(vm) from error
     removed = max((batch.removed_until for batch in batches if batch.removed_until), default=None)
     history = StoredHistory(packed.keep, packed.max_age, first, removed_until=removed)
@@ -239,7 +241,7 @@ def _frame(packed: _Packed) -> bytes:
 def _unpack(vm: str, value: bytes) -> _Packed:
     try:
         return msgspec.json.decode(codec.decode(vm, 0, value).more, type=_Extension).history
-    except (RecordError, msgspec.DecodeError) as error:
+    except (RecordError, *codec.MALFORMED) as error:
         raise _unreadable(vm) from error
 
 
@@ -258,9 +260,14 @@ def _compress(history: StoredHistory) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(data))
 
 
-def _decompress(data: msgspec.Raw) -> _Batch:
-    text = zlib.decompressobj(zdict=_DICTIONARY).decompress(msgspec.json.decode(data, type=bytes))
-    return msgspec.json.decode(text, type=_Batch)
+def _decompress(batches: Iterable[msgspec.Raw]) -> Iterator[_Batch]:
+    room = _MAX_TEXT
+    for batch in batches:
+        data = msgspec.json.decode(batch, type=bytes)
+        text = zlib.decompressobj(zdict=_DICTIONARY).decompress(data, room + 1)
+        if (room := room - len(text)) < 0:
+            raise ValueError("the batches are too large")
+        yield msgspec.json.decode(text, type=_Batch)
 
 
 def _to_columns(entries: Sequence[HistoryEntry]) -> dict[str, list[Any]]:

@@ -73,7 +73,7 @@ class _ResourceKind(RecordKind):
     def decode(self, name: str, version: int, value: bytes | None) -> ResourceRecord:
         if value is None:
             return ResourceRecord()
-        return codec.parse(RESOURCES, name, version, value, lambda r, _: as_resource(r), _unwrap)
+        return codec.parse(RESOURCES, name, version, value, _check_terms, _unwrap)
 
     def log_entry(self, old: Record, new: Record, author: str, _max_queued: int) -> bytes | None:
         return wrapped_entry_for(old, new, author)
@@ -155,8 +155,6 @@ def _unwrap(wrapper: JobRecord, version: int) -> ResourceRecord:
     stored = msgspec.json.decode(wrapper.more, type=_Extension).resource
     queue = unpack(stored.queue) if stored.queue else ()
     tickets = (*(permit.ticket for permit in stored.permits), *queue)
-    if not all(0 <= terms_of(ticket).limit <= MAX_PERMITS for ticket in tickets):
-        raise ValueError("a limit is out of range")
     if len({ticket.id for ticket in tickets}) < len(tickets):
         raise ValueError("a ticket occurs twice")
     if any(not 0 <= permit.token <= version for permit in stored.permits):
@@ -165,3 +163,11 @@ def _unwrap(wrapper: JobRecord, version: int) -> ResourceRecord:
         raise ValueError(f"the queue has more than {MAX_QUEUE_LENGTH} waiters")
     record = ResourceRecord(stored.permits, queue=queue, evicted=stored.evicted, more=stored.more)
     return record.at(version)
+
+
+def _check_terms(record: ResourceRecord, _version: int) -> ResourceRecord:
+    """Return ``record`` if all its tickets, also those from log entries, have valid terms."""
+    tickets = (*(permit.ticket for permit in record.permits), *record.queue)
+    if not all(0 <= terms_of(ticket).limit <= MAX_PERMITS for ticket in tickets):
+        raise ValueError("a limit is out of range")
+    return record

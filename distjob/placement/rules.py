@@ -186,7 +186,7 @@ def decode(vm: str, version: int, value: bytes | None) -> Placement:
     try:
         more = codec.decode(vm, version, value).more
         stored = msgspec.json.decode(more, type=_Extension).placement
-    except (RecordError, msgspec.DecodeError) as error:
+    except (RecordError, *codec.MALFORMED) as error:
         raise unreadable(vm) from error
     # A backend may use a subclass of int for versions.
     return Placement(vm=vm, name=stored.name, claims=stored.claims, version=int(version))

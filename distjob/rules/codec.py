@@ -40,6 +40,8 @@ from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder
 T = TypeVar("T")
 
 FORMAT = 2
+MALFORMED = msgspec.DecodeError, ValueError, LookupError, RecursionError
+"""The errors for invalid JSON, invalid UTF-8 or a huge integer, a bad index, and deep nesting."""
 _MAGIC = b"distjob/"
 _HEAD = b"distjob/%d" % FORMAT
 _HEAD_1 = b"distjob/1"
@@ -153,9 +155,7 @@ def parse(  # noqa: PLR0917
             f" distjob ({error}). Upgrade this controller; until then it cannot begin or end jobs"
             f" of this {space.noun}"
         ) from error
-    except (msgspec.DecodeError, ValueError, IndexError, RecursionError) as error:
-        # Python raises the last three for invalid UTF-8, a huge integer, a bad index or deep
-        # nesting.
+    except MALFORMED as error:
         raise RecordError(
             f"{space.noun} {name!r}: the store holds a broken record ({error}), so no job is"
             " granted. Check what else writes to this namespace, and delete the record once no job"

@@ -16,6 +16,8 @@ from distjob.rules.ticket import JobFields, Owner, Ticket
 
 _Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 """The index of a row in another table."""
+_SessionId: TypeAlias = Annotated[str, msgspec.Meta(max_length=1024)]
+"""Each ticket's id gets a copy of it, so the limit bounds the memory that `unpack` needs."""
 _REQUEST_FIELDS = len(JobFields.__struct_fields__)
 """The number of leading fields that `Ticket` inherits from `JobFields`."""
 _PLACEHOLDER_OWNER = Owner("", "", 0)
@@ -26,7 +28,7 @@ class PackedQueue(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=T
 
     controllers: tuple[tuple[str, str], ...]
     """Rows of (name, host)."""
-    sessions: tuple[tuple[str, _Index, int], ...]
+    sessions: tuple[tuple[_SessionId, _Index, int], ...]
     """Rows of (session id, controller index, process id)."""
     requests: tuple[JobFields, ...]
     tickets: tuple[tuple[_Index, str, _Index, float], ...]

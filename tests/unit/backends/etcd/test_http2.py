@@ -6,6 +6,7 @@ Frames that h2 does not send are written by hand, following RFC 9113.
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import Mapping
 from typing import Any
 
@@ -233,3 +234,76 @@ def test_nothing_is_reported_after_the_end_of_a_stream(frames: list[bytes]) -> N
         peer.client.receive(b"".join(frames), peer)
     of_stream = [what for stream_id, what in peer.reported if stream_id]
     assert all(isinstance(what, dict | bytes) for what in of_stream[:-1])
+
+
+class RandomPeer(Peer):
+    """A server that interleaves headers, data, padding, resets, pings and settings at random."""
+
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__()
+        self.rng = rng
+        self.responses: dict[int, list[object]] = {}
+        """The reports that the client must make for each stream."""
+        self.responding: list[int] = []
+
+    def serve(self, data: bytes) -> bytes:
+        rng, server = self.rng, self.server
+        cut = rng.randint(0, len(data))
+        for event in server.receive_data(data[:cut]) + server.receive_data(data[cut:]):
+            self.seen.append(event)
+            if isinstance(event, events.DataReceived):
+                server.acknowledge_received_data(len(event.data), event.stream_id)
+            elif isinstance(event, events.StreamEnded):
+                self.responding.append(event.stream_id)
+        if self.responding:
+            self._respond(rng.choice(self.responding))
+        if (choice := rng.random()) < 0.02:
+            server.ping(rng.randbytes(8))
+        elif choice < 0.04:
+            server.update_settings({SettingCodes.HEADER_TABLE_SIZE: rng.choice((0, 4096))})
+        return server.data_to_send()
+
+    def _respond(self, stream_id: int) -> None:
+        rng, response = self.rng, self.responses.setdefault(stream_id, [])
+        if (choice := rng.random()) < 0.2 or not response:
+            last = bool(response)
+            headers = [*([] if last else OK), ("text", "~" * rng.choice((0, 30, 30, 11_000)))]
+            self.server.send_headers(stream_id, headers, end_stream=last)
+            response.append({name.encode(): value.encode() for name, value in headers})
+            response += [None] if last else []
+        elif choice < 0.3:
+            self.server.reset_stream(stream_id, ErrorCode.REFUSED_STREAM)
+            response.append(ErrorCode.REFUSED_STREAM)
+        else:
+            response.append(data := rng.randbytes(rng.choice((0, 1, 100, 16_000))))
+            self.server.send_data(stream_id, data, pad_length=rng.choice((None, 0, 255)))
+        if not isinstance(response[-1], dict | bytes):
+            self.responding.remove(stream_id)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_concurrent_exchanges_are_intact_however_the_bytes_are_split(seed: int) -> None:
+    rng = random.Random(seed)
+    peer, in_transit = RandomPeer(rng), bytearray()
+    requests: dict[int, bytes] = {}
+    unsent: dict[int, bytearray] = {}
+    for _ in range(20_000):
+        if len(requests) < 8 and rng.random() < 0.3:
+            stream_id = peer.client.open_stream(HEADERS)
+            requests[stream_id] = rng.randbytes(rng.choice((0, 1, 500, 16_385, 70_000)))
+            unsent[stream_id] = bytearray(requests[stream_id])
+        for stream_id, rest in unsent.items():
+            peer.client.send(stream_id, rest, last=True)
+        unsent = {stream_id: rest for stream_id, rest in unsent.items() if rest}
+        in_transit += peer.serve(peer.client.data_to_send())
+        size = rng.choice((0, 1, 2, 8, 9, 10, rng.randrange(40_000)))
+        peer.client.receive(bytes(in_transit[:size]), peer)
+        del in_transit[:size]
+        if sum(not isinstance(what, dict | bytes) for _, what in peer.reported) == 8:
+            break
+    else:
+        pytest.fail("the exchange has stalled")
+    for stream_id, body in requests.items():
+        parts = (e.data for e in peer.events(events.DataReceived) if e.stream_id == stream_id)
+        assert b"".join(parts) == body
+        assert [what for of, what in peer.reported if of == stream_id] == peer.responses[stream_id]
