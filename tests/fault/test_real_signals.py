@@ -16,17 +16,18 @@ from support.fixtures.stores import settings_of
 STORES = ("sqlite", "redis", "etcd", "zookeeper")
 
 PROGRAM = """
-import faulthandler, itertools, json, random, signal, sys, time
+import faulthandler, itertools, json, random, signal, sys, time, traceback
 import distjob
 from distjob.config import load
 
 settings, seconds = json.loads(sys.argv[1]), int(sys.argv[2])
-armed, sent, caught = False, 0, 0
+armed, sent, caught, stacks = False, 0, 0, {}
 
-def interrupt(*_):
+def interrupt(_, frame):
     global armed, sent
     if armed:
         armed, sent = False, sent + 1
+        stacks[vm] = [f"{f.f_code.co_name}:{line}" for f, line in traceback.walk_stack(frame)]
         raise KeyboardInterrupt
 
 def in_finalizer(unraisable):  # Python cannot raise there
@@ -59,7 +60,10 @@ with distjob.connect(load(settings | {"session": {"ttl": 20}})) as jobs:
                 armed = False
         except KeyboardInterrupt:
             caught += 1
-    while jobs.list() or jobs.resources():
+    give_up_at = time.monotonic() + 50
+    while left := [*jobs.list(), *jobs.resources()]:
+        interrupted = [stack for vm, stack in stacks.items() if f"{vm}'" in repr(left)]
+        assert time.monotonic() < give_up_at, (left, interrupted)
         time.sleep(0.05)
 assert caught == sent, f"{sent - caught} exceptions did not reach the caller"
 """
@@ -73,4 +77,4 @@ def test_client_works_and_holds_nothing_after_real_signals(
     settings = json.dumps(settings_of(store, request, quick_folder, fresh_namespace))
     command = [sys.executable, "-W", "ignore", "-c", PROGRAM, settings, str(seconds)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr
+    assert result.returncode == 0, result.stderr[-5000:]
