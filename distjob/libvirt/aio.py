@@ -20,7 +20,7 @@ from distjob.aio.opening import copy_doc
 from distjob.libvirt import blocking, proxy
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Wrapper
+from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection
 from distjob.libvirt.runtime import Condition, Step, Worker
 from distjob.rules.jobs import (
@@ -50,8 +50,8 @@ class AsyncDomains:
         Args:
             jobs: The distjob client. The caller remains responsible for closing it.
             wait: The timeout for each job request, in seconds. Default: the client's.
-            guard: A guard that must admit the held job's fence before each call. It is called in a
-                worker thread, so it may block.
+            guard: A guard that must admit the fence after each grant, and again before each call
+                that needs a job. It is called in a worker thread, so it may block.
             unknown: The sync job to use for calls that distjob does not know, such as those of a
                 newer libvirt. By default, such calls raise BadRequest.
 
@@ -160,23 +160,14 @@ class AsyncDomain(AsyncPart):
         limits: Limits | None = None,
     ) -> AbstractAsyncContextManager[Held]:
         call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
-        return self._block(call._replace(limits=limits), on_owner_loss, wait)
-
-    @asynccontextmanager
-    async def _block(
-        self, call: PlannedCall, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
-    ) -> AsyncIterator[Held]:
         runner = CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        async with runner.hold(call, self._held) as held:
-            with self._enter_block(held):
-                yield held
+        return runner.block(call._replace(limits=limits))
 
     @copy_doc(blocking.Domain.adopt)
     @asynccontextmanager
     async def adopt(self, kind: AsyncJobLike, *, api: str = "") -> AsyncIterator[Held]:
         async with CallRunner(self._settings, self.vm, self._domain).adopt(kind, api) as held:
-            with self._enter_block(held):
-                yield held
+            yield held
 
 
 class _Tasks:
@@ -186,6 +177,9 @@ class _Tasks:
 
     def create_event(self) -> asyncio.Event:
         return asyncio.Event()
+
+    def caller(self) -> object:
+        return asyncio.current_task()
 
     async def wait(self, event: asyncio.Event, seconds: float) -> None:
         with suppress(TimeoutError):

@@ -55,8 +55,8 @@ class Domains:
         Args:
             jobs: The distjob client. The caller remains responsible for closing it.
             wait: The timeout for each job request, in seconds. Default: the client's.
-            guard: A guard that must admit the held job's fence before each call. See
-                `distjob.fencing.Guard`.
+            guard: A guard that must admit the fence after each grant, before the domain is read,
+                and again before each call that needs a job. See `distjob.fencing.Guard`.
             unknown: The sync job to use for calls that distjob does not know, such as those of a
                 newer libvirt. By default, such calls raise BadRequest.
 
@@ -291,6 +291,9 @@ class Domain(Part):
         is lost. In an async job, long calls of the same kind run under the job itself, and calls
         that need a sync job run as its nested steps. A ``maintenance`` job covers every call.
 
+        A task that is started in the block, or a thread with a copy of its context, shares the
+        job. The block's exit waits for their calls in progress; later calls take their own jobs.
+
         Args:
             job: A sync or async job type, or None to hold only an agent job.
             agent: A guest agent job to hold as well.
@@ -318,7 +321,7 @@ class Domain(Part):
         self, call: PlannedCall, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
     ) -> Iterator[Held]:
         runner = CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        with _Blocking(runner.hold(call, self._held)) as held, self._enter_block(held):
+        with _Blocking(runner.block(call)) as held:
             yield held
 
     @contextmanager
@@ -345,7 +348,7 @@ class Domain(Part):
             libvirt.libvirtError: On entry, the domain no longer exists. The job is unchanged.
         """
         runner = CallRunner(self._settings, self.vm, self._domain)
-        with _Blocking(runner.adopt(kind, api)) as held, self._enter_block(held):
+        with _Blocking(runner.adopt(kind, api)) as held:
             yield held
 
 
@@ -375,6 +378,9 @@ class _Threads:
 
     def create_event(self) -> ThreadEvent:
         return ThreadEvent()
+
+    def caller(self) -> object:
+        return threading.get_ident()
 
     async def wait(self, event: ThreadEvent, seconds: float) -> None:
         event.wait(seconds)

@@ -93,6 +93,8 @@ class Call(NamedTuple):
     alternatives: tuple[tuple[Condition, RequiredJobs], ...]
     source: str
     """The place in libvirt's source that begins the job, or that shows that none is needed."""
+    newer: tuple[int, RequiredJobs] | None = None
+    """The version, as ``getLibVersion`` returns it, from which other jobs are needed, and those."""
 
     @property
     def label(self) -> str:
@@ -133,12 +135,22 @@ def table() -> Mapping[tuple[str, str], Call]:
 
 def _parse_row(line: str) -> Call:
     class_name, name, api, needs, source = line.split("\t")
+    needs, _, change = needs.partition(" | from ")
     alternatives = tuple(_parse_alternative(part) for part in needs.split("; "))
     if alternatives[-1][0] != Condition() or not source:
         raise ValueError(
             f"calls.tsv: {class_name}.{name} needs a source and an unconditional last alternative"
         )
-    return Call(class_name, name, api, alternatives, source)
+    return Call(class_name, name, api, alternatives, source, _parse_change(change))
+
+
+def _parse_change(text: str) -> tuple[int, RequiredJobs] | None:
+    """Parse ``MAJOR.MINOR: JOB[ + JOB]``, or return None for an empty text."""
+    if not text:
+        return None
+    version, _, jobs_text = text.partition(": ")
+    major, minor = map(int, version.split("."))
+    return major * 1_000_000 + minor * 1000, _parse_alternative(jobs_text)[1]
 
 
 def _parse_alternative(text: str) -> tuple[Condition, RequiredJobs]:

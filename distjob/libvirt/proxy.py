@@ -7,11 +7,8 @@ runner.py acquires the jobs and makes the call.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 from uuid import uuid4
 from xml.etree import ElementTree
@@ -27,12 +24,7 @@ from distjob.libvirt.runtime import Runtime
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
 
-NOTHING_HELD = Held()
 NO_JOB = RequiredJobs()
-_BLOCKS: ContextVar[Mapping[tuple[object, str], Held]] = ContextVar(
-    "distjob.libvirt", default=MappingProxyType({})
-)
-"""The jobs held by the ``dom.job()`` blocks of the current thread or task, by (client, VM)."""
 _CLEANUP_CALLS = frozenset(
     {
         "virDomainCheckpointDelete",
@@ -68,6 +60,8 @@ class PlannedCall(NamedTuple):
     """The target of a migration: a ``virConnect`` or a URI."""
     limits: Limits | None = None
     """The resources in which the call's job needs a permit."""
+    newer: tuple[int, RequiredJobs] | None = None
+    """The daemon's version from which the call needs other jobs, and those jobs."""
 
     @property
     def is_block(self) -> bool:
@@ -183,7 +177,7 @@ class Wrapper:
         if is_connection(target):
             invoke = partial(_migrate_to, target, invoke)
         needs = row.required_jobs(arguments, constant)
-        return self._located(PlannedCall(row.label, needs, invoke, target=target))
+        return self._located(PlannedCall(row.label, needs, invoke, target=target, newer=row.newer))
 
     def _located(self, call: PlannedCall) -> PlannedCall:
         """Return ``call`` with this domain's connection and name. This does not block."""
@@ -194,39 +188,12 @@ class Wrapper:
             return RequiredJobs(job=self._settings.unknown)
         raise BadRequest(
             f"VM {self.vm!r}: the job for {self._class_name}.{name} is unknown (distjob knows"
-            f" libvirt 9.0.0; this is {libvirt_version()}). Call dom.raw.{name}(...) inside"
+            f" libvirt up to 12.9; this is {libvirt_version()}). Call dom.raw.{name}(...) inside"
             " dom.job('modify'), or set a default with Domains(jobs, unknown='modify')"
         )
 
-    @property
-    def _held(self) -> Held:
-        """The jobs that the caller's enclosing blocks hold on this VM."""
-        return enclosing_block(self._settings, self._vm)
-
-    @contextmanager
-    def _enter_block(self, held: Held) -> Iterator[None]:
-        """Make this VM's calls run under ``held`` until the context exits.
-
-        Blocks on different VMs need not end in reverse order. So only this VM's entry is restored
-        on exit, and not the whole context variable.
-        """
-        key = (self._settings.jobs, self._vm)
-        outer = _BLOCKS.get().get(key, NOTHING_HELD)
-        _BLOCKS.set({**_BLOCKS.get(), key: held})
-        try:
-            yield
-        finally:
-            restored_entry = {} if outer is NOTHING_HELD else {key: outer}
-            others = {vm: other for vm, other in _BLOCKS.get().items() if vm != key}
-            _BLOCKS.set(others | restored_entry)
-
 
 # -- planned calls --------------------------------------------------------------------------------
-
-
-def enclosing_block(settings: DomainSettings, vm: str) -> Held:
-    """Return the jobs that the blocks of the current thread or task hold on ``vm``."""
-    return _BLOCKS.get().get((settings.jobs, vm), NOTHING_HELD)
 
 
 def is_destroy(call: PlannedCall) -> bool:

@@ -6,15 +6,15 @@ The blocking and the asyncio wrappers both run these coroutines; see runtime.py.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
 import libvirt
 
 from distjob._validation import Limits, Seconds
-from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown
-from distjob.libvirt import proxy, tracking
+from distjob.errors import BackendUnavailable, BadRequest, DistjobError, OutcomeUnknown
+from distjob.libvirt import blocks, proxy, tracking
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, is_active
 from distjob.libvirt.job_monitor import JobMonitor
 from distjob.libvirt.plan import Held, check_limits, plan_requests
@@ -31,8 +31,9 @@ async def call_connection(
 ) -> Any:
     """Make the call, and apply ``convert`` to its result while the job is still held."""
     runner, call = CallRunner(settings, planned.vm, None), planned.call._replace(limits=limits)
-    async with runner.hold(call, proxy.enclosing_block(settings, planned.vm)) as held:
-        return await settings.runtime.query(convert, await runner.run(call, held))
+    with blocks.calling(settings, planned.vm) as block:
+        async with runner.hold(call, block) as held:
+            return await settings.runtime.query(convert, await runner.run(call, held))
 
 
 class CallRunner:
@@ -58,14 +59,34 @@ class CallRunner:
 
     async def call(self, call: PlannedCall) -> Any:
         """Acquire the jobs that ``call`` needs, make the call, and return libvirt's result."""
-        block = proxy.enclosing_block(self._settings, self._vm)
         if call.needs == proxy.NO_JOB:
-            block.check(ended_ok=True)
+            blocks.held_now(self._settings, self._vm).check(ended_ok=True)
             return await self._runtime.query(call.invoke)
-        if proxy.is_destroy(call):
-            return await self._destroy(call, block)
-        async with self.hold(call, block) as held:
-            return await self.run(call, held)
+        with blocks.calling(self._settings, self._vm) as block:
+            if proxy.is_destroy(call):
+                return await self._destroy(call, block)
+            call = await self._for_daemon(call, block)
+            async with self.hold(call, block) as held:
+                return await self.run(call, held)
+
+    def block(self, call: PlannedCall) -> AbstractAsyncContextManager[Held]:
+        """Hold the jobs of the block ``call``, and run the caller's calls under them."""
+        return blocks.entered(self._settings, self._vm, partial(self.hold, call))
+
+    async def _for_daemon(self, call: PlannedCall, block: Held) -> PlannedCall:
+        """Return ``call`` with the jobs that it needs in the version of its daemon.
+
+        A block that covers the call on an older daemon also does so on a newer one, so that an
+        upgrade of libvirt breaks no program.
+        """
+        if call.newer is None:
+            return call
+        with suppress(BadRequest):
+            if not plan_requests(self._vm, call.label, call.needs, block):
+                return call
+        version, needs = call.newer
+        is_newer = await self._runtime.query(call.conn.getLibVersion) >= version
+        return call._replace(needs=needs) if is_newer else call
 
     async def _destroy(self, call: PlannedCall, block: Held) -> Any:
         """Kill the domain, acquire the destroy job, and kill the domain again if it restarted.
@@ -133,15 +154,23 @@ class CallRunner:
                 held = held.plus(request, await self._runtime.enter(stack, opening))
                 if request.kind is not None:
                     held = await stack.enter_async_context(self._monitored(held))
-                    held.watch.in_block = call.is_block
             held.check()  # The enclosing block's job may have been lost during the wait.
+            if call.is_block or call.is_for_the_guest:  # other calls are their own first read
+                await self._present_fence(held)
             current = await self._with_state(held)
             if may_move and list(current.state) == LEFT_BY_MIGRATION:
                 current = current._replace(moved=True)
             if is_checked:
                 await tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
             current.check()
+            if requests[0].kind is not None:  # set last, so that a failed entry leaves no orphan
+                held.watch.in_block = call.is_block
             yield current
+
+    async def _present_fence(self, held: Held) -> None:
+        """Make the guard refuse all former holders, so that they cannot change what is read."""
+        if self._settings.guard is not None:
+            await self._runtime.call(proxy.admit, self._settings, self._vm, held)
 
     async def _with_state(self, held: Held) -> Held:
         """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
@@ -184,9 +213,12 @@ class CallRunner:
                 await tracking.detach_if_unfinished(held)
                 await tracking.discard_if_finished(self._settings.jobs, held)
 
+    def adopt(self, kind: AsyncJobLike, api: str) -> AbstractAsyncContextManager[Held]:
+        """Adopt the VM's async job, and run the caller's calls under it until the context exits."""
+        return blocks.entered(self._settings, self._vm, lambda _: self._adopt(kind, api))
+
     @asynccontextmanager
-    async def adopt(self, kind: AsyncJobLike, api: str) -> AsyncIterator[Held]:
-        """Adopt the VM's async job, and hold it until the context exits."""
+    async def _adopt(self, kind: AsyncJobLike, api: str) -> AsyncIterator[Held]:
         await self._runtime.query(self._domain.state)
         async with AsyncExitStack() as stack:
             adoption = self._settings.jobs.adopt(self._vm, kind, api=api)
@@ -205,6 +237,7 @@ class CallRunner:
         monitor.in_block = monitor.in_background = True
         monitor.backup_begun = proxy.runs_in_background(held.long.kind)
         try:
+            await self._present_fence(held)
             held = await self._with_state(held)
             try:
                 async with self._polling(self._attach_monitor(held)):

@@ -62,6 +62,9 @@ class Runtime(Protocol):
 
     def create_event(self) -> Any: ...
 
+    def caller(self) -> object:
+        """Return the identity of the current thread or task."""
+
     async def wait(self, event: Any, seconds: float) -> None:
         """Wait until ``event`` is set, for at most ``seconds``."""
 

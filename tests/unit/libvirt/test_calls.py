@@ -33,9 +33,12 @@ class CallbackGuard:
 
     def __init__(self, on_admit: Callable[[Fence], object]) -> None:
         self.on_admit = on_admit
+        self.presented: set[Fence] = set()
 
     def admit(self, vm: str, fence: Fence) -> None:
-        self.on_admit(fence)
+        if fence in self.presented:  # the first time is at the grant, before the call
+            self.on_admit(fence)
+        self.presented.add(fence)
 
 
 def test_calls_acquire_their_jobs_on_the_domains_uuid(env: LibvirtEnv, tmp_path: Path) -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
 
-from distjob import BadRequest, LeaseLost, StaleToken
+from distjob import BackendUnavailable, BadRequest, LeaseLost, StaleToken
 from distjob.fencing import Fence, Guard
 from support.wait import until
+from support.wrappers import APIS, Controller
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
@@ -72,16 +73,17 @@ def test_destroy_works_under_a_job_that_is_strong_enough(env, in_block, job):
 
 
 def test_destroy_in_a_block_asks_the_guard_first(env, in_block, tmp_path):
-    with Guard(tmp_path / "marks.db", volatile=True) as guard:
-        guard.admit(env.vm, Fence.parse("sync:sync=9999,agent=9999,async=9999"))
-        with pytest.raises(StaleToken):
-            in_block({"job": "modify"}, "destroy", guard=guard)
+    newer = Fence.parse("sync:sync=9999,agent=9999,async=9999")
+    with Guard(tmp_path / "marks.db", volatile=True) as guard, pytest.raises(StaleToken):
+        in_block(
+            {"job": "modify"}, "destroy", before=lambda _: guard.admit(env.vm, newer), guard=guard
+        )
     assert env.raw.isActive()
 
 
 def test_lease_that_is_lost_while_the_guard_is_asked_prevents_the_call(env, in_block):
     calls, blocks = record(env, "suspend"), []
-    guard = SimpleNamespace(admit=lambda *_: evict(env, *blocks))
+    guard = SimpleNamespace(admit=lambda *_: blocks and evict(env, *blocks))
     with pytest.raises(LeaseLost):
         in_block({"job": "modify"}, "suspend", before=blocks.append, guard=guard)
     assert calls == []
@@ -131,3 +133,82 @@ def test_backup_is_not_awaited_or_aborted_after_the_lease_is_lost(env, in_block)
     with pytest.raises(LeaseLost):
         in_block({"job": "backup"}, "backupBegin", before=blocks.append)
     assert calls == ["backupBegin", "jobInfo"]
+
+
+@pytest.fixture(params=APIS)
+def controller(request, env):
+    with closing(Controller(request.param, env.server)) as controller:
+        yield controller
+
+
+def guarded(env, controller, guard):
+    return type(controller.domains)(controller.jobs, guard=guard).domain(env.raw)
+
+
+@pytest.mark.parametrize("entry", ["modify", "maintenance", "adopt", "single call"])
+def test_fence_is_presented_before_the_first_read_under_a_job(env, controller, tmp_path, entry):
+    """Otherwise a former holder could still write between that read and the first change."""
+    state, marks = env.raw.state, []
+
+    def read_state():
+        if holders := [job for job in env.jobs.status(env.vm).holders if job.left is None]:
+            marks.append(guard.highest(env.vm, holders[0].slot) == holders[0].token)
+        return state()
+
+    if entry == "adopt":
+        env.jobs.begin_async(env.vm, "save").detach()
+    env.raw.state = read_state
+    with Guard(tmp_path / "marks.db", volatile=True) as guard:
+        dom = guarded(env, controller, guard)
+        if entry == "single call":
+            controller.do(dom.suspend())
+        else:
+            with controller.block(dom.adopt("save") if entry == "adopt" else dom.job(entry)):
+                pass
+    assert marks
+    assert all(marks)
+
+
+@pytest.mark.parametrize("job", ["modify", "maintenance"])
+def test_block_whose_guard_is_unreachable_is_not_entered_and_leaves_no_job(env, controller, job):
+    def admit(*_):
+        raise BackendUnavailable("the guard does not respond")
+
+    dom = guarded(env, controller, SimpleNamespace(admit=admit))
+    with pytest.raises(BackendUnavailable, match="guard"), controller.block(dom.job(job)):
+        pytest.fail("the block was entered")
+    assert env.jobs.status(env.vm).idle
+
+
+@pytest.mark.parametrize(
+    ("call", "version", "job"),
+    [
+        ("blockJobSetSpeed", 11_002_000, "modify"),
+        ("blockJobSetSpeed", 11_003_000, "modify migration safe"),
+        ("revertToSnapshot", 9_000_000, "async start"),
+        ("revertToSnapshot", 12_008_000, "async snapshot"),
+        ("authorizedSSHKeysSet", 11_003_000, "agent query"),
+        ("authorizedSSHKeysSet", 12_008_000, "agent modify"),
+        ("announceInterface", 12_008_000, "modify"),
+    ],
+)
+def test_job_follows_the_version_of_the_daemon(env, controller, call, version, job):
+    env.conn.getLibVersion, held = lambda: version, []
+    setattr(env.raw, call, lambda: held.extend(env.jobs.status(env.vm).holders))
+    controller.do(getattr(controller.domains.domain(env.raw), call)())
+    assert [holder.job for holder in held] == [job]
+
+
+@pytest.mark.parametrize(
+    ("call", "block"),
+    [
+        ("revertToSnapshot", {"job": "start"}),
+        ("revertToSnapshot", {"job": "snapshot"}),
+        ("authorizedSSHKeysSet", {"agent": "query"}),
+        ("blockJobSetSpeed", {"job": "modify migration safe"}),
+    ],
+)
+def test_newer_daemon_accepts_a_block_with_the_old_or_the_new_job(env, in_block, call, block):
+    env.conn.getLibVersion, calls = lambda: 12_008_000, record(env, call)
+    in_block(block, call)
+    assert calls == [call]

@@ -1,0 +1,95 @@
+"""Tasks and threads that inherit a block share its job only while the block is open."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import copy_context
+
+import pytest
+
+from distjob import NotOwner
+from support.wait import until
+
+
+@pytest.mark.parametrize("job", ["modify", "maintenance"])
+def test_task_takes_its_own_jobs_after_the_block(env, job):
+    async def later(dom, ended):
+        await ended.wait()
+        await dom.suspend()
+        async with dom.job("modify"):
+            await dom.resume()
+
+    async def main():
+        ended = asyncio.Event()
+        async with env.async_domain() as dom:
+            async with dom.job(job):
+                task = asyncio.create_task(later(dom, ended))
+            await asyncio.to_thread(env.pop_begun_jobs)
+            ended.set()
+            await task
+
+    asyncio.run(main())
+    assert env.pop_begun_jobs() == ["suspend", "modify"]
+
+
+def test_copied_context_uses_the_innermost_block_that_is_still_open(env):
+    with env.dom.job("modify"):
+        with env.dom.job(agent="query"):
+            context = copy_context()
+        context.run(env.dom.suspend)
+    assert env.pop_begun_jobs() == ["modify", "agent query"]
+    context.run(env.dom.resume)
+    context.run(env.domains.defineXML, env.conn, env.raw.XMLDesc())
+    assert env.pop_begun_jobs() == ["modify", "modify"]
+
+
+def test_block_inside_an_ended_block_refuses_calls_instead_of_taking_a_new_job(env):
+    with env.dom.job("modify"):
+        context, inner = copy_context(), env.dom.job("modify")
+        context.run(inner.__enter__)
+    with pytest.raises(NotOwner, match="Leave this block"):
+        context.run(env.dom.suspend)
+    context.run(inner.__exit__, None, None, None)
+    context.run(env.dom.suspend)
+    assert env.pop_begun_jobs() == ["modify", "suspend"]
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+@pytest.mark.parametrize("ending", ["the call returns", "the lease is lost"])
+def test_block_keeps_its_job_during_the_call_of_another_thread_or_task(env, api, ending):
+    started, finish, left = threading.Event(), threading.Event(), threading.Event()
+    env.raw.suspend = lambda: started.set() or finish.wait(30)
+
+    def blocking():
+        try:
+            with env.dom.job("modify"):
+                pool.submit(copy_context().run, env.dom.suspend)
+                assert started.wait(30)
+        finally:
+            left.set()
+
+    async def in_task():
+        async with env.async_domain() as dom:
+            try:
+                async with dom.job("modify"):
+                    task = asyncio.create_task(dom.suspend())
+                    assert await asyncio.to_thread(started.wait, 30)
+            finally:
+                left.set()
+                await task
+
+    with ThreadPoolExecutor() as pool:
+        block = pool.submit(blocking if api == "blocking" else lambda: asyncio.run(in_task()))
+        try:
+            assert started.wait(30)
+            assert not wait([block], timeout=0.2).done
+            (holder,) = env.jobs.status(env.vm).holders
+            if ending == "the lease is lost":
+                env.jobs.evict(env.vm, [holder.ticket])
+                until(left.is_set)
+        finally:
+            finish.set()
+        assert (block.exception(30) is None) == (ending == "the call returns")
+    assert env.pop_begun_jobs() == ["modify"]
