@@ -65,7 +65,7 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
 
     TIME is a time of day (03:12), a day (yesterday, 2026-12-25), both, or the time before now (2h).
     It is local time unless it ends with a zone (03:12Z). It covers its last digit: 03:12 is a whole
-    minute.
+    minute. You can paste a time from distjob, date, systemctl or journalctl.
 
     If stdout is not a terminal, the output is tab-separated, for scripts.
 

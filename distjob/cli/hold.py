@@ -24,7 +24,8 @@ from distjob.cli.options import ParamType, Seconds, Source, store_options, vm_ar
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.run.execute import open_client
 from distjob.config import load
-from distjob.errors import DistjobError
+from distjob.errors import BadRequest, DistjobError
+from distjob.history.times import parse_time
 from distjob.lease import AsyncJobLease
 from distjob.placement.twins import begin_async_jobs
 from distjob.rules.jobs import AsyncJob, Job
@@ -49,9 +50,11 @@ class _FutureTime(ParamType):
             when = now.replace(hour=hour, minute=minute, second=0, microsecond=0)
             return when if when > now else when + timedelta(days=1)
         try:
-            moment = _parse_iso_datetime(text) or now + timedelta(
+            moment = _parse_datetime(text) or now + timedelta(
                 seconds=Seconds(long=True).convert(value, param, ctx)
             )
+        except BadRequest as error:
+            self.fail(str(error), param, ctx)
         except OverflowError:
             self.fail(f"{value!r} is too far in the future", param, ctx)
         if moment <= now:
@@ -59,8 +62,10 @@ class _FutureTime(ParamType):
         return moment
 
 
-def _parse_iso_datetime(text: str) -> datetime | None:
-    """Parse an ISO date with an optional time of day. Return None if ``text`` is not one."""
+def _parse_datetime(text: str) -> datetime | None:
+    """Parse a date with an optional time of day. Return None if ``text`` is not one."""
+    if " " in text and ":" in text and re.search(r"\b\d{4}\b", text):
+        return datetime.fromtimestamp(parse_time(text, "it").start).astimezone()
     try:
         return datetime.fromisoformat(text).astimezone()
     except ValueError:

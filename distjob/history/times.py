@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from typing import NamedTuple, TypeAlias
 
 from distjob._util import clock
 from distjob._validation import check_not_months, parse_duration
 from distjob.errors import BadRequest
+from distjob.history.dates import with_numeric_date
 
 TimeLike: TypeAlias = str | float | datetime | date | timedelta
 """A time as text, as seconds since the epoch, as a datetime or date, or as the time before now."""
@@ -25,26 +26,17 @@ _MIN_EPOCH = 1e8
 """A smaller number, except 0, is probably a duration."""
 _EPOCH = re.compile(r"@?(\d{9,}(\.\d+)?|0)", re.ASCII)
 _AGO = re.compile(r"-?\s*(?P<duration>[\d.].*?[a-z])(\s+ago)?")
-_MONTHS = (
-    *("january", "february", "march", "april", "may", "june"),
-    *("july", "august", "september", "october", "november", "december"),
-)
-_NAMED_DAY = re.compile(
-    r"""
-    (?: (?P<month>[a-z]{3,}) \.? \s+ (?P<day>\d\d?)
-      | (?P<day2>\d\d?) \.? \s+ (?P<month2>[a-z]{3,}) )
-    (?: ,? \s+ (?P<year>\d{4}) )? (?P<rest> ,? \s .* )?
-    """,
-    re.VERBOSE | re.ASCII,
-)
+_WEEKS = re.compile(r"(?<![\d.])(\d+(?:\.\d+)?) ?w(?:eeks?)?(?![a-z])", re.ASCII)
+_UTC_NAMES = ("z", "utc", "gmt")
+_TWO_TIMES = "a hyphen could join two times; give one time, and write an offset as UTC-04:00"
 _CALENDAR = re.compile(
     r"""
     (?: (?P<word>today|yesterday) | (?P<year>\d{4}) [-/] (?P<month>\d\d?) [-/] (?P<day>\d\d?) )?
     (?: (?: ^ | t | ,?\s+(?:at\s+)? )
         (?P<hour>\d\d?) (?: :(?P<minute>\d\d) (?: :(?P<second>\d\d) (?P<fraction>[.,]\d+)? )? )?
-        \s* (?P<half>[ap]m)?
+        (?: \s* (?P<half>[ap]m) )?
     )?
-    \s* (?: (?P<utc>z|utc|gmt)? (?P<offset>[+-]\d\d(?::?\d\d)?)? )
+    (?P<space> ,\s | \s* ) (?P<zone>z|[a-z]{3,5})? (?P<offset>[+-]\d\d(?::?\d\d)?)?
     """,
     re.VERBOSE | re.ASCII,
 )
@@ -68,8 +60,11 @@ def parse_time(
             - A time of day, with an optional date and zone: ``03:12``, ``3:12pm``,
               ``yesterday 03:12``, ``2026-12-25 03:12``, ``2026-12-25T03:12:00+01:00``. Without a
               date, it is the last time that the clock showed it.
+            - A time as ``date``, ``systemctl status`` or ``journalctl`` prints it. An abbreviation
+              such as ``CET`` must be ``UTC``, ``GMT`` or that of ``zone`` at that time.
             - A day: ``today``, ``yesterday``, ``2026-12-25``, ``Dec 25``, or a `datetime.date`.
-            - The time before now: ``2h``, ``1h30m ago``, ``now``, or a `datetime.timedelta`.
+            - The time before now: ``2h``, ``1h30m ago``, ``1 week ago``, ``now``, or a
+              `datetime.timedelta`.
             - Seconds since the epoch, as a number or as text.
             - A `datetime.datetime`.
         name: The name of the argument, for the error message.
@@ -114,7 +109,7 @@ def _parse(value: object, now: float, zone: tzinfo | None = None) -> Period:
     match value:
         case str():
             check_not_months(value)
-            return _parse_text(value.strip().lower(), now, zone)
+            return _parse_text(" ".join(value.lower().split()), now, zone)
         case datetime():
             moment = value.timestamp()
         case date():
@@ -137,47 +132,79 @@ def _parse_text(text: str, now: float, zone: tzinfo | None) -> Period:
         return Period(now, now)
     if epoch := _EPOCH.fullmatch(text):
         return _parse(float(epoch[1]), now)
-    if ago := _AGO.fullmatch(text):
-        with suppress(ValueError):  # "3pm" also ends with letters
-            return _parse(timedelta(seconds=parse_duration(ago["duration"])), now)
-    parts = _CALENDAR.fullmatch(_with_numeric_day(text, datetime.fromtimestamp(now, zone).date()))
+    if (seconds := _seconds_ago(text)) is not None:
+        return _parse(timedelta(seconds=seconds), now)
+    # systemctl status prints "since Fri 2026-12-25 03:12:00 CET; 1 day 6h ago".
+    text = re.sub(r"^since |; \d[\w .]* ago$", "", text)
+    text, weekday = with_numeric_date(text, datetime.fromtimestamp(now, zone).date())
+    parts = _CALENDAR.fullmatch(text)
     if parts is None or not (parts["word"] or parts["year"] or parts["hour"]):
-        raise ValueError
+        raise ValueError("give only one time" if re.search(r":\d.*(-| to ).*\d", text) else "")
     zone = _zone(parts) or zone
     day = datetime.fromtimestamp(now, zone).date()
     if parts["year"]:
         day = date(int(parts["year"]), int(parts["month"]), int(parts["day"]))
     elif parts["word"] == "yesterday":
         day -= timedelta(days=1)
+    if weekday not in (None, day.weekday()):
+        raise ValueError(f"{day} is a {day:%A}")
     time_of_day, length = _time_of_day(parts)
     start = datetime.combine(day, time_of_day, zone)
     if not (parts["word"] or parts["year"]) and start.timestamp() > now:
         start -= timedelta(days=1)
     # A day is not always 24 hours long, so only days are added on the calendar.
-    # When daylight saving time ends, the clock shows a time twice. The period then covers both.
-    last = max(start.timestamp(), start.replace(fold=1).timestamp())
-    end = (start + length).timestamp() if length.days else last + length.seconds
-    return Period(start.timestamp(), max(start.timestamp(), end - 0.001))
+    if length.days:
+        end = (start + length).timestamp()
+        _with_abbreviation([start.timestamp(), end - 1], parts["zone"], zone)
+        return Period(start.timestamp(), end - 0.001)
+    # When daylight saving time ends, the clock shows a time twice. The period then covers both,
+    # unless the zone's abbreviation selects one.
+    first = start.timestamp()
+    both = [first, max(first, start.replace(fold=1).timestamp())]
+    moments = _with_abbreviation(both, parts["zone"], zone)
+    return Period(moments[0], max(moments[0], moments[-1] + length.seconds - 0.001))
 
 
-def _with_numeric_day(text: str, today: date) -> str:
-    """Rewrite a leading ``dec 25`` or ``25 december 2026``. The default is the last such day."""
-    if parts := _NAMED_DAY.fullmatch(text):
-        name, day = parts["month"] or parts["month2"], int(parts["day"] or parts["day2"])
-        for month, full_name in enumerate(_MONTHS, 1):
-            if full_name.startswith(name):
-                # Allow for a typed zone in which it is already tomorrow.
-                latest = today + timedelta(days=1)
-                year = parts["year"] or latest.year - ((month, day) > (latest.month, latest.day))
-                return f"{year}-{month}-{day}{parts['rest'] or ''}"
-    return text
+def _seconds_ago(text: str) -> float | None:
+    """Return the duration in ``2h``, ``an hour ago`` or ``1 week 2 days ago``, or else None."""
+    if ago := _AGO.fullmatch(re.sub(r"^an? (?=[a-z]+ ago$)", "1 ", text)):
+        with suppress(ValueError):  # "3pm" also ends with letters
+            return parse_duration(_WEEKS.sub(lambda m: f"{float(m[1]) * 7}d", ago["duration"]))
+        if re.match(r"[\d.]+ ?(month|year)", ago["duration"]):
+            raise ValueError("months and years differ in length; use days or a date")
+    return None
 
 
 def _zone(parts: re.Match[str]) -> tzinfo | None:
-    """Return the zone that was typed, if any."""
-    if not (parts["utc"] or parts["offset"]):
-        return None
-    return time.fromisoformat(f"00:00{parts['offset'] or 'Z'}").tzinfo
+    """Return the zone that was typed as UTC or as an offset, if any."""
+    name, offset = parts["zone"], parts["offset"]
+    if not offset:
+        return UTC if name in _UTC_NAMES else None
+    if name not in (None, *_UTC_NAMES):
+        raise ValueError("give a zone or an offset, not both")
+    if offset.startswith("-") and not name:
+        # Programs print an offset after a full timestamp, or after a space and without a colon.
+        is_timestamp = parts["year"] and (parts["second"] or re.search(r"\dt\d", parts[0]))
+        is_separate = (parts["year"] or parts["hour"]) and parts["space"] and ":" not in offset
+        if not (is_timestamp or is_separate):
+            raise ValueError(_TWO_TIMES)
+    return time.fromisoformat(f"00:00{offset}").tzinfo
+
+
+def _with_abbreviation(moments: list[float], name: str | None, zone: tzinfo | None) -> list[float]:
+    """Return the moments at which ``zone`` has the abbreviation ``name``. Raise if there is none.
+
+    The abbreviations of other zones are not guessed: IST is used in India, Ireland and Israel.
+    """
+    if name is None or name in _UTC_NAMES:
+        return moments
+    names = [datetime.fromtimestamp(at, UTC).astimezone(zone).tzname() or "" for at in moments]
+    if matching := [at for at, own in zip(moments, names, strict=True) if own.lower() == name]:
+        return matching
+    raise ValueError(
+        f"{name.upper()} is not the local zone, which is {names[0]} at that time; write another"
+        " zone as an offset, such as +01:00"
+    )
 
 
 def _time_of_day(parts: re.Match[str]) -> tuple[time, timedelta]:

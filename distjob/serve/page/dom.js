@@ -55,12 +55,15 @@ export function setServerTime(serverTime) {
 // The current time on the server's clock, in seconds.
 export const now = () => Date.now() / 1000 + clockOffset;
 
+// This locale writes 2026-12-25 03:12:00, which the history page and `distjob history` accept.
+const ISO_LOCALE = "sv-SE";
+
 // Format a server timestamp as a time of day on the browser's clock.
-export const timeOfDay = (timestamp) => new Date((timestamp - clockOffset) * 1000).toLocaleTimeString();
+export const timeOfDay = (timestamp) => new Date((timestamp - clockOffset) * 1000).toLocaleTimeString(ISO_LOCALE);
 
 // Format a server timestamp as a time of day, with the date if it is older than a day.
 export const startTime = (timestamp) =>
-  now() - timestamp < 86400 ? timeOfDay(timestamp) : new Date((timestamp - clockOffset) * 1000).toLocaleString();
+  now() - timestamp < 86400 ? timeOfDay(timestamp) : new Date((timestamp - clockOffset) * 1000).toLocaleString(ISO_LOCALE);
 
 // Create a <time> element that shows the time since a server timestamp. updateAges refreshes it.
 export function ageElement(timestamp) {

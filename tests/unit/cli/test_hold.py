@@ -86,7 +86,10 @@ def test_hold_that_cannot_be_ended_after_a_failure_is_reported(
     assert client.status("vm").idle
 
 
-@pytest.mark.parametrize("until", ["yesterday", "2020-01-01", "25:00", "0", "9999999d", "1e300"])
+@pytest.mark.parametrize(
+    "until",
+    ["yesterday", "2020-01-01", "25:00", "0", "9999999d", "1e300", "2099-01-01 10:00-11:00"],
+)
 def test_until_must_be_a_valid_future_time(config: Path, until: str) -> None:
     args = ("hold", "vm", "--reason", "x", "--until", until, "--config", config)
     assert invoke(*args).exit_code == 2
@@ -116,3 +119,11 @@ def test_until_accepts_duration_date_and_time_of_day(config: Path) -> None:
 def test_maintenance_job_can_be_begun_through_the_api(client: Client) -> None:
     with client.begin_async("vm", AsyncJob.MAINTENANCE) as lease:
         assert lease.job == "async maintenance"
+
+
+def test_until_accepts_the_time_that_hold_prints(config: Path) -> None:
+    options = ("--reason", "x", "--config", config, "--until")
+    first = invoke("hold", "vm-1", *options, "2099-07-01T12:00").stdout
+    printed = first.partition("until ")[2].partition('"')[0]
+    assert printed.startswith("2099-07-01 12:00 ")
+    assert f'until {printed}"' in invoke("hold", "vm-2", *options, printed).stdout
