@@ -8,6 +8,7 @@ session, however many leases there are.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -124,7 +125,7 @@ class BaseLease:
         """Renew the session more often, for a holder that must stop well before its deadline."""
         self._runner.run_immediate(lease_ops.renew_every(self._runner.state, self._held, seconds))
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """End the job of a garbage-collected lease in the background, and warn.
 
         A job with ``on_owner_loss="orphan"`` is detached (left for another owner) instead if its
@@ -133,7 +134,7 @@ class BaseLease:
         not leave a job without an owner.
         """
         held = getattr(self, "_held", None)
-        if held is None or held.ended:
+        if held is None or held.ended or is_finalizing():  # see the client's finalizer
             return
         if held.may_orphan and held.used and held not in self._runner.state.holdings.dropped:
             held.detaches = True
@@ -515,12 +516,14 @@ class BaseClient:
     def __reduce__(self) -> NoReturn:
         raise TypeError("cannot copy or pickle a client; connect again in each process")
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Close a garbage-collected client in the background, and warn.
 
         Each lease refers to its client, so this cannot happen while a lease is in use.
         """
-        if not hasattr(self, "_router"):
+        # While the interpreter shuts down, the globals of any module can be None, and no thread
+        # runs. `_close_open_clients` has already dealt with the clients that were left open.
+        if is_finalizing() or not hasattr(self, "_router"):
             return
         was_open = [connection.drop() for connection in self._router.opened()]
         if any(was_open):

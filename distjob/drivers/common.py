@@ -124,6 +124,7 @@ def unregister_for_exit(state: ClientState) -> None:
 
 @atexit.register
 def _close_open_clients() -> None:
+    messages = []
     for state, close in list(_open_clients.items()):
         if state.session is None or state.closing or state.owner.pid != os.getpid():
             continue
@@ -136,5 +137,8 @@ def _close_open_clients() -> None:
         else:
             outcome = f"its jobs stay held for up to {state.ttl:g} s, until its session expires"
         owner = state.owner
-        message = f"the client of {owner.controller} (pid {owner.pid}) was never closed: {outcome}"
+        messages.append(
+            f"the client of {owner.controller} (pid {owner.pid}) was never closed: {outcome}"
+        )
+    for message in messages:  # after all are closed, because a filter can make a warning raise
         warnings.warn(message, ResourceWarning, stacklevel=1)

@@ -253,3 +253,12 @@ def test_unclosed_client_warns_once_at_exit(ending: str, warns: bool) -> None:
     command = [sys.executable, "-W", "always::ResourceWarning", "-c", script]
     result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert result.stderr.count("was never closed: it is closed now") == warns
+
+
+def test_all_unclosed_clients_are_closed_at_exit_although_warnings_raise(tmp_path) -> None:
+    url = f"sqlite://{tmp_path}/jobs.db"
+    script = f"import distjob; held = [distjob.connect({url!r}).begin(vm, 'modify') for vm in 'ab']"
+    command = [sys.executable, "-W", "error::ResourceWarning", "-c", script]
+    subprocess.run(command, capture_output=True, check=True, timeout=60)
+    with connect(url) as client:
+        assert client.list() == []
