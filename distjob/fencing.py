@@ -30,6 +30,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, overload
 
+from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.faults import FileFault
 from distjob._util.sqlitefile.file import SqliteFile
 from distjob._util.sqlitefile.filesystems import IN_MEMORY, NETWORK, filesystems, find_alias
@@ -295,6 +296,7 @@ _ERRORS: dict[FileFault, tuple[Callable[[str], DistjobError], str]] = {
         BackendUnavailable,
         "The directory must exist and be writable, and so must the file if it exists",
     ),
+    FileFault.DENIED: (BackendUnavailable, permissions.ADVICE.capitalize()),
     FileFault.NOT_SQLITE: (RecordError, "Use another path"),
     FileFault.FOREIGN: (RecordError, "It is not a guard's file; use another path"),
     FileFault.DAMAGED: (RecordError, "Restore it, or remove it when no old holder is running"),

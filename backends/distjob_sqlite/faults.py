@@ -9,6 +9,7 @@ import stat
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.faults import FileFault
 from distjob.backend.connection import StoreError
 from distjob.errors import RecordError
@@ -19,6 +20,7 @@ _ADVICE = {
     FileFault.BUSY: "look for a backup tool or a shell with an open transaction",
     FileFault.DISK: "check the disk, its free space and the file's owner",
     FileFault.UNUSABLE: "check the disk, its free space and the file's owner",
+    FileFault.DENIED: permissions.ADVICE,
     FileFault.LOST: "restart all controllers of this host",
     FileFault.CLOSED: "this store was closed, connect a new one",
     # Only a fork during a use of the file is unsafe, so the parent's next fork may succeed.
@@ -46,6 +48,8 @@ def translate_fault(
         return StoreError(f"{path}: {detail}", "the disk has no free inodes; delete some files")
     if connecting and fault in (FileFault.UNUSABLE, FileFault.NOT_SQLITE):
         return StoreError(f"sqlite.path {path}: {detail}", _advice_for_path(path), permanent=True)
+    if connecting and fault is FileFault.DENIED:
+        return StoreError(f"sqlite.path {path}: {detail}", permissions.ADVICE, permanent=True)
     if connecting and fault is FileFault.FOREIGN:
         return StoreError(f"{path}: {detail}", "set sqlite.path to a separate file", permanent=True)
     if fault in _ADVICE:

@@ -44,7 +44,8 @@ class WakeupFifo:
             self.fd = fd
             # Override the umask: all users who can write the database can signal.
             os.fchmod(fd, mode)
-            os.fchown(fd, status.st_uid, status.st_gid)  # succeeds only for root
+            os.fchown(fd, -1, status.st_gid)
+            os.fchown(fd, status.st_uid, -1)  # succeeds only for root
 
     def drain(self) -> int:
         """Read the pending signals, and return their number."""

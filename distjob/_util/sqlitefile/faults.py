@@ -12,6 +12,7 @@ class FileFault(Enum):
     BUSY = "it stayed locked until the timeout"
     DISK = "the system refused to read or write it"
     UNUSABLE = "it cannot be opened, created, written or shared here"
+    DENIED = "this user lacks the permission to write it"
     NOT_SQLITE = "it is not an SQLite file"
     FOREIGN = "it is another program's database"
     DAMAGED = "it is corrupt"

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
 from distjob._util.deadline import left, suspended
+from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.backoff import MAX_USERS, retries
 from distjob._util.sqlitefile.faults import FileFault, classify_error
 from distjob._util.sqlitefile.forks import FORKS, FileId, file_id, leak
@@ -255,6 +256,11 @@ class SqliteFile(ABC):
         if os.path.exists(self._name) and not os.path.isfile(self._name):  # noqa: PTH110, PTH113
             # SQLite would block forever on a read-only FIFO.
             raise self.make_error(FileFault.UNUSABLE, "it is not a regular file")
+        real_path = os.path.realpath(self._name)
+        if self._file_id is None:
+            permissions.create(real_path)
+        if problem := permissions.find_problem(real_path):
+            raise self.make_error(FileFault.DENIED, problem)
         self._conn = conn = sqlite3.connect(
             self._name, timeout=0, isolation_level=None, check_same_thread=False
         )
@@ -269,7 +275,8 @@ class SqliteFile(ABC):
             self._disconnect()
             raise
         self._file_id = self._file_id or current_id
-        shm_path = f"{os.path.realpath(self._name)}-shm"
+        permissions.share_side_files(real_path)
+        shm_path = f"{real_path}-shm"
         self._shm = shm_path, file_id(shm_path)
         self.open_count += 1
         return conn
@@ -285,7 +292,7 @@ class SqliteFile(ABC):
             raise self.make_error(FileFault.UNUSABLE, detail)
         conn.execute(f"PRAGMA synchronous = {self.synchronous}")
         if self._file_id is None:
-            _begin(conn)  # also for an existing file, to detect a read-only one now
+            _begin(conn)
             if self._is_new(conn):
                 for statement in self.layout:
                     conn.execute(statement)

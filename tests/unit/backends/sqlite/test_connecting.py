@@ -84,9 +84,9 @@ UNWRITABLE = "run as the owner, root|must be a writable SQLite file"  # the latt
     ("file", "advice"),
     [
         ("new.db", UNWRITABLE),
-        ("old.db", "another program's"),
-        ("empty.db", UNWRITABLE),
-        ("ours.db", UNWRITABLE),
+        ("old.db", "no permission to write old.db"),
+        ("empty.db", "no permission to write empty.db"),
+        ("ours.db", "no permission to write ours.db"),
         ("secret/jobs.db", "give this user access to"),
         ("fifo.db", "it is not a regular file"),
     ],
