@@ -134,9 +134,7 @@ def test_every_code_block_has_a_known_language(block: Block) -> None:
 def _pages_with_python() -> Iterator[Any]:
     for page in sorted({block.page for block in _blocks_of_kind("python")}):
         code = "".join(block.text for block in _blocks_of_kind("python") if block.page == page)
-        needs_extra_packages = re.search(
-            r"^(import|from) (celery|fastapi|libvirt)\b", code, re.MULTILINE
-        )
+        needs_extra_packages = re.search(r"^(import|from) (celery|libvirt)\b", code, re.MULTILINE)
         yield pytest.param(
             page, id=_page_id(page), marks=[pytest.mark.second_tier] * bool(needs_extra_packages)
         )

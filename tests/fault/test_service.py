@@ -1,0 +1,345 @@
+"""Run the service in docs/examples/service, and check docs/howto/long-jobs.md against it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import runpy
+import shlex
+import signal
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from subprocess import PIPE
+from urllib.error import HTTPError, URLError
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+import yaml
+
+import distjob
+from support.servers import free_port, sql, wait_for
+from support.sql_recipes import recipe
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "docs" / "examples" / "service"
+GUIDE = (ROOT / "docs" / "howto" / "long-jobs.md").read_text()
+MOVING = [f"vm-{number}" for number in range(1, 8)]
+STAYING = "vm-8"
+LIMIT = 2
+SETUP = """
+-- A transfer ends when the test says so.
+ALTER TABLE transfers ALTER ends SET DEFAULT now() + '1 hour';
+CREATE TABLE resizes (vm text, host text, at timestamptz);
+CREATE FUNCTION log_resize() RETURNS trigger LANGUAGE plpgsql AS
+    'BEGIN INSERT INTO resizes VALUES (new.name, new.host, clock_timestamp()); RETURN new; END';
+CREATE TRIGGER log_resize AFTER UPDATE OF memory ON vms FOR EACH ROW EXECUTE FUNCTION log_resize();
+"""
+
+
+class Api:
+    def __init__(self):
+        self.port = free_port()
+
+    def __call__(self, method, path):
+        """Return the status and the body of a request for /vms/PATH."""
+        request = Request(f"http://127.0.0.1:{self.port}/vms/{path}", method=method)
+        try:
+            response = build_opener(ProxyHandler({})).open(request, timeout=60)
+        except HTTPError as error:
+            response = error
+        with response:
+            return response.status, json.load(response)
+
+    def answers(self):
+        with suppress(URLError, ConnectionError):
+            return self("GET", STAYING)[0] == 200
+        return False
+
+    def migrate(self, vm, target):
+        """Request a migration until a resize no longer blocks it, and return its ticket."""
+        for _ in range(10):
+            status, body = self("POST", f"{vm}/migrations?target={target}")
+            if status != 409:
+                break
+        assert status == 202, body
+        return body["ticket"]
+
+
+class Service:
+    """The example's processes, which share a Redis and a PostgreSQL of the test."""
+
+    def __init__(self, start, folder, database, jobs):
+        self.db, self.jobs, self.api, self.workers = database, jobs, Api(), {}
+        self.log, self.refusals = folder / "workers.log", set()
+        env = {"PGHOST": "127.0.0.1", "PGPORT": str(database.port), "PGUSER": "test"}
+        env |= {"PGDATABASE": database.name, "PYTHONDONTWRITEBYTECODE": "1"}
+        self._start = lambda *args, **options: start(
+            [sys.executable, *map(str, args)], cwd=folder, env=os.environ | env, **options
+        )
+        options = ["--app-dir", EXAMPLE, "--port", self.api.port, "--no-access-log"]
+        self._start("-m", "uvicorn", "api:app", *options)
+        self.add_worker()
+        self.add_worker()
+        wait_for(self.api.answers, "an answer of the API")
+
+    def add_worker(self):
+        with self.log.open("a") as log:
+            worker = self._start(EXAMPLE / "worker.py", stdout=PIPE, stderr=log)
+        assert worker.stdout.readline() == b"the worker is ready\n"
+        self.workers[worker.pid] = worker
+
+    def running(self):
+        rows = self.db.query("SELECT vm FROM transfers WHERE ends > clock_timestamp() ORDER BY id")
+        assert len(rows) <= LIMIT, "the limit is exceeded"
+        return [vm for (vm,) in rows]
+
+    def host(self, vm):
+        return self.db.query("SELECT host FROM vms WHERE name = %s", vm)[0][0]
+
+    def wait_for_progress(self, vm):
+        """Wait until a live worker reports new progress for ``vm``, and return that worker."""
+        seen = {}
+
+        def reported():
+            with suppress(distjob.BackendUnavailable):
+                job = self.jobs.status(vm).long
+                if job.alive and job.pid in self.workers and job.progress:
+                    seen["pid"] = job.pid
+                    return seen.setdefault(job.ticket, job.progress) != job.progress
+            return False
+
+        wait_for(reported, f"progress of {vm}")
+        return self.workers[seen["pid"]]
+
+    def oldest(self):
+        """Wait until all permits are in use. Return the oldest transfer's VM and its worker."""
+        wait_for(lambda: len(self.running()) == LIMIT, "full use of the limit")
+        owners = [(vm, self.wait_for_progress(vm)) for vm in self.running()]
+        return owners[0]
+
+    def finish(self, vm):
+        """Let the transfer of ``vm`` end, once a worker is watching it."""
+        self.wait_for_progress(vm)
+        assert vm in self.running()
+        self.db.query("UPDATE transfers SET ends = now() WHERE vm = %s", vm)
+        wait_for(lambda: self.host(vm) == "host-b", f"the arrival of {vm}")
+
+    def freeze_before_the_last_write(self, worker):
+        """Freeze ``worker`` while the hypervisor tells it that its transfers are complete.
+
+        When it resumes, it writes the new host without another look at its lease.
+        """
+        polls = (
+            "SELECT 1 FROM pg_stat_activity"
+            " WHERE wait_event_type = 'Lock' AND starts_with(query, 'SELECT date_part')"
+        )
+        with self.db.connect() as connection:
+            connection.execute("LOCK TABLE transfers")
+            wait_for(lambda: len(self.db.query(polls)) == LIMIT, "a poll for each transfer")
+            worker.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, worker.pid, os.WSTOPPED | os.WNOWAIT)
+            connection.execute("UPDATE transfers SET ends = least(ends, clock_timestamp())")
+            connection.execute("ALTER TABLE transfers ALTER ends SET DEFAULT now() + '1 s'")
+
+    @contextmanager
+    def resizing(self):
+        """Resize every VM again and again. Yield the number of answers by VM and status."""
+        answers, stop = {vm: Counter() for vm in [*MOVING, STAYING]}, threading.Event()
+        counting = threading.Lock()
+
+        def resize(vm):
+            while not stop.wait(0.5):
+                status, body = self.api("POST", f"{vm}/resize?add=1")
+                self.refusals.add((status, body.get("error")))
+                with counting:
+                    answers[vm][status] += 1
+
+        with ThreadPoolExecutor(len(answers) + 1) as pool:
+            threads = [pool.submit(resize, vm) for vm in [*answers, STAYING]]  # two compete
+            try:
+                yield answers
+            finally:
+                stop.set()
+        for thread in threads:
+            thread.result()
+
+
+@pytest.fixture
+def service(start, tmp_path, redis_server, fresh_namespace):
+    limits = yaml.safe_load((EXAMPLE / "distjob.yaml").read_text())["limits"]
+    settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url}, "limits": limits}
+    (tmp_path / "distjob.yaml").write_text(json.dumps(settings))
+    with sql.postgresql() as server, distjob.connect(settings) as jobs:
+        database = server.create()
+        database.query((EXAMPLE / "schema.sql").read_text() + SETUP)
+        service = Service(start, tmp_path, database, jobs)
+        yield service
+        print(service.log.read_text())
+
+
+@pytest.mark.timeout(400)
+def test_migrations_survive_a_deploy_a_crash_a_redis_restart_and_a_freeze(service, redis_server):
+    api, db = service.api, service.db
+    for vm in MOVING:
+        api.migrate(vm, "host-b")
+    with service.resizing() as answers:
+        for number, status in ((signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)):
+            vm, worker = service.oldest()
+            service.workers.pop(worker.pid).send_signal(number)
+            assert worker.wait(60) == status
+            job = service.jobs.status(vm).long
+            assert number == signal.SIGKILL or job.left == "detached" or job.pid != worker.pid
+            service.add_worker()
+            service.finish(vm)
+
+        vm, _ = service.oldest()
+        redis_server.kill()
+        assert api("GET", vm) == (503, {"error": "BackendUnavailable", "jobs": []})
+        redis_server.start()
+        wait_for(lambda: (503, "JobTimeout") in service.refusals, "a resize during the pause")
+        service.finish(vm)
+
+        vm, worker = service.oldest()
+        service.freeze_before_the_last_write(worker)
+        wait_for(lambda: {*map(service.host, MOVING)} == {"host-b"}, "all arrivals", timeout=90)
+        api.migrate(vm, "host-c")
+        wait_for(lambda: service.host(vm) == "host-c", "the second migration")
+        offset = len(service.log.read_text())
+        worker.send_signal(signal.SIGCONT)
+        interrupted = f"the migration of {vm} was interrupted"
+        wait_for(lambda: interrupted in service.log.read_text()[offset:], "the late write")
+        assert service.host(vm) == "host-c", "the frozen worker overwrote a newer host"
+        assert f"StaleToken: {vm} has a newer holder" in service.log.read_text()[offset:]
+        wait_for(lambda: all(counts[200] for counts in answers.values()), "a resize of each VM")
+
+    transfers = db.query("SELECT vm, target, cancelled FROM transfers ORDER BY target, vm")
+    assert transfers == [*((name, "host-b", False) for name in MOVING), (vm, "host-c", False)]
+    concurrency = """SELECT count(*) FROM transfers a JOIN transfers b USING (source)
+        WHERE b.begins <= a.begins AND a.begins < b.ends GROUP BY a.id"""
+    assert max(db.query(concurrency)) == (LIMIT,)
+
+    during = "SELECT vm FROM resizes JOIN transfers USING (vm) WHERE at BETWEEN begins AND ends"
+    assert db.query(during) == []
+    assert db.query("SELECT DISTINCT vm FROM resizes WHERE host = 'host-a'") == [(STAYING,)]
+    for name, memory in db.query("SELECT name, memory FROM vms"):
+        counts = answers[name]
+        assert counts.keys() <= {200, 409, 503, 504}
+        assert counts[409] or name == STAYING
+        assert counts[200] <= memory - 1024 <= counts[200] + counts[504]
+    wait_for(lambda: service.jobs.list() == service.jobs.resources() == [], "an empty store")
+
+
+@pytest.mark.timeout(400)
+def test_cancel_stops_a_waiting_a_running_and_an_orphaned_migration(service):
+    api, tickets = service.api, {}
+    assert api("POST", "vm-0/resize?add=1")[0] == 404
+    for vm in ("vm-1", "vm-2"):
+        tickets[vm] = api.migrate(vm, "host-b")
+    service.oldest()
+    tickets["vm-3"] = api.migrate("vm-3", "host-b")
+    wait_for(lambda: service.jobs.resource("host-a/out").waiters, "a wait for a permit")
+    waiting = {"job": "async migration out", "phase": "", "percent": None}
+    assert api("POST", "vm-3/resize?add=1") == (409, {"error": "JobTimeout", "jobs": [waiting]})
+    assert api("GET", "vm-1")[1]["jobs"][0]["phase"] == "copy"
+
+    for vm in ("vm-3", "vm-2", "vm-1"):
+        if vm == "vm-1":
+            owner = service.wait_for_progress(vm)
+            owner.kill()
+            owner.wait(60)
+        assert api("DELETE", f"{vm}/migrations/{tickets[vm]}")[0] == 202
+        service.jobs.wait_idle(vm, wait=60)
+        assert api("GET", vm) == (200, {"host": "host-a", "memory": 1024, "jobs": []})
+    transfers = service.db.query("SELECT vm, cancelled FROM transfers ORDER BY vm")
+    assert transfers == [("vm-1", True), ("vm-2", True)]
+
+    api.migrate("vm-1", "host-b")
+    assert api("DELETE", f"vm-1/migrations/{tickets['vm-1']}")[0] == 409
+    service.finish("vm-1")
+
+
+@pytest.mark.timeout(240)
+def test_command_of_the_guide_starts_the_service_and_ctrl_c_stops_it(start, tmp_path):
+    sql.postgresql_program()
+    api = Api()
+    [command] = re.findall(r"^pg_virtualenv .*", GUIDE, re.MULTILINE)
+    env = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
+    env |= {"PGPORT": str(free_port()), "PYTHONDONTWRITEBYTECODE": "1"}
+    process = start([*shlex.split(command), str(api.port)], cwd=ROOT, env=env, process_group=0)
+    try:
+        wait_for(api.answers, "an answer of the API")
+        api.migrate("vm-1", "host-b")
+        wait_for(lambda: api("GET", "vm-1")[1]["host"] == "host-b", "the migration")
+        assert api("POST", "vm-2/resize?add=512") == (200, {"memory": 1536})
+    finally:
+        os.killpg(process.pid, signal.SIGINT)  # Ctrl-C
+        process.wait(60)
+    with pytest.raises(ProcessLookupError):
+        os.killpg(process.pid, 0)
+
+
+@pytest.fixture
+def api_module(monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLE)
+    yield runpy.run_path(str(EXAMPLE / "api.py"))
+    del sys.modules["database"]
+
+
+def answer(api_module, error):
+    response = asyncio.run(api_module["refuse"](None, error))
+    return response.status_code, json.loads(response.body)
+
+
+def test_statuses_of_the_guide_are_those_of_the_example_and_cover_every_error(api_module):
+    rows = re.findall(r"^\| (\d{3}) \|(.*?)\|", GUIDE, re.MULTILINE)
+    assert ("503", True) in [(status, "if `paused`" in names) for status, names in rows]
+    documented = {
+        getattr(distjob, name): int(status)
+        for status, names in rows
+        for name in re.findall(r"`([A-Z]\w+)`(?! if)", names)
+    }
+    public = [getattr(distjob.errors, name, None) for name in distjob.__all__]
+    assert {*documented, distjob.DistjobError, None} == {*public}
+    handled = {error: status for error, status in documented.items() if status != 500}
+    assert api_module["STATUS"] == handled
+    assert answer(api_module, distjob.JobTimeout("", paused=True))[0] == 503
+
+
+def test_answer_to_a_full_resource_shows_nothing_of_other_vms(api_module, tmp_path):
+    with (
+        distjob.connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs,
+        jobs.begin_async("theirs", "migration out", limits={"host-a/out": 1}),
+        pytest.raises(distjob.JobTimeout, match="theirs") as caught,
+    ):
+        jobs.begin_async("mine", "migration out", limits={"host-a/out": 1}, wait=0)
+    assert answer(api_module, caught.value) == (409, {"error": "JobTimeout", "jobs": []})
+
+
+def test_guide_says_which_jobs_are_granted_during_a_migration(tmp_path):
+    rows = re.findall(r"\| `(begin\w*)\(vm, \"(.+?)\"\)`.*\| (granted|waits) \|", GUIDE)
+    assert len(rows) >= 7
+    with (
+        distjob.connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs,
+        jobs.begin_async("vm", "migration out"),
+    ):
+        for method, job, documented in rows:
+            outcome = "waits"
+            with suppress(distjob.JobTimeout), getattr(jobs, method)("vm", job, wait=0):
+                outcome = "granted"
+            assert outcome == documented, job
+
+
+def test_code_of_the_guide_is_in_the_example_which_uses_the_sql_recipe():
+    code = "".join(file.read_text() for file in EXAMPLE.iterdir() if file.is_file())
+    postgresql = recipe("PostgreSQL")
+    blocks = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+    assert blocks
+    for text in (*blocks, postgresql.create, postgresql.upsert):
+        assert text in code
+    assert code.count("\n") < 250
