@@ -33,7 +33,7 @@ def crash(client: Any, *, expire: bool = True) -> asyncio.Task[None] | None:
             other clients until the store ends the session.
 
     Returns:
-        For an asyncio client, a task to await: ``await crash(client)``. Otherwise None.
+        None for a blocking client. For an asyncio client, a task that you must await.
 
     Raises:
         BadRequest: ``client`` is not a client.
