@@ -1,7 +1,7 @@
 """Every way in which connecting to etcd can fail, with its error class and its advice.
 
 `ConfigError` is only for what the operator must change, and `BackendUnavailable` only for a fault
-that may be temporary. Each cause and its message is also recorded in pytest's JUnit report.
+that may be temporary. Each error must also match the table in the docs.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import trustme
 
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob_etcd import EtcdRecipe, EtcdSettings
+from support.connect_errors import documented
 from support.servers import EtcdNode
 from support.servers.machine import free_port
 from support.servers.proxies import haproxy, nginx
@@ -34,19 +35,20 @@ SECRET = "s3cret-p@ss"
 
 
 @pytest.fixture
-def fails(open_store: Any, record_property: Any) -> Check:
+def fails(open_store: Any) -> Check:
     """Return a function that connects, and asserts the error's class and parts of its message."""
 
-    def fails(cause: str, kind: type[Exception], words: str, *endpoints: str, **keys: Any) -> None:
+    def fails(kind: type[Exception], words: str, *endpoints: str, **keys: Any) -> None:
         section = (EtcdRecipe if "make" in keys else EtcdSettings)(
             endpoints=endpoints, **{"timeout": 20.0, **keys}
         )
-        with pytest.raises(kind, match=words) as caught:
+        # The table is for one endpoint.
+        check = documented if len(endpoints) == 1 else contextlib.nullcontext
+        with pytest.raises(kind, match=words) as caught, check():
             open_store(section, "ns", 60.0).close()
         # `unanswered` would mean that a write may have been applied.
         assert not getattr(caught.value, "unanswered", False)
         assert SECRET not in str(caught.value)
-        record_property(cause, f"{kind.__name__}: {caught.value}")
 
     return fails
 
@@ -72,27 +74,27 @@ def serving(handle: Callable[[socket.socket], object]) -> Iterator[str]:
 
 def test_network_failures_may_pass(fails: Check, monkeypatch: pytest.MonkeyPatch) -> None:
     refused = f"127.0.0.1:{free_port()}"
-    fails("nothing listens", BackendUnavailable, "refused.*etcd is running", refused)
+    fails(BackendUnavailable, "refused.*etcd is running", refused)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         words = "timed out.*firewall"
-        fails("the server is silent", BackendUnavailable, words, address, timeout=0.3)
-        fails("the handshake hangs", BackendUnavailable, words, f"https://{address}", timeout=0.3)
+        fails(BackendUnavailable, words, address, timeout=0.3)
+        fails(BackendUnavailable, words, f"https://{address}", timeout=0.3)
     for handle in (lambda _: None, lambda connection: connection.recv(1)):
         with serving(handle) as address:
             words = "was closed.*behind the proxy"
-            fails("a proxy closes the connection", BackendUnavailable, words, address)
-            fails("a proxy cuts the TLS handshake", BackendUnavailable, words, f"https://{address}")
+            fails(BackendUnavailable, words, address)
+            fails(BackendUnavailable, words, f"https://{address}")
     # With this flag the resolver rejects every name without asking a DNS server.
     numeric = partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST)
     monkeypatch.setattr(socket, "getaddrinfo", numeric)
-    fails("the name is unknown", BackendUnavailable, "resolved.*DNS", "etcd.test:2379")
-    fails("the name is invalid", ConfigError, "not a valid host name", "etcd..test:2379")
+    fails(BackendUnavailable, "resolved.*DNS", "etcd.test:2379")
+    fails(ConfigError, "not a valid host name", "etcd..test:2379")
 
 
 def test_server_of_another_protocol_is_a_wrong_setting(fails: Check, etcd_server: EtcdNode) -> None:
     https = f"https://{etcd_server.address}"
-    fails("https:// without TLS in etcd", ConfigError, "does not use TLS: remove https", https)
+    fails(ConfigError, "does not use TLS: remove https", https)
 
     def answer_http(connection: socket.socket) -> None:
         connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -100,8 +102,8 @@ def test_server_of_another_protocol_is_a_wrong_setting(fails: Check, etcd_server
             pass
 
     with serving(answer_http) as address:
-        fails("an HTTP/1 server or proxy", ConfigError, "HTTP/1.1 400.*client port", address)
-        fails("https:// to HTTP/1", ConfigError, "does not use TLS", f"https://{address}")
+        fails(ConfigError, "HTTP/1.1 400.*client port", address)
+        fails(ConfigError, "does not use TLS", f"https://{address}")
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])
@@ -113,7 +115,7 @@ def test_http_error_of_a_proxy_without_a_server_is_an_outage(fails: Check, statu
 
     with serving(answer_http) as address:
         words = f"HTTP {status}.*behind the proxy"
-        fails(f"a proxy answers HTTP {status}", BackendUnavailable, words, address)
+        fails(BackendUnavailable, words, address)
 
 
 def test_wrong_setting_may_pass_while_another_member_is_down(
@@ -121,9 +123,9 @@ def test_wrong_setting_may_pass_while_another_member_is_down(
 ) -> None:
     """The members are tried in random order, which must not change the error."""
     endpoints = f"https://{etcd_server.address}", f"https://127.0.0.1:{free_port()}"
-    cause, ca_file = "one member is wrong, one is down", str(certificates / "ca.crt")
+    ca_file = str(certificates / "ca.crt")
     for _ in range(8):
-        fails(cause, BackendUnavailable, "not use TLS", *endpoints, ca_file=ca_file)
+        fails(BackendUnavailable, "not use TLS", *endpoints, ca_file=ca_file)
 
 
 def test_unusable_tls_files_are_wrong_settings(
@@ -133,19 +135,18 @@ def test_unusable_tls_files_are_wrong_settings(
     (text := tmp_path / "text").write_text("no PEM")
     cert, key = str(certificates / "client.crt"), str(certificates / "client.key")
     missing, other_key = str(tmp_path / "missing"), str(certificates / "server.key")
-    for cause, words, keys in (
-        ("ca_file is missing", "ca_file.*No such file", {"ca_file": missing}),
-        ("ca_file is unreadable", "ca_file.*cannot be read", {"ca_file": str(tmp_path)}),
-        ("ca_file is not PEM", "ca_file.*no PEM", {"ca_file": str(text)}),
-        ("cert_file is missing", "cert_file.*No such", {"cert_file": missing, "key_file": key}),
-        ("key_file is missing", "key_file.*No such", {"cert_file": cert, "key_file": missing}),
+    for words, keys in (
+        ("ca_file.*No such file", {"ca_file": missing}),
+        ("ca_file.*cannot be read", {"ca_file": str(tmp_path)}),
+        ("ca_file.*no PEM", {"ca_file": str(text)}),
+        ("cert_file.*No such", {"cert_file": missing, "key_file": key}),
+        ("key_file.*No such", {"cert_file": cert, "key_file": missing}),
         (
-            "the key does not match",
             "key_file.*MISMATCH",
             {"cert_file": cert, "key_file": other_key},
         ),
     ):
-        fails(cause, ConfigError, words, address, **keys)
+        fails(ConfigError, words, address, **keys)
 
 
 def issue(ca: trustme.CA, stem: Path, name: str, **validity: datetime) -> dict[str, str]:
@@ -175,26 +176,26 @@ def test_tls_failures_name_the_side_that_is_wrong(
     )
     https, trust = f"https://{node.address}", {"ca_file": str(tmp_path / "ca.crt")}
     good = issue(ca, tmp_path / "good", "client.test")
-    fails("no https:// with TLS in etcd", ConfigError, "uses TLS: use https", node.address)
-    fails("the server's CA is unknown", ConfigError, "issuer.*etcd.ca_file", https, **good)
+    fails(ConfigError, "uses TLS: use https", node.address)
+    fails(ConfigError, "issuer.*etcd.ca_file", https, **good)
     wrong_name = {"server_name": "other.test", **trust, **good}
-    fails("the server's name differs", ConfigError, "mismatch.*server_name", https, **wrong_name)
-    for cause, identity in (
-        ("no client certificate", {}),
-        ("the client's CA is unknown", issue(trustme.CA(), tmp_path / "foreign", "client.test")),
-        ("the client's certificate expired", issue(ca, tmp_path / "old", "c.test", **EXPIRED)),
+    fails(ConfigError, "mismatch.*server_name", https, **wrong_name)
+    for identity in (
+        {},
+        issue(trustme.CA(), tmp_path / "foreign", "client.test"),
+        issue(ca, tmp_path / "old", "c.test", **EXPIRED),
     ):
-        fails(cause, ConfigError, "client certificate.*etcd.cert_file", https, **trust, **identity)
+        fails(ConfigError, "client certificate.*etcd.cert_file", https, **trust, **identity)
 
 
 def test_tls_failures_of_a_proxy_are_classified(fails: Check, tmp_path: Path) -> None:
     ca = trustme.CA()
     ca.cert_pem.write_to_path(tmp_path / "ca.crt")
-    for cause, kind, words, validity in (
-        ("the server's certificate expired", ConfigError, "expired.*renew", EXPIRED),
-        ("the server's certificate is early", BackendUnavailable, "not yet valid.*clock", FUTURE),
-        ("a TLS proxy has no backend", BackendUnavailable, "closed.*behind the proxy", {}),
-        ("no cipher suite is shared", ConfigError, "HANDSHAKE_FAILURE.*cipher", None),
+    for kind, words, validity in (
+        (ConfigError, "expired.*renew", EXPIRED),
+        (BackendUnavailable, "not yet valid.*clock", FUTURE),
+        (BackendUnavailable, "closed.*behind the proxy", {}),
+        (ConfigError, "HANDSHAKE_FAILURE.*cipher", None),
     ):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*issue(ca, tmp_path / "s", "127.0.0.1", **validity or {}).values())
@@ -206,7 +207,7 @@ def test_tls_failures_of_a_proxy_are_classified(fails: Check, tmp_path: Path) ->
             context.wrap_socket(connection, server_side=True).close()
 
         with serving(shake_hands) as address:
-            fails(cause, kind, words, f"https://{address}", ca_file=str(tmp_path / "ca.crt"))
+            fails(kind, words, f"https://{address}", ca_file=str(tmp_path / "ca.crt"))
 
 
 def grpcio_channel(module: Any, name: str) -> Any:
@@ -228,7 +229,7 @@ def test_proxy_that_denies_the_client_is_a_wrong_setting(
         (haproxy, "http-request deny", "HTTP 403: allow this client"),
     ):
         with start(etcd_server.address, lines) as front:
-            fails("a proxy", ConfigError, words, front.address, **keys)
+            fails(ConfigError, words, front.address, **keys)
 
 
 @both_transports
@@ -243,14 +244,14 @@ def test_proxy_without_a_backend_or_a_route_is_an_outage(
         (nginx, "default_type application/grpc; add_header grpc-status 12; return 200;", ""),
     ):
         with start(f"127.0.0.1:{free_port()}", lines) as front:
-            fails("a proxy", BackendUnavailable, f"{words}.*gRPC route", front.address, **keys)
+            fails(BackendUnavailable, f"{words}.*gRPC route", front.address, **keys)
 
 
 def test_refusal_may_pass_while_the_backend_of_another_proxy_is_down(fails: Check) -> None:
     nowhere = f"127.0.0.1:{free_port()}"
     with nginx(nowhere, "deny all;") as denying, nginx(nowhere) as waiting:
         for _ in range(8):  # the order of the endpoints is random
-            fails("a proxy", BackendUnavailable, "HTTP (403|502)", denying.address, waiting.address)
+            fails(BackendUnavailable, "HTTP (403|502)", denying.address, waiting.address)
 
 
 def test_other_grpc_service_is_a_wrong_setting(fails: Check) -> None:
@@ -259,7 +260,7 @@ def test_other_grpc_service_is_a_wrong_setting(fails: Check) -> None:
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
-            fails("a proxy", ConfigError, "Method not found.*client port", f"127.0.0.1:{port}")
+            fails(ConfigError, "Method not found.*client port", f"127.0.0.1:{port}")
         finally:
             server.stop(None).wait()
 
@@ -279,9 +280,7 @@ def test_tls_refusals_of_a_proxy_are_wrong_settings(
         (haproxy, "", f"ssl crt {pem} alpn h2 ca-file {ca} verify required", certificate, {}),
     ):
         with start(etcd_server.address, lines, listen) as front:
-            fails(
-                "a proxy", ConfigError, words, f"https://{front.address}", ca_file=str(ca), **keys
-            )
+            fails(ConfigError, words, f"https://{front.address}", ca_file=str(ca), **keys)
 
 
 def test_tls_proxy_without_a_route_for_the_name_is_an_outage(
@@ -295,7 +294,6 @@ def test_tls_proxy_without_a_route_for_the_name_is_an_outage(
     ):
         with nginx(etcd_server.address, lines, "ssl http2") as front:
             fails(
-                "a proxy",
                 BackendUnavailable,
                 words,
                 f"https://{front.address}",
@@ -312,10 +310,10 @@ def test_refused_login_and_missing_rights_are_wrong_settings(
         *(f"user add plain:{SECRET}", "auth enable"),
     ):
         node.cli(*command.split())
-    for cause, words, keys in (
-        ("no user", "etcd.user", {}),
-        ("a wrong password", "etcd.password", {"user": "plain", "password": f"{SECRET}x"}),
-        ("an unknown user", "etcd.user", {"user": "nobody", "password": SECRET}),
-        ("no rights", "readwrite on the prefix distjob/ns/", {"user": "plain", "password": SECRET}),
+    for words, keys in (
+        ("etcd.user", {}),
+        ("etcd.password", {"user": "plain", "password": f"{SECRET}x"}),
+        ("etcd.user", {"user": "nobody", "password": SECRET}),
+        ("readwrite on the prefix distjob/ns/", {"user": "plain", "password": SECRET}),
     ):
-        fails(cause, ConfigError, words, node.address, **keys)
+        fails(ConfigError, words, node.address, **keys)

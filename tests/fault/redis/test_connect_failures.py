@@ -28,6 +28,7 @@ from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.testing.contract.faults.proxy import Proxy
 from support.backends.redis import SECRET, assert_password_hidden, run_command
 from support.backends.redis_tls import OwnServer
+from support.connect_errors import documented
 from support.servers import RedisServer, free_port, wait_for
 from support.servers.redis_one import RedisSocket
 
@@ -45,7 +46,7 @@ def expect(api: str) -> Expect:
 
     def expect(kind: type[DistjobError], advice: str, **section: Any) -> None:
         settings = {"redis": {"timeout": 10, **section}, "session": {"ttl": 30}}
-        with pytest.raises(kind, match=advice) as caught:  # noqa: PT012
+        with pytest.raises(kind, match=advice) as caught, documented():  # noqa: PT012
             if api == "asyncio":
                 asyncio.run(connect_async(settings))
             else:

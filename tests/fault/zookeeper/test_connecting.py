@@ -20,6 +20,7 @@ from distjob.store import ABSENT, Committed
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import TTL, Open, nodes
+from support.connect_errors import documented
 from support.servers import SUPERUSER, ZookeeperNode, wait_for
 
 if TYPE_CHECKING:
@@ -206,9 +207,8 @@ def test_server_with_too_short_a_session_timeout_is_rejected(
     hosts: str, open_zookeeper: Open
 ) -> None:
     """The ZooKeeper session must outlive the distjob session; this server allows at most 60 s."""
-    assert_rejected(
-        ConfigError, "60 s at most.*maxSessionTimeout", lambda: open_zookeeper(hosts, ttl=42.0)
-    )
+    connect = documented()(lambda: open_zookeeper(hosts, ttl=42.0))
+    assert_rejected(ConfigError, "60 s at most.*maxSessionTimeout", connect)
     exercise(open_zookeeper(hosts, ttl=41.0))
 
 

@@ -11,7 +11,7 @@ import shutil
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -33,6 +33,7 @@ from distjob.testing.sync_adapter import OnLoop
 from distjob_zookeeper import backend
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import Open
+from support.connect_errors import documented
 from support.servers import SUPERUSER, ZookeeperCluster, ZookeeperNode, free_port, wait_for
 from support.servers.debian import DEPLOYMENTS
 from support.servers.zookeeper_fixtures import spawning
@@ -55,9 +56,11 @@ def connect(request: pytest.FixtureRequest, fresh_namespace: str) -> Iterator[Co
         def connect(namespace: str = fresh_namespace, **section: Any) -> Store:
             section = {"timeout": 15.0, **section}
             settings = load({"namespace": namespace, "session": {"ttl": TTL}, "zookeeper": section})
-            if request.param == "asyncio":
-                return stack.enter_context(closing(OnLoop(partial(open_backend_async, settings))))
-            return stack.enter_context(closing(open_backend(settings)))
+            with nullcontext() if "," in section["hosts"] else documented():  # it is for one host
+                if request.param == "asyncio":
+                    on_loop = OnLoop(partial(open_backend_async, settings))
+                    return stack.enter_context(closing(on_loop))
+                return stack.enter_context(closing(open_backend(settings)))
 
         yield connect
 
