@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.connect_errors import ERROR_BY_TEXT
+
 PROGRAM = """
 import contextlib, os, resource, sys
 import distjob
@@ -35,3 +37,4 @@ def test_connect_is_an_outage_until_enough_descriptors_are_free(tmp_path: Path) 
     messages = result.stdout.splitlines()
     assert len(messages) >= 3
     assert all("too many open files" in message and "ulimit -n" in message for message in messages)
+    assert ERROR_BY_TEXT["too many open files"] == "BackendUnavailable"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from distjob import BackendUnavailable, ConfigError, connect
+from support.connect_errors import documented
 from support.wait import until
 
 
@@ -41,7 +42,7 @@ def test_full_disk_at_connect_is_an_outage(disk: Path, exists: bool) -> None:
     if exists:
         connect(settings).close()
     fill(disk)
-    with pytest.raises(BackendUnavailable, match="free space"):
+    with pytest.raises(BackendUnavailable, match="free space"), documented():
         connect(settings)
     (disk / "filler").unlink()
     connect(settings).close()
@@ -49,7 +50,7 @@ def test_full_disk_at_connect_is_an_outage(disk: Path, exists: bool) -> None:
 
 def test_read_only_file_system_is_a_config_error(disk: Path) -> None:
     subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
-    with pytest.raises(ConfigError, match="is on a read-only file system"):
+    with pytest.raises(ConfigError, match="is on a read-only file system"), documented():
         connect({"sqlite": {"path": str(disk / "jobs.db")}})
 
 
@@ -59,7 +60,7 @@ def test_disk_without_free_inodes_is_an_outage(disk: Path) -> None:
     with suppress(OSError):
         for number in range(16):
             (disk / str(number)).touch()
-    with pytest.raises(BackendUnavailable, match="free inodes"):
+    with pytest.raises(BackendUnavailable, match="free inodes"), documented():
         connect({"sqlite": {"path": str(disk / "jobs.db")}})
 
 

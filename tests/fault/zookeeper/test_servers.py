@@ -25,6 +25,7 @@ from distjob.testing.contract import committed, receive_woken, try_until
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
 from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
+from support.connect_errors import documented
 from support.servers import ZookeeperCluster, ZookeeperNode, wait_for
 
 HOLDER_SCRIPT = """
@@ -160,7 +161,10 @@ def test_liveness_checks_renewals_and_commits_fail_without_a_quorum(
     with pytest.raises(BackendUnavailable):
         store.commit("vm", version, b"y", session, ())
     wait_for(lambda: "not currently serving" in leader.ask("srvr"), "the leader stepped down")
-    with pytest.raises(BackendUnavailable, match=r"not serving requests: .*no majority"):
+    with (
+        pytest.raises(BackendUnavailable, match=r"not serving requests: .*no majority"),
+        documented(),
+    ):
         open_zookeeper(leader.hosts, timeout=4.0)
 
 

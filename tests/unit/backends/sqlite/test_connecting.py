@@ -22,19 +22,23 @@ from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings, backend, database
 from support.aio import run
+from support.connect_errors import documented
 from support.mounts import LinkKind, alias_path
 
 Connect = Callable[..., Store]
 
 
 def test_missing_directory_is_reported(connect: Connect, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=f"create the directory {tmp_path}/none"):
+    with pytest.raises(ConfigError, match=f"create the directory {tmp_path}/none"), documented():
         connect(path=tmp_path / "none" / "jobs.db")
 
 
 def test_directory_at_the_path_is_rejected(connect: Connect, path: Path) -> None:
     path.mkdir()
-    with pytest.raises(ConfigError, match=r"it is not a regular file: set sqlite\.path"):
+    with (
+        pytest.raises(ConfigError, match=r"it is not a regular file: set sqlite\.path"),
+        documented(),
+    ):
         connect()
 
 
@@ -103,7 +107,10 @@ def test_file_that_is_not_a_database_is_rejected_and_unchanged(
     connect: Connect, path: Path, garbage: bytes
 ) -> None:
     path.write_bytes(garbage)
-    with pytest.raises(ConfigError, match=r"jobs.db: file is not a database: it must be"):
+    with (
+        pytest.raises(ConfigError, match=r"jobs.db: file is not a database: it must be"),
+        documented(),
+    ):
         connect()
     assert path.read_bytes() == garbage
 
@@ -119,7 +126,7 @@ def test_database_of_another_program_is_rejected_and_unchanged(
     with closing(sqlite3.connect(path)) as other:
         other.execute("CREATE TABLE record (id)")
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match="another program's database"):
+    with pytest.raises(ConfigError, match="another program's database"), documented():
         connect()
     assert path.read_bytes() == before
 
@@ -232,5 +239,8 @@ def test_file_that_stays_locked_at_connect_is_an_outage(path: Path, api: str) ->
     settings = load({"sqlite": {"path": str(path), "busy_timeout": 0.05}})
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN EXCLUSIVE")
-        with pytest.raises(BackendUnavailable, match=r"locked.*look for a backup tool"):
+        with (
+            pytest.raises(BackendUnavailable, match=r"locked.*look for a backup tool"),
+            documented(),
+        ):
             open_backend(settings) if api == "blocking" else run(open_backend_async(settings))

@@ -20,6 +20,7 @@ import pytest
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, DistjobError, RecordError
 from distjob.store import ABSENT, Committed, Store, Unreadable, Versioned
+from support.connect_errors import documented
 
 Connect = Callable[..., Store]
 
@@ -216,7 +217,10 @@ def test_corrupt_pages_raise_record_error(connect: Connect, path: Path) -> None:
     store.close()
     content = path.read_bytes()
     path.write_bytes(content[:4096] + b"\xa5" * (len(content) - 4096))
-    with pytest.raises(RecordError, match=r"jobs.db is damaged: database disk image is malformed"):
+    with (
+        pytest.raises(RecordError, match=r"jobs.db is damaged: database disk image is malformed"),
+        documented(),
+    ):
         list(connect().scan())
 
 
