@@ -11,7 +11,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from math import inf
 
 import pytest
@@ -209,10 +209,9 @@ def fake_server(response: bytes) -> Iterator[str]:
                 try:
                     connection = connections.enter_context(listener.accept()[0])
                     connection.settimeout(0.2)
-                    connection.recv(1000)
+                    with suppress(TimeoutError):  # a slow client gets the response too
+                        connection.recv(1000)
                     connection.sendall(response)
-                except TimeoutError:
-                    continue
                 except OSError:
                     return
 
