@@ -1,4 +1,4 @@
-# A template for your controller on Redis. Replace the image. See docs/howto/kubernetes.md.
+# A template for your controller on Redis. Replace the image. See docs/howto/services.md.
 #
 #   kubectl create namespace distjob
 #   kubectl -n distjob create secret generic distjob-store --from-literal=redis-url=rediss://user:password@host/0
