@@ -216,7 +216,7 @@ def test_migration_shows_its_name_hosts_size_and_the_age_of_stale_progress(
         until(lambda: "30 %, 1.2 of 4.0 GiB" in text(page, ".progress"))
         assert (text(page, "#vms h2"), text(page, ".id")) == ("web-1", vm)
         assert text(page, ".hosts") == "hv1.example.org → hv2.example.org"
-        assert re.search(r"started \d+:\d\d:\d\d", text(page, ".job-title"))
+        assert re.search(r"started \d\d:\d\d:\d\d,", text(page, ".job-title"))
         until(lambda: text(page, ".stalled:not([hidden])").startswith("unchanged for "), 60.0)
         assert page.execute_script("return document.documentElement.scrollWidth") <= width
         assert page.execute_script(FIND_LOW_CONTRAST) == []
