@@ -458,8 +458,8 @@ class Client(BaseClient):
         does not wait, even while a step is running. If the job has no owner, the request is kept
         for the job's next owner. The libvirt equivalent is ``virDomainAbortJob``.
 
-        If no async job is running, this evicts the oldest request for one that waits for a permit.
-        Its call raises JobEvicted, and the result is a `PermitWaiter`.
+        If no async job is running, this evicts the oldest waiting request for one with ``limits=``.
+        Its call raises JobEvicted, and the result is that waiter, whose ``slot`` is None.
 
         Args:
             vm: The VM's name.

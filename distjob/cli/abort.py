@@ -28,7 +28,7 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     not even for a running step of the job. Only the first request is recorded. If the job has no
     owner, the request is kept for its next owner (see "distjob adopt").
 
-    If no async job is running, this cancels the oldest request for one that waits for a permit.
+    If no async job is running, this cancels the oldest request for one with limits that waits.
 
     Exit codes: 0 on success; 1 if there is no such job or request, or --ticket names another job;
     75 if the job's mask does not allow an abort, or the store is unreachable.
@@ -55,6 +55,8 @@ def _describe_result(job: JobStatus) -> str:
     owner = f"{job.controller} ({job.host}, pid {job.pid})"
     if isinstance(job, PermitWaiter):
         return f"{job.job} of {owner} was cancelled while it waited for resource {job.resource!r}"
+    if job.slot is None:
+        return f"{job.job} of {owner} was cancelled while it waited"
     name = f"{job.job} (token {job.token})"
     if job.abort is not None:
         reason = f": {job.abort.reason}" if job.abort.reason else ""

@@ -22,7 +22,6 @@ from distjob.cli.output import (
 )
 from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
-from distjob.limits.announcements import PermitWaiter
 from distjob.rules.jobs import Slot
 from distjob.rules.status import JobStatus, VMStatus
 
@@ -62,7 +61,7 @@ def evict(
     evicts its steps. An evicted waiter gets an error that says who evicted it and why. A job whose
     session has ended needs no eviction: the next request removes it.
 
-    --ticket and --all also cancel the VM's requests that wait for a permit.
+    --ticket and --all also cancel the VM's waiting requests with limits.
 
     With --resource, VM is the name of a resource. The holder of an evicted permit loses its lease,
     and with it the job that it began together with that permit.
@@ -70,7 +69,7 @@ def evict(
     Lists the jobs and asks for confirmation, unless you give --yes. Without a terminal, --yes is
     required.
 
-    Exit codes: 0 on success; 1 if nothing was evicted.
+    Exit codes: 0 on success; 1 if nothing was evicted, or a waiter has begun meanwhile.
     """
     if resource and (slot is not None or (ticket is not None) == evict_all):
         raise click.UsageError("with --resource, give either --ticket or --all")
@@ -98,7 +97,9 @@ def evict(
                 )
         remove = client.evict_resource if resource else client.evict
         evicted = remove(name, [job.ticket for job in selected], reason=reason)
-    evicted_tickets = {job.ticket for job in evicted}
+        evicted_tickets = {job.ticket for job in evicted}
+        missed = [job for job in selected if job.ticket not in evicted_tickets]
+        holders = read(name).holders if any(job.slot is None for job in missed) else ()
     for job in evicted:
         description = (
             describe_job(_status_before_eviction(job, selected))
@@ -106,16 +107,20 @@ def evict(
             else f"{job.job} of {job.controller}"
         )
         click.echo(printable(f"evicted: {description}"))
-    for job in selected:
-        if job.ticket not in evicted_tickets:
-            # A request that has got its permits asks for its job with a new ticket.
-            moved = isinstance(job, PermitWaiter)
-            fate = (
-                "no longer waits for a permit, and may be running" if moved else "had already ended"
-            )
-            print_message(f"{subject}: {job.job} (ticket {job.ticket}) {fate}")
-    if not evicted:
-        fail(f"{subject}: nothing was evicted", 1)
+    # The job of a request with limits has another ticket than the request had while it waited.
+    running = {(job.session, job.job, job.api) for job in holders}
+    begun = [
+        job for job in missed if job.slot is None and (job.session, job.job, job.api) in running
+    ]
+    for job in missed:
+        fate = (
+            "is running now. Repeat the command to evict it"
+            if job in begun
+            else "had already ended"
+        )
+        print_message(f"{subject}: {job.job} (ticket {job.ticket}) {fate}")
+    if begun or not evicted:
+        fail(f"{subject}: {'not every job' if evicted else 'nothing'} was evicted", 1)
 
 
 def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[JobStatus]:

@@ -1,12 +1,13 @@
-"""Announcements, by which a VM's name leads to its requests that wait for permits.
+"""Announcements, by which a VM's name leads to its waiting calls with ``limits=``.
 
-Such a request is not in the VM's record, where it would block other jobs. Instead, it has a ticket
-in a second record of the VM, of the kind `ANNOUNCEMENT`. The ticket describes the requested job,
-and its `Target` names the queue entry in the resource. It ends with its session, like any waiter.
+Such a call moves between the queues of resources and VMs, with a new ticket in each. From its first
+wait until it holds everything, it also has one ticket in a second record of each VM, of the kind
+`ANNOUNCEMENT`. That ticket describes the requested job, and its `Target` names the present queue
+entry. It ends with its session, like any waiter.
 
-To call a request off, an operator evicts the announcement, and then its target. The request
-rewrites the announcement after each move to another queue, and removes it before it asks for its
-jobs. So it finds the eviction notice even if it has left the target in the meantime.
+To call a request off, an operator evicts the announcement, and then its target. The call rewrites
+the announcement in each queue, and removes it only when it holds its jobs. So either the call finds
+the eviction notice and fails, or the operator finds its job in the VM's record.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from distjob._util.keys import ANNOUNCEMENTS
-from distjob.errors import JobEvicted
+from distjob.errors import JobEvicted, RecordError
 from distjob.limits.kind import RESOURCE
 from distjob.protocol import admin
 from distjob.protocol.effects import Op
@@ -32,12 +33,13 @@ from distjob.protocol.retry import (
     SessionEnded,
     live_session,
     lose_session,
+    with_retries,
 )
 from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.state.extension import Failure
-from distjob.protocol.status import status
-from distjob.protocol.update import update_record, update_with_any_session
+from distjob.protocol.update import read_record, update_record, update_with_any_session
+from distjob.protocol.wait import probe
 from distjob.protocol.withdraw import abandon_now
 from distjob.rules import codec, messages
 from distjob.rules.eviction import eviction_of
@@ -48,6 +50,7 @@ from distjob.rules.queue import Record, TicketFilter
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Eviction, Holder, Owner, Ticket
+from distjob.rules.vm import VM
 
 
 class PermitWaiter(JobStatus, frozen=True, kw_only=True):
@@ -64,12 +67,33 @@ class PermitWaiter(JobStatus, frozen=True, kw_only=True):
     """The position in the resource's queue, from 1; None if it has just left, or is unreadable."""
 
 
-class Target(msgspec.Struct, frozen=True, gc=False):
-    """The extension data of an announcement: the request's ticket in a resource, and its labels."""
+class Target(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The extension data of an announcement: the call's queue entry, and the labels of its job."""
 
-    resource: str
+    name: str
     ticket: str
+    is_vm: bool = False
+    """The queue is that of a VM, and not of a resource."""
+    adding: bool = False
+    """The call is ``add_limits``, so it holds the job already."""
     labels: dict[str, str] = {}
+
+    @property
+    def key(self) -> Key:
+        return Key(VM if self.is_vm else RESOURCE, self.name)
+
+
+class Announced(JobStatus, frozen=True, kw_only=True):
+    """The status of an announcement. Users get its `waiter`."""
+
+    target: Target
+
+    def waiter(self) -> JobStatus:
+        fields = asdict(self)
+        to = fields.pop("target")
+        if to.is_vm:
+            return JobStatus(**fields)
+        return PermitWaiter(**fields, resource=to.name, resource_ticket=to.ticket)
 
 
 class Announcements(Record, frozen=True, gc=False, omit_defaults=True):
@@ -114,9 +138,8 @@ class _AnnouncementKind(RecordKind):
     def decode(self, name: str, version: int, value: bytes | None) -> Record:
         return self.empty if value is None else codec.parse(self.space, name, version, value, _read)
 
-    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> PermitWaiter:  # noqa: ARG002
-        to = _target_of(holder.ticket)
-        return PermitWaiter(**asdict(status), resource=to.resource, resource_ticket=to.ticket)
+    def add_details(self, status: JobStatus, holder: Holder, wall: float) -> Announced:  # noqa: ARG002
+        return Announced(**asdict(status), target=_target_of(holder.ticket))
 
     def log_entry(self, *_args: Any) -> None:
         """Return None: few clients write this record, so a commit soon succeeds."""
@@ -141,6 +164,13 @@ def _target_of(ticket: Ticket) -> Target:
     return msgspec.json.decode(ticket.more, type=Target)
 
 
+def read_targets(state: ClientState, vm: str) -> Op[list[tuple[Ticket, Target]]]:
+    """Read the announcements of a VM, oldest first. Raises as `read_record`."""
+    state.check_open()
+    record = (yield from read_record(state, Key(ANNOUNCEMENT, vm))).record
+    return [(ticket, _target_of(ticket)) for ticket in record.queue]
+
+
 # -- the waiting call ------------------------------------------------------------------------------
 
 
@@ -155,11 +185,16 @@ class Announcement:
         """The ticket that may be in the record, with its session."""
 
     @property
+    def is_written(self) -> bool:
+        """Whether the announcement may be in its record."""
+        return self._written is not None
+
+    @property
     def expired(self) -> bool:
         """Whether the announcement has ended with its session, and must be written again."""
         return self._written is not None and not self._written[0].alive
 
-    def write(self, state: ClientState, resource: str, ticket_id: str) -> Op[None]:
+    def write(self, state: ClientState, target: Target) -> Op[None]:
         """Name the call's present queue entry. Raises `JobEvicted` or `STORE_ERRORS`."""
         deadline = state.clock.monotonic() + GRACE
         state.set_deadline(deadline + GRACE)
@@ -169,7 +204,7 @@ class Announcement:
             ticket = self._request.ticket(session, state.owner, state.clock.wall())
         else:
             session, ticket = self._written
-        target = Target(resource, ticket_id, dict(decode_labels(self._request.more)))
+        target = replace(target, labels=dict(decode_labels(self._request.more)))
         ticket = replace(ticket, more=msgspec.Raw(msgspec.json.encode(target)))
         self._written = session, ticket
         state.cleanup.start_begin(self.key, ticket.id, adopts=False)
@@ -206,14 +241,11 @@ class Announcement:
         if self._written is None:
             return
         session, ticket = self._written
-        record, reason = (
-            Announcements(),
-            f"in the queue of {Key(RESOURCE, _target_of(ticket).resource)}",
-        )
+        record, target = Announcements(), _target_of(ticket)
         if isinstance(error, JobEvicted) and error.by:
             record = Announcements(evicted=(Eviction(ticket.id, "", error.by, error.reason),))
-        for extension in self.state.extensions:
-            extension.request_failed(self.key, ticket, how, record, reason)
+        for extension in () if target.is_vm else self.state.extensions:  # else `begin` reports it
+            extension.request_failed(self.key, ticket, how, record, f"in the queue of {target.key}")
         self.state.set_deadline(self.state.clock.monotonic() + 2 * GRACE)
         self.state.cleanup.finish_begin(self.key, ticket.id)
         self._written = None
@@ -228,12 +260,11 @@ class Announcement:
 
     def _check(self, ticket: Ticket, notice: Eviction | None) -> None:
         if notice is not None:
-            raise called_off(_target_of(ticket).resource, "evicted", notice.by, notice.reason)
+            raise called_off(_target_of(ticket).key, "evicted", notice.by, notice.reason)
 
 
-def called_off(resource: str, how: str, by: Owner, reason: str) -> JobEvicted:
-    """Return the error of a request for a permit that was stopped by way of its VM."""
-    key = Key(RESOURCE, resource)
+def called_off(key: Key, how: str, by: Owner, reason: str) -> JobEvicted:
+    """Return the error of a request for ``key`` that was stopped by way of its VM."""
     why = f": {messages.shown(reason)}" if reason else ", who gave no reason"
     text = f"{key}: the request was {how} by {messages.owner_name(by)}{why}. It is no longer queued"
     return JobEvicted(text, by=by, reason=reason, **key.fields)
@@ -242,28 +273,54 @@ def called_off(resource: str, how: str, by: Owner, reason: str) -> JobEvicted:
 # -- the operator ----------------------------------------------------------------------------------
 
 
-def abort(state: ClientState, vm: str, ticket: str, reason: str) -> Op[JobStatus | None]:
-    """Call off the request with this ticket, or else the oldest one for an async job, if any."""
-    for job in (yield from status(state, vm, ANNOUNCEMENT)).waiters:
-        is_meant = job.ticket == ticket if ticket else job.job.startswith("async ")
-        if is_meant and job.alive and (yield from call_off(state, vm, [job.ticket], reason)):
-            return job
+def abort(
+    state: ClientState, vm: str, ticket: str, reason: str, job: Ticket | None
+) -> Op[JobStatus | None]:
+    """Call off the request with this ticket, or else the oldest one for an async job, if any.
+
+    With ``job``, call off only the request to which that job was granted.
+    """
+    announced = yield from with_retries(state, partial(read_targets, state, vm))
+    ended, _ = yield from probe(state, frozenset(each.session for each, _ in announced))
+    for each, target in announced:
+        if job is not None:  # all tickets of a call have the time of the call
+            is_same = (each.session, each.asked, each.kind) == (job.session, job.asked, job.kind)
+            is_meant = is_same and not target.adding
+        else:
+            is_meant = each.id == ticket if ticket else each.kind is not None
+        if is_meant and each.session not in ended:
+            for waiter in (yield from _call_off(state, vm, [each.id], reason)):
+                return waiter
     return None
 
 
-def call_off(
+def evict(
     state: ClientState, vm: str, tickets: Collection[str], reason: str
 ) -> Op[list[JobStatus]]:
-    """Evict these announcements, and their requests in the resources. Raises as `admin.evict`."""
-    evicted = yield from admin.evict(state, vm, tickets, reason, ANNOUNCEMENT)
-    for job in cast("list[PermitWaiter]", evicted):
+    """Call off the requests that have one of these tickets, here or in the VM's record.
+
+    Return only the former. The caller evicts the latter from the VM's record, and describes them.
+    """
+    try:
+        announced = yield from with_retries(state, partial(read_targets, state, vm))
+    except RecordError:  # the jobs in the VM's record can still be evicted
+        return []
+    # Such a ticket may have been granted just now, and its call would then request the job again.
+    if queued := [t.id for t, to in announced if to.key == Key(VM, vm) and to.ticket in tickets]:
+        yield from admin.evict(state, vm, queued, reason, ANNOUNCEMENT)
+    named = [each.id for each, _ in announced if each.id in tickets]
+    return (yield from _call_off(state, vm, named, reason)) if named else []
+
+
+def _call_off(state: ClientState, vm: str, tickets: list[str], reason: str) -> Op[list[JobStatus]]:
+    """Evict these announcements, and their targets. Raises as `admin.evict`."""
+    evicted = cast(
+        "list[Announced]", (yield from admin.evict(state, vm, tickets, reason, ANNOUNCEMENT))
+    )
+    for to in (job.target for job in evicted):
         remove = partial(
-            admin.evict,
-            name=job.resource,
-            tickets=[job.resource_ticket],
-            reason=reason,
-            kind=RESOURCE,
+            admin.evict, name=to.name, tickets=[to.ticket], reason=reason, kind=to.key.kind
         )
         with suppress(*STORE_ERRORS):  # the request then fails when its turn comes
-            yield from on_shard(state, job.resource, remove)
-    return evicted
+            yield from on_shard(state, to.name, remove)
+    return [job.waiter() for job in evicted]

@@ -2,8 +2,8 @@
 
 **A call takes its permits one by one, the smallest limit first, and keeps each.** It then begins
 its jobs (protocol/begin_many.py). So it holds no job while it waits for a permit, and the requests
-for one busy host do not fill a resource of the whole cluster. While a call waits for a permit, its
-VMs have an announcement (announcements.py). A call releases its permits early in two cases:
+for one busy host do not fill a resource of the whole cluster. From its first wait until it holds
+everything, its VMs have an announcement (announcements.py). It releases its permits early if:
 
 - It is in a deadlock (deadlock.py), which needs a caller with another order. The order of the names
   settles that, as it does for 0.3.0 and for nested ``acquire`` calls: a call that has gone against
@@ -12,7 +12,10 @@ VMs have an announcement (announcements.py). A call releases its permits early i
 - It has waited too long for its jobs. It waits on without permits. When the jobs are granted, it
   takes the permits if all are free, or else ends the jobs and starts again.
 
-The waits before these steps double each time, so that no call starves.
+**A call that gives back a job or a permit because the other was busy rejoins that queue at the
+front.** So it passes through each queue once, and later waits only for the jobs that are running.
+No other waiter starves: only calls that were ahead of it can pass it, and the waits before both
+steps above double each time, so that each call starts again only a few times.
 
 When all is held, the permits are bound to the async jobs (binding.py). Only then can a new job
 outlive its owner. permit_set.py releases the permits.
@@ -39,7 +42,7 @@ from distjob.errors import (
     OutcomeUnknown,
     WrongJob,
 )
-from distjob.limits.announcements import Announcement, called_off
+from distjob.limits.announcements import Announcement, Target, called_off, read_targets
 from distjob.limits.binding import Binding, bind_job, binding_of
 from distjob.limits.deadlock import is_deadlocked, read_resource
 from distjob.limits.kind import RESOURCE, as_resource
@@ -62,17 +65,20 @@ from distjob.protocol.retry import ENDED_BY_STORE, GRACE, STORE_ERRORS, SessionE
 from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, HeldJob, Waiter
 from distjob.protocol.state.extension import Failure
-from distjob.protocol.update import update_record
+from distjob.protocol.update import update_record, update_with_any_session
 from distjob.protocol.wait import Supervisor
 from distjob.rules.async_job import amend
+from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket, Verdict
+from distjob.rules.vm import VM
 
 JOB_WAIT = 0.5
-"""The least time, in seconds, for which a call keeps its permits while it waits for its jobs."""
-MAX_JOB_WAIT = 5.0
-"""Up to this time, it keeps them for twice as long as it has waited for them."""
+"""Seconds for which a call keeps its permits while it waits for its jobs.
+
+After a new start, it keeps them for twice as long as it has waited for its jobs so far.
+"""
 DEADLOCK_CHECK = 0.5
 """A waiter with permits looks for a deadlock at this interval, in seconds."""
 RECEIVER_CHECK = 0.25
@@ -199,6 +205,10 @@ class _Call(Generic[R]):
         self.permits: dict[str, Held[R]] = {}
         self.waited: dict[str, float] = {}
         """The seconds that the call has spent in the queue of each resource."""
+        self.announced: Target | None = None
+        """The queue entry that all announcements name."""
+        self.had_turn: set[Key] = set()
+        """The queues that the call rejoins at the front."""
         self.patience = 2 * DEADLOCK_CHECK
         """For how long a deadlock must last before the call gives way, if it is in name order."""
 
@@ -230,14 +240,17 @@ class _Call(Generic[R]):
         for name in [name for name in self.order if name not in self.permits]:
             runner, request = self.request(name)
             if not (yield runner, _PermitWait(self, name).begin(runner.state, request)):
+                self.had_turn.clear()  # the calls to which it gives way must get ahead
                 yield from self.release()
                 return False
         return True
 
-    def finish_announcements(self, wait: float) -> Plan[R, None]:
+    def finish_announcements(self) -> Plan[R, None]:
         """Remove the announcements, or raise if an operator has called the request off."""
-        for runner, announcement in self.announcements if self.waited else ():
-            yield runner, announcement.finish(max(wait, GRACE))
+        for runner, announcement in self.announcements:
+            if announcement.is_written:
+                yield runner, announcement.finish(max(self.time_left(), GRACE))
+        self.announced = None
 
     def request(self, name: str) -> tuple[R, Request]:
         """Return the runner and the request for a permit, whose grant adds it to `permits`."""
@@ -261,12 +274,12 @@ class _Call(Generic[R]):
             change = partial(bind, ticket_id=permit.ticket.id, jobs=jobs)
             yield runner, _change(runner.state, permit, change, self.deadline)
 
-    def check_job(self, state: ClientState, resource: str) -> None:
+    def check_job(self, state: ClientState, key: Key) -> None:
         """Raise if `job` is no longer held, or was asked to abort."""
         if self.job is not None:
             lease.require_held(state, self.job)
             if abort := self.job.abort:
-                raise called_off(resource, "aborted", abort.by, abort.reason)
+                raise called_off(key, "aborted", abort.by, abort.reason)
 
     def note_waits(self, job: HeldJob) -> None:
         """Have the history say how long ``job`` has waited for which permits."""
@@ -300,36 +313,42 @@ class _BeginCall(_Call[R]):
     def begin(self, hold: float) -> Plan[R, None]:
         job_wait = 0.0
         while True:
-            started_at = self.clock.monotonic()
             if not (yield from self.take_permits()):
                 continue
-            waited = self.clock.monotonic() - started_at
-            job_wait = max(JOB_WAIT, min(2 * waited, MAX_JOB_WAIT), 2 * job_wait)
-            if self.permits and job_wait < self.time_left():
-                try:
-                    yield from self.take_jobs(job_wait, brief=True)
-                except (JobTimeout, LeaseLost, BackendUnavailable, OutcomeUnknown):
-                    yield from self.release()
+            started_at, keep_for = self.clock.monotonic(), max(JOB_WAIT, 2 * job_wait)
+            if self.permits:
+                is_brief = keep_for < self.time_left()
+                errors = (JobTimeout, LeaseLost, BackendUnavailable, OutcomeUnknown)
+                with suppress(_Deadlock, *(errors if is_brief else ())):
+                    yield from self.take_jobs(min(keep_for, self.time_left()), brief=is_brief)
             if not self.jobs:
+                yield from self.give_back()
                 yield from self.take_jobs(self.time_left(), brief=False)
-            if (yield from self.take_free_permits()) and (yield from self.bind()):
-                break
-            yield from self.check_aborts()
-            yield from self.release()
+            job_wait += self.clock.monotonic() - started_at
+            if (yield from self.take_free_permits()):
+                yield from self.finish_announcements()
+                if (yield from self.bind()):
+                    break
+            yield from self.check_jobs()
+            yield from self.give_back()
         for runner, job in self.jobs:
             self.note_waits(job)
             if hold < math.inf:
                 yield runner, set_hold_limit(runner.state, job, hold)
 
     def take_jobs(self, wait: float, *, brief: bool) -> Plan[R, None]:
-        now, asked = self.clock.monotonic(), self.asked if self.waited else None
-        yield from self.finish_announcements(wait)
-        # A job must not outlive its owner before its permits do, so `bind` confirms it.
-        items = [
-            (runner, Item(vm, replace(request, confirms=False, brief=brief, asked=asked)))
-            for runner, (vm, request) in self.items
-        ]
-        self.jobs = yield from begin_many(items, now, wait)
+        items = []
+        for runner, (vm, request) in self.items:
+            if self.order:
+                request = replace(request, asked=self.asked, supervisor=_JobWait(self, Key(VM, vm)))  # noqa: PLW2901
+            # A job must not outlive its owner before its permits do, so `bind` confirms it.
+            items.append((runner, Item(vm, replace(request, confirms=False, brief=brief))))
+        self.jobs = yield from begin_many(items, self.clock.monotonic(), wait)
+
+    def give_back(self) -> Plan[R, None]:
+        """Release the jobs and permits, and keep the turn in their queues."""
+        self.had_turn.update(held.key for _, held in (*self.jobs, *self.permits.values()))
+        yield from self.release()
 
     def take_free_permits(self) -> Plan[R, bool]:
         """Take the permits again, if they were released. Return False if one is not free."""
@@ -342,8 +361,8 @@ class _BeginCall(_Call[R]):
                     return False
         return True
 
-    def check_aborts(self) -> Plan[R, None]:
-        """Raise if a job that the call is about to give back was asked to abort."""
+    def check_jobs(self) -> Plan[R, None]:
+        """Raise if a job that the call is about to give back was evicted or asked to abort."""
         for runner, job in self.jobs if self.order else ():
             if job.is_async:
                 # This commit finds an earlier abort request, and its mask refuses later ones.
@@ -351,7 +370,10 @@ class _BeginCall(_Call[R]):
                 with suppress(LeaseLost, NotOwner, *STORE_ERRORS):
                     yield runner, _change(runner.state, job, close, deadline=0.0)
                 if abort := job.abort:
-                    raise called_off(self.order[0], "aborted", abort.by, abort.reason)
+                    raise called_off(job.key, "aborted", abort.by, abort.reason)
+            if job.evicted:
+                yield from self.finish_announcements()  # a notice has the operator's reason
+                raise lease.not_held_error(job)
 
     def bind(self) -> Plan[R, bool]:
         """Link the jobs and their permits. Return False if one of them was lost in the meantime."""
@@ -442,8 +464,8 @@ class _AddCall(_Call[R]):
                 yield shard, _adopt_permit(shard.state, name, job, job_id, on_granted)
             if not (yield from self.take_permits()):
                 continue
-            self.check_job(runner.state, self.order[-1])
-            yield from self.finish_announcements(self.time_left())
+            self.check_job(runner.state, Key(RESOURCE, self.order[-1]))
+            yield from self.finish_announcements()
             # The job may outlive its owner already, so it must name a permit before that is bound.
             permit_set.resources = tuple(dict.fromkeys((*permit_set.resources, *self.order)))
             binding = Binding(job_id, permit_set.resources)
@@ -466,18 +488,90 @@ class _AddCall(_Call[R]):
 _FAILURES: dict[type, Failure] = {JobTimeout: "timed out", JobEvicted: "evicted"}
 
 
-class _PermitWait(Supervisor):
-    """Announces a wait for a permit, and ends it at a deadlock or if the call's job must stop."""
+class _Wait(Supervisor):
+    """Supervises a call in one queue: announces it, restores its turn, and looks for deadlocks."""
+
+    def __init__(self, call: _Call[Any], key: Key) -> None:
+        self._call, self._key = call, key
+        self._advanced = ""
+        """The ticket that was moved to the front."""
+        self._retry_at = self._check_at = -math.inf
+        self._give_way_at = math.inf
+
+    def due_at(self, state: ClientState, waiter: Waiter) -> float:  # noqa: ARG002
+        due = self._check_at if self._call.permits else math.inf
+        if self._must_advance(waiter.ticket_id):
+            return -math.inf
+        return min(due, self._retry_at) if self._must_announce(waiter.ticket_id) else due
+
+    def run(self, state: ClientState, record: Record, ticket_id: str) -> Op[None]:
+        call, now = self._call, state.clock.monotonic()
+        call.check_job(state, self._key)
+        with suppress(*STORE_ERRORS):  # another shard may be down; the request keeps its turn
+            if self._must_advance(ticket_id):
+                # The ticket has joined at the end, which needs no compare-and-set.
+                self._advanced = ticket_id
+                edit = partial(_move_to_front, ticket_id, state.clock.wall())
+                yield from update_with_any_session(state, self._key, edit, timeout=GRACE)
+            elif self._must_announce(ticket_id) and now >= self._retry_at:
+                self._retry_at = now + GRACE
+                yield from self._announce(state, ticket_id)
+                call.announced, self._retry_at = self._target(ticket_id), -math.inf
+            elif call.permits and now >= self._check_at:
+                self._check_at = now + DEADLOCK_CHECK
+                yield from self._check(state, record, ticket_id, now)
+
+    def _announce(self, state: ClientState, ticket_id: str) -> Op[None]:
+        for _, each in self._call.announcements:
+            write = partial(each.write, target=self._target(ticket_id))
+            yield from on_shard(state, each.key.name, write)
+
+    def _target(self, ticket_id: str) -> Target:
+        return Target(self._key.name, ticket_id, self._key.kind is VM, self._call.job is not None)
+
+    def _must_advance(self, ticket_id: str) -> bool:
+        return self._key in self._call.had_turn and self._advanced != ticket_id
+
+    def _must_announce(self, ticket_id: str) -> bool:
+        is_current = self._call.announced == self._target(ticket_id)
+        return not is_current or any(each.expired for _, each in self._call.announcements)
+
+    def _check(self, state: ClientState, record: Record, ticket_id: str, now: float) -> Op[None]:
+        """Raise `_Deadlock` if the call must release its permits, because a holder waits for it."""
+        raise NotImplementedError
+
+
+class _JobWait(_Wait):
+    """A wait for a VM, whose job may need the call's permits in ``add_limits``."""
+
+    prepares = True
+
+    def prepare(self, state: ClientState, ticket_id: str) -> Op[None]:
+        # Every waiter that an operator can see must be announced. `run` repeats this, and so finds
+        # an eviction that has come before the ticket was in the queue.
+        with suppress(*STORE_ERRORS):
+            yield from self._announce(state, ticket_id)
+
+    def _check(self, state: ClientState, _record: Record, _ticket_id: str, now: float) -> Op[None]:
+        if not any(to.adding for _, to in (yield from read_targets(state, self._key.name))):
+            self._give_way_at = math.inf
+            return
+        self._give_way_at = min(self._give_way_at, now + self._call.patience)
+        if now >= self._give_way_at:
+            self._call.patience *= 2
+            raise _Deadlock
+
+
+class _PermitWait(_Wait):
+    """A wait for a permit, which also ends if the call's job must stop."""
 
     def __init__(self, call: _Call[Any], name: str) -> None:
-        self._call, self._name = call, name
+        super().__init__(call, Key(RESOURCE, name))
+        self._name = name
         self._waiter: Waiter | None = None
-        self._announced = ""
-        """The ticket that the announcements name."""
-        self._retry_at = self._check_at = self._search_at = -math.inf
+        self._search_at = -math.inf
         self._holders: list[str] = []
         """The resource's holders at the last check."""
-        self._give_way_at = math.inf
 
     def begin(self, state: ClientState, request: Request) -> Op[bool]:
         """Take the permit, or return False at a deadlock. Changes of the call's job call `set`."""
@@ -509,36 +603,15 @@ class _PermitWait(Supervisor):
         self._waiter, job, now = waiter, self._call.job, state.clock.monotonic()
         if job is not None and (job.abort or not job.is_valid(now)):
             return -math.inf
-        due = self._check_at if self._call.permits else math.inf
-        if self._must_announce(waiter.ticket_id):
-            due = min(due, self._retry_at)
+        due = super().due_at(state, waiter)
         if job is not None and state.waiting.receiver is None:  # `set` cannot end a receive
             due = min(due, now + RECEIVER_CHECK)
         return due
 
-    def run(self, state: ClientState, record: Record, ticket_id: str) -> Op[None]:
-        call, now = self._call, state.clock.monotonic()
-        call.check_job(state, self._name)
-        with suppress(*STORE_ERRORS):  # another shard may be down; the request keeps its turn
-            if self._must_announce(ticket_id) and now >= self._retry_at:
-                self._retry_at = now + GRACE
-                for _, each in call.announcements:
-                    write = partial(each.write, resource=self._name, ticket_id=ticket_id)
-                    yield from on_shard(state, each.key.name, write)
-                self._announced, self._retry_at = ticket_id, -math.inf
-            elif call.permits and now >= self._check_at:
-                self._check_at = now + DEADLOCK_CHECK
-                if self._holders:
-                    record = yield from read_resource(state, self._name)
-                yield from self._check(state, as_resource(record), ticket_id, now)
-
-    def _must_announce(self, ticket_id: str) -> bool:
-        return self._announced != ticket_id or any(a.expired for _, a in self._call.announcements)
-
-    def _check(
-        self, state: ClientState, record: ResourceRecord, ticket_id: str, now: float
-    ) -> Op[None]:
-        """Raise `_Deadlock` if a holder of the resource waits for this call."""
+    def _check(self, state: ClientState, record: Record, ticket_id: str, now: float) -> Op[None]:
+        if self._holders:
+            record = yield from read_resource(state, self._name)
+        record = as_resource(record)
         call, holders = self._call, [permit.ticket.id for permit in record.permits]
         if is_new := holders != self._holders:
             self._holders, self._give_way_at = holders, math.inf
@@ -559,6 +632,11 @@ class _PermitWait(Supervisor):
         else:
             return
         raise _Deadlock
+
+
+def _move_to_front(ticket_id: str, wall: float, record: Record) -> tuple[Record, None]:
+    queue = tuple(sorted(record.queue, key=lambda ticket: ticket.id != ticket_id))
+    return record if queue == record.queue else replace(record, queue=queue).promote(wall), None
 
 
 def _allow_nothing(ticket_id: str, wall: float, record: JobRecord) -> JobRecord:

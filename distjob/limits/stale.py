@@ -19,7 +19,7 @@ from math import inf
 from typing import NamedTuple, cast
 
 from distjob.errors import BackendUnavailable, RecordError
-from distjob.limits.announcements import ANNOUNCEMENT, abort, call_off
+from distjob.limits.announcements import ANNOUNCEMENT, abort, evict, read_targets
 from distjob.limits.binding import binding_of, find_job
 from distjob.limits.kind import RESOURCE, as_resource
 from distjob.protocol.effects import Op, Remaining, Scanned, perform
@@ -161,15 +161,18 @@ class Resources(Extension):
         self._state = state
 
     def waiting_elsewhere(self, vm: str) -> Op[Sequence[Ticket]]:
-        return (yield from read_record(self._state, Key(ANNOUNCEMENT, vm))).record.queue
+        announced = yield from read_targets(self._state, vm)
+        return [ticket for ticket, target in announced if not target.is_vm]
 
     def evict_elsewhere(
         self, vm: str, tickets: Collection[str], reason: str
     ) -> Op[list[JobStatus]]:
-        return call_off(self._state, vm, tickets, reason)
+        return evict(self._state, vm, tickets, reason)
 
-    def abort_elsewhere(self, vm: str, ticket: str, reason: str) -> Op[JobStatus | None]:
-        return abort(self._state, vm, ticket, reason)
+    def abort_elsewhere(
+        self, vm: str, ticket: str, reason: str, job: Ticket | None
+    ) -> Op[JobStatus | None]:
+        return abort(self._state, vm, ticket, reason, job)
 
     def jobs_removed(self, key: Key, jobs: Sequence[Holder], *_: object) -> Op[None]:
         for binding in filter(None, (binding_of(job.more) for job in jobs)):

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from distjob.errors import BackendUnavailable, RecordError
-from distjob.limits.announcements import ANNOUNCEMENT, PermitWaiter
+from distjob.limits.announcements import ANNOUNCEMENT, Announced, PermitWaiter
 from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.protocol.effects import Op
 from distjob.protocol.shards import on_shard
@@ -59,7 +59,7 @@ def resources(state: ClientState) -> Op[list[ResourceStatus]]:
 
 def vm_status(state: ClientState, vm: str) -> Op[VMStatus]:
     """Return the status of one VM, including its requests that wait for permits."""
-    # A request moves from its announcement to the VM's record, so read them in this order.
+    # An announcement is removed after its job was granted, so read them in this order.
     announced = yield from status(state, vm, ANNOUNCEMENT)
     return (yield from _with_waiters(state, (yield from status(state, vm)), announced, {}))
 
@@ -88,9 +88,17 @@ def _with_waiters(
     state: ClientState, own: VMStatus, announced: VMStatus, known: dict[Key, VMStatus]
 ) -> Op[VMStatus]:
     """Add the ``announced`` requests to a VM's status. Read the resources not ``known``."""
-    waiters = []
-    for job in cast("tuple[PermitWaiter, ...]", announced.waiters):
-        if not job.alive:  # no request for the VM removes it, so it would show until a sweep
+    queued, waiters = {job.ticket: job for job in own.waiters}, []
+    for each in cast("tuple[Announced, ...]", announced.waiters):
+        if not each.alive:  # no request for the VM removes it, so it would show until a sweep
+            continue
+        to, job = each.target, each.waiter()
+        if to.key == Key(VM, own.vm) and to.ticket in queued:
+            # Show the request once, with the ticket that stays valid in its next queue.
+            queued[to.ticket] = replace(queued[to.ticket], ticket=job.ticket)
+            continue
+        if not isinstance(job, PermitWaiter):
+            waiters.append(job)
             continue
         if (key := Key(RESOURCE, job.resource)) not in known:
             try:
@@ -102,7 +110,7 @@ def _with_waiters(
         position = next((n for n, other in queue if other.ticket == job.resource_ticket), None)
         waiters.append(replace(job, position=position))
     unreadable = own.unreadable or announced.unreadable
-    return replace(own, waiters=(*own.waiters, *waiters), unreadable=unreadable)
+    return replace(own, waiters=(*queued.values(), *waiters), unreadable=unreadable)
 
 
 def _convert(record: VMStatus) -> ResourceStatus:

@@ -27,7 +27,7 @@ from distjob.rules.messages import absent_text, describe_holder, masked_text, sh
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
-from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Verdict
+from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Ticket, Verdict
 from distjob.rules.vm import VM
 
 
@@ -46,14 +46,17 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
             first request stands.
     """
     key = Key(VM, vm)
-    read = yield from update_with_any_session(
-        state, key, lambda record: (record, find_to_abort(record, ticket))
-    )
+
+    def find(record: JobRecord) -> tuple[JobRecord, AsyncHolder | None]:
+        return record, find_to_abort(record, ticket)
+
+    read = yield from update_with_any_session(state, key, find)
+    if read.result is None:
+        if waiter := (yield from _abort_elsewhere(state, vm, ticket, reason, None)):
+            return waiter
+        read = yield from update_with_any_session(state, key, find)  # it may have begun meanwhile
     wall = state.clock.wall()
     if (target := read.result) is None:
-        for extension in state.extensions:
-            if waiter := (yield from extension.abort_elsewhere(vm, ticket, reason)):
-                return waiter
         raise WrongJob(absent_text(vm, _jobs(read).async_, ticket, "abort", wall))
     # `state.owner` identifies this client, not the job's owner.
     request = AbortRequest(state.owner, round(wall, 3), reason)
@@ -66,6 +69,11 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
 
     update = yield from update_with_any_session(state, key, edit)
     verdict, running = update.result
+    # A call that has not returned yet may give its job back, and wait again.
+    if verdict is not Verdict.GRANTED and (
+        waiter := (yield from _abort_elsewhere(state, vm, "", reason, target.ticket))
+    ):
+        return waiter
     if verdict is Verdict.WRONG_JOB:
         successor = _jobs(update).async_
         raise WrongJob(absent_text(vm, successor, target.ticket.id, "abort", wall))
@@ -82,6 +90,15 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
     if running.abort == request:  # written by an earlier attempt whose reply was lost
         running = msgspec.structs.replace(running, abort=None)
     return job_status(key, running, Slot.ASYNC, wall, alive=not running.owner_gone)
+
+
+def _abort_elsewhere(
+    state: ClientState, vm: str, ticket: str, reason: str, job: Ticket | None
+) -> Op[JobStatus | None]:
+    for extension in state.extensions:
+        if waiter := (yield from extension.abort_elsewhere(vm, ticket, reason, job)):
+            return waiter
+    return None
 
 
 def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
@@ -160,6 +177,9 @@ def evict(
     """
 
     key = Key(kind, name)
+    elsewhere: list[JobStatus] = []
+    for extension in state.extensions if kind is VM else ():  # first, so that none starts again
+        elsewhere += yield from extension.evict_elsewhere(name, tickets, reason)
 
     def edit(record: Record) -> tuple[Record, dict[str, tuple[Holder, JobStatus]]]:
         wall = state.clock.wall()
@@ -185,11 +205,7 @@ def evict(
     for holder, _ in evicted.values():
         state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
     yield from _notify(state, key, [holder for holder, _ in evicted.values()], "evicted", reason)
-    statuses = [status for _, status in evicted.values()]
-    if kind is VM and (rest := [ticket for ticket in tickets if ticket not in evicted]):
-        for extension in state.extensions:
-            statuses += yield from extension.evict_elsewhere(name, rest, reason)
-    return statuses
+    return [*(status for _, status in evicted.values()), *elsewhere]
 
 
 def _notify(

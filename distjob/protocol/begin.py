@@ -104,6 +104,7 @@ class _Attempt:
         "deadline",
         "has_verdict",
         "key",
+        "may_queue",
         "no_room",
         "outcome_event_due",
         "parent",
@@ -138,6 +139,7 @@ class _Attempt:
         self.previous_id = previous_id
         """The previous attempt's ticket id. If that ticket was evicted, this attempt fails too."""
         self.wait = wait
+        self.may_queue = wait is not None and not (wait and request.supervisor.prepares)
         self.started_at = started_at
         self.deadline = started_at + (GRACE if wait is None else wait)
         self.verdict = Verdict.BUSY
@@ -278,6 +280,11 @@ class _Attempt:
                 continue
             self.verdict, self.no_room = update.result, False
             record = update.snapshot.record
+            if self.verdict is Verdict.BUSY and self.wait and not self.may_queue:
+                yield from self.request.supervisor.prepare(state, self.ticket.id)
+                state.set_deadline(self.deadline + 2 * GRACE)  # the work may have set its own
+                self.may_queue = True
+                continue
             if self.verdict in _BLOCKED and (
                 yield from self.blocker_check.run(state, session, self.key, record, deadline)
             ):
@@ -298,7 +305,7 @@ class _Attempt:
         if record.evicted and eviction_of(record, self.ticket.id, self.previous_id):
             return record, Verdict.EVICTED
         request = self.request
-        verdict, new = request.edit(self.state, record, self.ticket, wait=self.wait is not None)
+        verdict, new = request.edit(self.state, record, self.ticket, wait=self.may_queue)
         if new is not record:
             if self.no_room and request.needs_room(verdict):
                 return record, Verdict.FULL

@@ -61,6 +61,13 @@ class Supervisor:
 
     __slots__ = ()
 
+    prepares = False
+    """The request joins a queue only after `prepare`."""
+
+    def prepare(self, _state: ClientState, _ticket_id: str, /) -> Op[None]:
+        """Do the work that must precede the wait. Any exception ends the request."""
+        yield from ()
+
     def due_at(self, state: ClientState, waiter: Waiter) -> float:  # noqa: ARG002
         """Return when to call `run`, on the local clock. It is asked again at every wake-up."""
         return inf

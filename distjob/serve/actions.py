@@ -76,7 +76,7 @@ class ActionHandlers:
         return JSONResponse({"name": self._authenticate(request)})
 
     async def abort(self, request: Request) -> Response:
-        """Ask the VM's async job to stop, or cancel a request that waits for a permit."""
+        """Ask the VM's async job to stop, or cancel a waiting request with limits."""
 
         async def action(client: AsyncClient, user: str, body: Abort) -> list[JobStatus]:
             reason = _reason(user, body)

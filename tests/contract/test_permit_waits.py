@@ -91,6 +91,30 @@ def test_request_gives_way_to_a_job_that_adds_its_permit(clients, a, pool):
     waiting.result().end()
 
 
+def test_request_that_gives_back_its_permit_and_its_job_keeps_its_turn(a, b, pool):
+    def queue(status):
+        return [job.api for job in status.waiters if not hasattr(job, "resource")]
+
+    busy = a.begin("vm", "modify")
+    waiting = pool.submit(b.begin, "vm", "modify", api="both", limits={"out": 1}, wait=TTL)
+    # The request keeps its permits for twice as long as it has waited for its VM.
+    until(lambda: any(job.seconds > 3 for job in a.status("vm").waiters))
+    permit = a.acquire("out")
+    last_permit = pool.submit(a.acquire, "out", api="later", wait=TTL)
+    next_job = pool.submit(a.begin, "vm", "modify", api="next", wait=TTL)
+    until(lambda: queue(a.status("vm")) == ["both", "next"] and a.resource("out").waiters)
+    busy.end()
+    with next_job.result():  # the request does not block its VM while it waits for the permit
+        last_job = pool.submit(a.begin, "vm", "modify", api="later", wait=TTL)
+        until(lambda: queue(a.resource("out")) == ["both", "later"])
+        until(lambda: queue(a.status("vm")) == ["later"])
+        permit.end()
+        until(lambda: queue(a.status("vm")) == ["both", "later"])
+    with waiting.result(EVENT_TIMEOUT):
+        assert (last_permit.done(), last_job.done()) == (False, False)
+    last_permit.result().end(), last_job.result().end()
+
+
 # -- status and cancellation -----------------------------------------------------------------------
 
 
@@ -136,6 +160,53 @@ def test_waiting_request_is_called_off_by_the_name_of_its_vm(a, b, pool, how, ow
         assert (holders(a), a.list()) == ({"host/out": [()]}, [])
     [entry] = b.history("vm").entries
     assert (entry.outcome, entry.reason) == (Outcome.EVICTED, "stays")
+
+
+@pytest.mark.parametrize("permits", ["held", "released"])
+@pytest.mark.parametrize("how", ["abort", "abort ticket", "evict"])
+def test_request_that_waits_for_its_vm_is_called_off(a, b, pool, how, permits):
+    with a.begin("vm", "modify"):
+        waiting = pool.submit(b.begin_async, "vm", OUT, limits=LIMITS, wait=TTL)
+        until(lambda: a.status("vm").waiters)
+        ticket = a.status("vm").waiters[-1].ticket
+        if permits == "released":
+            until(lambda: not a.resources())
+            until(
+                lambda: (
+                    [(w.ticket, bool(w.waits_for)) for w in a.status("vm").waiters]
+                    == [(ticket, True)]
+                )
+            )
+        if how == "evict":
+            [removed] = a.evict("vm", [ticket], reason="stays")
+        else:
+            removed = a.abort("vm", ticket=None if how == "abort" else ticket, reason="stays")
+        assert (removed.ticket, removed.job, removed.slot) == (ticket, f"async {OUT}", None)
+        with pytest.raises(JobEvicted, match="stays"):
+            waiting.result(EVENT_TIMEOUT)
+        assert (a.resources(), a.status("vm").waiters) == ([], ())
+    assert a.list() == []
+
+
+def test_ticket_of_a_waiting_request_stays_valid_in_the_queue_of_its_vm(a, b, pool):
+    with a.begin("vm", "modify"):
+        with a.acquire("host/out"):
+            waiting = pool.submit(b.begin_async, "vm", OUT, limits=LIMITS, wait=TTL)
+            job = waiter_of(a, "vm")
+        until(lambda: any(waiter.waits_for for waiter in a.status("vm").waiters))
+        assert [removed.ticket for removed in a.evict("vm", [job.ticket])] == [job.ticket]
+        with pytest.raises(JobEvicted):
+            waiting.result(EVENT_TIMEOUT)
+    assert (a.resources(), a.list()) == ([], [])
+
+
+def test_abort_leaves_a_waiting_request_without_limits_alone(a, b, pool):
+    with a.begin("vm", "modify"):
+        waiting = pool.submit(b.begin_async, "vm", OUT)
+        until(lambda: a.status("vm").waiters)
+        with pytest.raises(WrongJob):
+            a.abort("vm")
+    waiting.result().end()
 
 
 def test_ticket_of_a_waiting_request_stays_valid_in_its_next_queue(a, b, pool):

@@ -55,12 +55,14 @@ class Extension:
     def evict_elsewhere(
         self, vm: str, tickets: Collection[str], reason: str
     ) -> Op[list[JobStatus]]:
-        """Evict those of `waiting_elsewhere` that have one of these tickets, and describe them."""
+        """Evict the waiting calls that have one of these tickets, and describe them."""
         yield from ()
         return []
 
-    def abort_elsewhere(self, vm: str, ticket: str, reason: str) -> Op[JobStatus | None]:
-        """Evict the one of `waiting_elsewhere` that an abort is meant for, and describe it."""
+    def abort_elsewhere(
+        self, vm: str, ticket: str, reason: str, job: Ticket | None
+    ) -> Op[JobStatus | None]:
+        """Evict and describe the waiting call that an abort is meant for, or that had ``job``."""
         yield from ()
         return None
 

@@ -117,9 +117,8 @@ function evict(vm) {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
-    // A request that has got its permits asks for its job with a new ticket.
-    const mayRun = jobs.some((job) => job.resource && tickets.includes(job.ticket));
-    const noResult = mayRun ? "nothing was evicted: the request no longer waits for a permit, and may be running" : undefined;
+    // The job of a request with limits has another ticket than the request had while it waited.
+    const noResult = waiting.length ? "nothing was evicted: the request no longer waits, and may be running" : undefined;
     await runAction("v1/evict", { vm: vm.vm, resource: vm.resource, tickets, waiting, reason: reason.value }, "evicted:", noResult);
   });
 }

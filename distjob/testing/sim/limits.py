@@ -65,8 +65,6 @@ class LimitsSimulation(Simulation):
         self._threads: list[Thread] = []
         self._all_patient = seed % 5 == 4
         """Every request of every user must be granted, unless a fault interrupts it."""
-        # If no request gives up, a job can hold its VM for half a minute while it adds limits.
-        self._patience = PATIENCE * (3 if self._all_patient else 1)
         self._working = True
         self._progress_at = 0.0
 
@@ -92,9 +90,7 @@ class LimitsSimulation(Simulation):
         if self.rng.random() < 0.3:
             self._start_thread(helper, "janitor", self._discard_while_working)
             self._finish(
-                self._start_thread(
-                    helper, PATIENT, partial(User.patient_round, wait=self._patience)
-                )
+                self._start_thread(helper, PATIENT, partial(User.patient_round, wait=PATIENCE))
             )
         self._working = False
         self._finish(*self._threads)
@@ -144,7 +140,7 @@ class LimitsSimulation(Simulation):
 
     def _work(self, user: User) -> Script[None]:
         while self._working and self._all_patient:
-            yield from user.served_round(self._patience)
+            yield from user.served_round(PATIENCE)
         while self._working:
             if self.seed % 3 == 2:  # Some races need several evictions in a short time.
                 yield from user.evict_something()

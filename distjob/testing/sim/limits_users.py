@@ -208,5 +208,5 @@ def _run_plan(plan: Plan[Thread, Any]) -> Op[None]:
             return
         try:
             advance = partial(plan.send, (yield from op))
-        except (DistjobError, Cancelled) as error:
+        except (Exception, Cancelled) as error:  # noqa: BLE001  the plan raises it again
             advance = partial(plan.throw, error)

@@ -113,6 +113,12 @@ def deadlocks_not_broken(patch: Mutation) -> None:
 def permits_kept_while_the_vm_is_busy(patch: Mutation) -> None:
     """Never release the permits, although the job that holds the VM may be adding them."""
     patch.setattr(limits, "JOB_WAIT", inf)
+    patch.setattr(limits._JobWait, "_check", lambda *_: iter(()))
+
+
+def turn_lost(patch: Mutation) -> None:
+    """Rejoin a queue at its end after giving back a job or a permit."""
+    patch.replace(limits._move_to_front, lambda _ticket, _wall, record: (record, None))
 
 
 def history_reports_ends_as_losses(patch: Mutation) -> None:

@@ -254,7 +254,7 @@ def test_evict_warns_if_the_request_got_its_permit_during_the_question(
         result = invoke("evict", "vm", "--all")
         call.result().end()
     assert result.exit_code == 1
-    assert "no longer waits for a permit, and may be running" in result.stderr
+    assert "is running now. Repeat the command to evict it" in result.stderr
 
 
 def test_waiting_request_is_found_by_the_name_of_its_domain(client: Client) -> None:

@@ -137,21 +137,15 @@ def test_request_for_two_saturated_resources_does_not_starve(
             rival.result()
 
 
-def test_request_keeps_its_permits_for_a_vm_that_it_awaits_no_longer_than_them(
+def test_request_gives_way_to_the_job_on_its_vm_that_adds_its_permit(
     jobs: Client, pool: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limit_ops, "JOB_WAIT", 0.0)
-    permit, busy = jobs.acquire("a"), jobs.begin("vm", "modify")
-    waiting = pool.submit(jobs.begin, "vm", "modify", api="both", limits={"a": 1})
-    until(lambda: any(waiter.seconds > 1 for waiter in jobs.resource("a").waiters))
-    rival = pool.submit(jobs.acquire, "a")
-    until(lambda: len(jobs.resource("a").waiters) == 2)
-    permit.end()
-    until(lambda: any(waiter.waits_for for waiter in jobs.status("vm").waiters))
-    busy.end()
-    with waiting.result():
-        assert not rival.done()
-    rival.result().end()
+    monkeypatch.setattr(limit_ops, "JOB_WAIT", 100 * EVENT_TIMEOUT)  # as after a long wait
+    with jobs.begin_async("vm", OUT) as job:
+        waiting = pool.submit(jobs.begin_async, "vm", OUT, limits={"a": 1}, wait=10 * EVENT_TIMEOUT)
+        until(lambda: jobs.status("vm").waiters)
+        job.add_limits({"a": 1})
+    waiting.result().end()
 
 
 def test_overlapping_requests_all_finish_within_their_limits(shards: Shards) -> None:

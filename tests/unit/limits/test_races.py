@@ -28,7 +28,7 @@ from support.state import vm_key
 from support.wait import until
 
 
-def test_request_starts_again_if_its_job_is_evicted_while_it_binds_the_permits() -> None:
+def test_request_fails_if_its_job_is_evicted_while_it_binds_the_permits() -> None:
     """The loss of the job releases the permits in the background, before the request sees it.
 
     The permits are not bound to the job yet, so they must be removed and not left without an owner.
@@ -45,10 +45,10 @@ def test_request_starts_again_if_its_job_is_evicted_while_it_binds_the_permits()
     with (
         Client(MemoryStore(server)) as operator,
         Client(EvictingStore(server), ttl=10 * EVENT_TIMEOUT) as jobs,
-        jobs.begin_async("vm", "backup", limits={"a": 1, "b": 1}, wait=EVENT_TIMEOUT) as lease,
     ):
-        assert lease.token > evicted[0].token
-        assert [[permit.vms for permit in r.holders] for r in jobs.resources()] == [[("vm",)]] * 2
+        with pytest.raises(LeaseLost, match="evicted"):
+            jobs.begin_async("vm", "backup", limits={"a": 1, "b": 1}, wait=EVENT_TIMEOUT)
+        assert (jobs.list(), jobs.resources()) == ([], [])
 
 
 def after_commit(
