@@ -6,7 +6,6 @@ them, so that it can tell the user what to install.
 
 from __future__ import annotations
 
-import os
 import sys
 
 from distjob._util.extras import missing_extra
@@ -30,8 +29,7 @@ def _run() -> None:
     if sys.argv[1:3] == ["libvirt", "hook"]:  # a guest's start waits for this, so skip click
         from distjob.cli.libvirt_hook import main as run_hook
 
-        # The hook has flushed its output. Python's own cleanup would take another 0.1 s.
-        os._exit(run_hook(sys.argv[3:]))
+        run_hook(sys.argv[3:])
 
     from distjob.cli.app import cli
     from distjob.cli.output import StdoutError, exit_on_stdout_error, prepare_streams

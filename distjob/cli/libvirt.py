@@ -61,8 +61,8 @@ def libvirt() -> None:
 @click.argument("arguments", nargs=-1)
 @store_options
 def hook(arguments: tuple[str, ...], source: Source) -> None:
-    """Make the requests of libvirt's hook. Only deploy/libvirt/distjob-hook calls this."""
-    sys.exit(libvirt_hook.main(arguments, source))
+    """Run libvirt's hook. Only deploy/libvirt/distjob-hook calls this."""
+    libvirt_hook.main(arguments, source)
 
 
 @libvirt.command()
@@ -139,9 +139,11 @@ def _read_hook_settings(file: Path) -> dict[str, str]:
     """Return the environment after a shell has read ``file``, as the hook does."""
     if not file.exists():
         return dict(os.environ)
-    # -a exports every variable that the file sets. Its own output goes to stderr.
+    # -a exports every variable that the file sets, and -e stops at a line that fails.
+    read = r"""lines=$(sed 's/^\xef\xbb\xbf//; s/\r$//' "$0")"""
     shell = subprocess.run(  # noqa: S603  the file is the administrator's
-        ["/bin/sh", "-auc", '. "$0" >&2; exec env -0', file.absolute()],
+        ["/bin/sh", "-aeuc", f'{read}; eval "$lines\n:" >&2; exec env -0', file.absolute()],
+        stdin=subprocess.DEVNULL,
         capture_output=True,
         check=False,
     )

@@ -18,6 +18,11 @@ from distjob.placement import protocol as ops
 from distjob.placement import rules
 from distjob.placement.rules import Claim, Placement, check_host
 
+_THIRD_HOST = (
+    "A migration cannot add a third host. Wait for the other migration, or run distjob libvirt sync"
+    " on the host that no longer runs the guest"
+)
+
 
 class Host:
     """The claims of one host. Each method raises as `distjob.Client.release_claim` does."""
@@ -27,13 +32,14 @@ class Host:
         self.client = client
         self.name = check_host(name)
 
-    def start(self, vm: str, name: str, *, incoming: bool = False) -> None:
+    def start(self, vm: str, name: str, *, incoming: bool = False, advice: str = "") -> None:
         """Claim ``vm`` before its process is started. Start the process only if this returns.
 
         Args:
             vm: The VM's name in distjob.
             name: The guest's name in libvirt.
             incoming: Whether the process is the target of a live migration.
+            advice: What a refusal advises, if the caller knows that the guest runs elsewhere.
 
         Raises:
             WrongHost: Another host has a claim, and is not the source of this migration.
@@ -42,7 +48,9 @@ class Host:
             vm, lambda old: rules.start(old, self.name, name, clock.wall(), incoming=incoming)
         )
         if not change.written:
-            raise _refusal(vm, name, change.before.others(self.name))
+            raise _refusal(
+                vm, name, change.before.others(self.name), _THIRD_HOST if incoming else advice
+            )
 
     def confirm(self, vm: str, name: str) -> None:
         """Claim ``vm`` for a process that exists, even if other hosts have a claim."""
@@ -92,12 +100,12 @@ def format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _refusal(vm: str, name: str, others: tuple[Claim, ...]) -> WrongHost:
+def _refusal(vm: str, name: str, others: tuple[Claim, ...], advice: str) -> WrongHost:
     where = " and ".join(f"{claim.host!r} since {format_time(claim.since)}" for claim in others)
-    return WrongHost(
-        f"guest {name!r} is on host {where}. Stop or migrate it there. If it does not run there,"
-        " run distjob libvirt sync on that host. If that host is powered off, run:"
-        f" distjob placement release {quote(vm)} --host {quote(others[0].host)} --powered-off",
-        vm=vm,
-        hosts=tuple(claim.host for claim in others),
+    advice = advice or (
+        "Stop or migrate it there. If it does not run there, run distjob libvirt sync on that host."
+        " If that host is powered off, run:"
+        f" distjob placement release {quote(vm)} --host {quote(others[0].host)} --powered-off"
     )
+    hosts = tuple(claim.host for claim in others)
+    return WrongHost(f"guest {name!r} is on host {where}. {advice}", vm=vm, hosts=hosts)

@@ -39,6 +39,7 @@ def print_report(campaign: Campaign, completed: list[str]) -> None:
         print(f"  {kind:23} {tool:8}", ", ".join(f"{n} {name}" for name, n in sorted(counts)))
     print("events:", "; ".join(f"{name}: {n}" for name, n in sorted(campaign.events.items())))
     print("run afterwards without faults:", ", ".join(completed) or "none")
+    print("XML rewritten by other hooks:", campaign.rewrites())
     print("QEMU processes observed:", len(campaign.observer.processes))
     print("second copies:", "; ".join(campaign.observer.second_copies()) or "none")
 
@@ -52,6 +53,7 @@ def test_with_placement_no_guest_runs_twice_and_sync_leaves_nothing(hooked_hosts
         print_report(campaign, campaign.complete())
         assert campaign.observer.second_copies() == []
         assert campaign.leftovers() == []
+        assert campaign.rewrites()
         print("stale claims, missing claims and orphans after sync: none")
 
 

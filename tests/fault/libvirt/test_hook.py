@@ -6,6 +6,8 @@ import fcntl
 import re
 import shlex
 import shutil
+import socket
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,11 +23,14 @@ from distjob.placement.host import Host
 from distjob.placement.rules import PLACEMENT
 from distjob.store import ABSENT
 from support.cli import invoke
+from support.fixtures.hosts import HOOK, released_hook
+from support.plugins.processes import started
 from support.servers import Libvirtd, require_libvirt
 from support.wait import until
 
 pytestmark = pytest.mark.xdist_group("libvirt")
-HOOK = Path(__file__).parent.parent.parent.parent / "deploy" / "libvirt" / "distjob-hook"
+COMMAND = Path(sys.executable).parent / "distjob"
+UNCHECKED = {"DISTJOB_HOOK_REQUIRE_JOB": "no", "DISTJOB_HOOK_NO_STORE": "allow"}
 
 
 class HookRunner:
@@ -36,10 +41,10 @@ class HookRunner:
         self.vm = guest.UUIDString()
         self.xml = guest.XMLDesc()
         (folder / "qemu.d").mkdir()
-        self._hook = shutil.copy(HOOK, folder / "qemu.d" / "distjob")
+        self.file = Path(shutil.copy(HOOK, folder / "qemu.d" / "distjob"))
         self.definition = folder / "test.xml"
         settings = {
-            "DISTJOB": str(Path(sys.executable).parent / "distjob"),
+            "DISTJOB": str(COMMAND),
             "DISTJOB_HOST": "host-b",
             "DISTJOB_HOOK_PATIENCE": "50",
             "DISTJOB_HOOK_STATE": str(folder / "state"),
@@ -51,19 +56,31 @@ class HookRunner:
     def run(self, operation: str, name: str = "test") -> tuple[int, str]:
         """Run the hook and return its exit status and stderr. Only ``migrate`` may change `xml`."""
         result = subprocess.run(
-            [self._hook, name, *operation.split(), "-"],
+            [self.file, name, *operation.split(), "-"],
             input=self.xml,
             env={"LC_ALL": "C", "PATH": "/usr/bin:/bin", "HOME": "/"},
             capture_output=True,
             text=True,
             check=False,
-            timeout=60,
+            timeout=120,
         )
         if operation.startswith("migrate"):
             self.xml = result.stdout
         else:
             assert result.stdout == ""
         return result.returncode, result.stderr
+
+    def age_migration(self, seconds: int) -> None:
+        """Move the time of the last ``migrate`` call into the past."""
+        state = self.file.parents[1] / "state" / self.vm
+        milliseconds, context = state.read_text().split(" ", 1)
+        state.write_text(f"{int(milliseconds) - 1000 * seconds} {context}")
+
+
+def script(file: Path, text: str) -> str:
+    file.write_text(text)
+    file.chmod(0o755)
+    return str(file)
 
 
 def test_a_guest_starts_only_under_a_job(libvirtd: Libvirtd, tmp_path: Path) -> None:
@@ -134,13 +151,23 @@ def test_the_placement_check_can_be_turned_off(libvirtd, tmp_path, config, jobs)
     assert jobs.placement(hook.vm).hosts == ("host-a",)
 
 
-@pytest.mark.parametrize("between", ["failed", "saved", "released", "other thread", "11 s"])
+@pytest.mark.parametrize(
+    ("between", "cause"),
+    [
+        ("failed", "that migration has failed"),
+        ("saved", "the guest was defined here"),
+        ("released", "Stop or migrate it there"),
+        ("other thread", "another request"),
+        ("31 s", "DISTJOB_HOOK_MIGRATION_TIMEOUT is 30 s"),
+        ("third host", "cannot add a third host"),
+    ],
+)
 def test_a_start_that_only_follows_a_migration_is_refused(
-    libvirtd, tmp_path, config, jobs, between
+    libvirtd, tmp_path, config, jobs, between, cause
 ) -> None:
     """Real daemons admit live migrations in test_placement.py."""
-    settings = {"DISTJOB_HOOK_REQUIRE_JOB": "no", "DISTJOB_HOOK_NO_STORE": "allow"}
-    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **settings)
+    timeout = {"DISTJOB_HOOK_MIGRATION_TIMEOUT": "" if between == "31 s" else "600"}
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED, **timeout)
     Host(jobs, "host-a").start(hook.vm, "test")
     definition = hook.xml
     with ThreadPoolExecutor(1) as pool:
@@ -154,12 +181,143 @@ def test_a_start_that_only_follows_a_migration_is_refused(
             hook.definition.touch()
         elif between == "released":
             assert hook.run("release end") == (0, "")
-        elif between == "11 s":
-            state = tmp_path / "state" / hook.vm
-            time, context = state.read_text().split(" ", 1)
-            state.write_text(f"{int(time) - 11} {context}")
+        elif between == "31 s":
+            hook.age_migration(31)
+        elif between == "third host":
+            Host(jobs, "host-c").start(hook.vm, "test", incoming=True)
         status, stderr = hook.run("prepare begin")
-    assert (status, "is on host 'host-a'" in stderr) == (1, True)
+    assert (status, "is on host 'host-a'" in stderr, cause in stderr) == (1, True, True)
+    assert ("placement release" in stderr) == (between == "released")
+
+
+@pytest.mark.parametrize(("timeout", "delay"), [("", 12), ("120", 60), ("2m", 60)])
+def test_a_slow_migration_is_admitted_within_the_timeout(
+    libvirtd, tmp_path, config, jobs, timeout, delay
+) -> None:
+    settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_MIGRATION_TIMEOUT": timeout}
+    hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
+    Host(jobs, "host-a").start(hook.vm, "test")
+    assert hook.run("migrate begin") == (0, "")
+    hook.age_migration(delay)
+    assert hook.run("prepare begin") == (0, "")
+    assert jobs.placement(hook.vm).hosts == ("host-a", "host-b")
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("#!/missing/python\n", "exited with 127"),
+        (f"#!{sys.executable}\nimport missing\n", "ModuleNotFoundError"),
+        (f"#!{sys.executable}\nimport os\nos.abort()\n", "exited with 134"),
+        (f"#!{sys.executable}\nimport signal\nsignal.pause()\n", "hung for 20 s"),
+        ("", "exited with 0"),
+    ],
+    ids=["no interpreter", "import error", "crash", "hang", "empty file"],
+)
+def test_a_failure_of_python_refuses_a_start_but_never_a_reconnect(
+    libvirtd, tmp_path, command, cause
+) -> None:
+    settings = {"DISTJOB": script(tmp_path / "command", command), "DISTJOB_HOOK_PATIENCE": "0.1"}
+    hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
+    with ThreadPoolExecutor() as pool:
+        start, reconnect = pool.map(hook.run, ("prepare begin", "reconnect begin"))
+    assert (start[0], cause in start[1], reconnect[0]) == (1, True, 0)
+
+
+@pytest.mark.parametrize(
+    ("placement", "job", "calls"),
+    [
+        ("yes", "no", ["migrate", "prepare", "reconnect", "release"]),
+        ("no", "yes", ["prepare"]),
+        ("no", "no", []),
+    ],
+)
+def test_only_the_operations_that_need_python_start_it(libvirtd, tmp_path, placement, job, calls):
+    (log := tmp_path / "log").touch()
+    hook = HookRunner(
+        libvirtd,
+        tmp_path,
+        DISTJOB=script(tmp_path / "command", f'#!/bin/sh\necho "$8" >>{log}\nexit 10\n'),
+        DISTJOB_HOOK_PLACEMENT=placement,
+        DISTJOB_HOOK_REQUIRE_JOB=job,
+    )
+    for operation in ["migrate", "restore", "prepare", "start", "started", "reconnect", "stopped", "release"]:
+        assert hook.run(f"{operation} begin") == (0, "")
+    assert log.read_text().split() == calls
+
+
+def test_a_start_imports_no_click_and_a_migrate_call_no_client(libvirtd, tmp_path, config) -> None:
+    settings = {"DISTJOB_CONFIG": config, "PYTHONPROFILEIMPORTTIME": "1"}
+    hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
+    for operation, expected in ("migrate", set()), ("prepare", {"distjob.client", "msgspec"}):
+        status, stderr = hook.run(f"{operation} begin")
+        imported = {line.rpartition("|")[2].strip() for line in stderr.splitlines()}
+        assert (status, imported & {"distjob.client", "msgspec", "click"}) == (0, expected)
+
+
+@pytest.mark.parametrize(("choice", "status"), [("refuse", 1), ("allow", 0)])
+def test_a_silent_store_is_unreachable(libvirtd, tmp_path, choice, status) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
+        (config := tmp_path / "distjob.yaml").write_text(f"redis: {{url: '{url}'}}\n")
+        settings = {"DISTJOB_HOOK_PATIENCE": "0.5", "DISTJOB_HOOK_NO_STORE": choice}
+        hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=str(config), **settings)
+        result = hook.run("prepare begin")
+    assert (result[0], "did not answer in 0.5 s" in result[1]) == (status, True)
+
+
+@pytest.mark.parametrize("file", ["current", "0.3.0"])
+@pytest.mark.parametrize("cause", ["newer", "name"])
+def test_a_refusal_does_not_pass_for_an_unreachable_store(libvirtd, tmp_path, config, file, cause):
+    host = {"DISTJOB_HOST": "a" * 5000 if cause == "name" else "a"}
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED, **host)
+    if file == "0.3.0":
+        hook.file.write_text(released_hook())
+    if cause == "newer":
+        distjob.connect(config).close()
+        with closing(sqlite3.connect(tmp_path / "jobs.db")) as database:
+            database.execute("PRAGMA user_version = 1000")
+    status, stderr = hook.run("prepare begin")
+    assert (status, "NO_STORE" in stderr, cause in stderr) == (1, False, True), stderr
+    assert hook.run("reconnect begin")[0] == 0
+
+
+def test_settings_from_a_windows_editor_work(libvirtd, tmp_path, config, jobs, monkeypatch) -> None:
+    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    file = tmp_path / "distjob.conf"
+    file.write_text(file.read_text(), encoding="utf-8-sig", newline="\r\n")
+    result = invoke("libvirt", "sync", "--connect", libvirtd.uri("test"), "--hook-settings", file)
+    assert (result.exit_code, jobs.placement(hook.vm).hosts) == (0, ("host-b",))
+    assert (hook.run("release end"), jobs.placements()) == ((0, ""), [])
+
+
+def test_a_line_of_the_settings_that_fails_is_not_skipped(libvirtd, tmp_path, config) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    file = tmp_path / "distjob.conf"
+    file.write_text(file.read_text().replace("DISTJOB_HOST=", "DISTJOB_HOST = "))
+    status, stderr = hook.run("prepare begin")
+    assert (status != 0, "DISTJOB_HOST" in stderr) == (True, True)
+    assert hook.run("reconnect begin")[0] == 0
+    result = invoke("libvirt", "sync", "--connect", libvirtd.uri("test"), "--hook-settings", file)
+    assert result.exit_code == 78
+
+
+def test_a_release_whose_daemon_has_ended_keeps_the_claim(libvirtd, tmp_path, config, jobs) -> None:
+    """The next daemon has started the guest before the Python of that release is ready."""
+    waiting, proceed = tmp_path / "waiting", tmp_path / "proceed"
+    text = f'touch {waiting}; until [ -e {proceed} ]; do sleep 0.1; done; exec {COMMAND} "$@"'
+    command = script(tmp_path / "command", f"#!/bin/sh\n{text}\n")
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, DISTJOB=command)
+    call = ["sh", "-c", 'echo "$1" | "$0" test release end -; exit', hook.file, hook.xml]
+    with started(call, stderr=subprocess.PIPE, text=True) as daemon:
+        until(waiting.exists, 60)
+        daemon.kill()
+        daemon.wait()
+        Host(jobs, "host-b").start(hook.vm, "test")
+        proceed.touch()
+        assert "the process that called the hook has ended" in daemon.stderr.read()
+    assert jobs.placement(hook.vm).hosts == ("host-b",)
 
 
 @pytest.mark.parametrize(
@@ -189,6 +347,8 @@ def test_a_migration_is_refused_without_the_folder_of_definitions(libvirtd, tmp_
     [
         ("DISTJOB", "/missing/distjob", "check DISTJOB "),
         ("DISTJOB_HOOK_PATIENCE", "ten", "DISTJOB_HOOK_PATIENCE"),
+        ("DISTJOB_HOOK_MIGRATION_TIMEOUT", "nan", "DISTJOB_HOOK_MIGRATION_TIMEOUT"),
+        ("DISTJOB_HOOK_STATE", "/dev/null/state", "set DISTJOB_HOOK_STATE"),
         ("DISTJOB_CONFIG", "/missing/distjob.yaml", "check DISTJOB_CONFIG"),
         ("DISTJOB_CONFIG", "", "DISTJOB_CONFIG is empty"),
     ],

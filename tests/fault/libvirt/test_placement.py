@@ -14,7 +14,7 @@ import pytest
 
 import distjob
 from distjob.placement.host import Host
-from support.fixtures.hosts import HookedHost, guest_xml
+from support.fixtures.hosts import HookedHost, guest_xml, released_hook
 from support.fixtures.stores import settings_of
 from support.servers import require_libvirt
 from support.servers.plan import process_plan
@@ -152,6 +152,63 @@ def test_live_migrations_keep_the_guests_metadata_and_leave_one_mark(lab: Lab) -
     assert on_a.metadata(element, "urn:app") == "<owner>a\\n &amp; b</owner>"
     assert on_a.XMLDesc().count("<distjob:migration ") == 1
     assert "distjob:migration" not in on_a.XMLDesc(lab.libvirt.VIR_DOMAIN_XML_INACTIVE)
+
+
+def test_live_migrations_pass_hooks_that_rewrite_the_xml(lab: Lab) -> None:
+    on_a, on_b = lab.define()
+    on_a.create()
+    with lab.a.rewriting_hooks() as log, lab.b.rewriting_hooks():
+        on_a.migrate3(lab.b.conn, {"migrate_uri": lab.b.migration_uri()}, lab.live)
+        on_b.migrate3(lab.a.conn, {"migrate_uri": lab.a.migration_uri()}, lab.live)
+    assert (log.read_text(), lab.hosts_of(on_a)) == ("web-1\nweb-1\n", ("host-a",))
+
+
+DROP_METADATA = """
+import re, sys
+print(re.sub("(?s)<metadata>.*</metadata>", "", sys.stdin.read()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("hook", "timeout", "cause"),
+    [
+        (("qemu", "prepare", "import time; time.sleep(1)"), "1", "MIGRATION_TIMEOUT is 1 s"),
+        (("qemu.d/drop", "migrate", DROP_METADATA), "300", "another hook removes the element"),
+    ],
+    ids=["slow", "drops the mark"],
+)
+def test_a_migration_that_another_hook_disturbs_is_refused_with_the_cause(
+    lab: Lab, hook, timeout, cause
+) -> None:
+    guest, _ = lab.define()
+    guest.create()
+    lab.b.configure(lab.store, DISTJOB_HOOK_MIGRATION_TIMEOUT=timeout)
+    with lab.b.other_hook(*hook), pytest.raises(lab.libvirt.libvirtError, match=cause) as caught:
+        guest.migrate3(lab.b.conn, {"migrate_uri": lab.b.migration_uri()}, lab.live)
+    assert "placement release" not in str(caught.value)
+    assert (guest.isActive(), lab.hosts_of(guest)) == (1, ("host-a",))
+
+
+def test_the_shell_hook_of_0_3_0_works_with_this_package(lab: Lab) -> None:
+    on_a, on_b = lab.define()
+    with lab.b.hook_file(released_hook()):
+        on_a.create()
+        assert "is on host 'host-a'" in lab.refusal(on_b)
+        on_a.migrate3(lab.b.conn, {"migrate_uri": lab.b.migration_uri()}, lab.live)
+        assert "is on host 'host-b'" in lab.refusal(on_a)
+        on_b.migrate3(lab.a.conn, {"migrate_uri": lab.a.migration_uri()}, lab.live)
+        assert lab.hosts_of(on_a) == ("host-a",)
+
+
+def test_a_guest_survives_a_restart_of_the_daemon_while_python_is_broken(lab: Lab) -> None:
+    guest, _ = lab.define()
+    guest.create()
+    lab.a.configure(lab.store, PYTHONHOME="/missing")
+    lab.a.restart()
+    guest = lab.a.conn.lookupByName("web-1")
+    guest.suspend()  # this waits for the job of the reconnect
+    assert guest.state()[0] == lab.libvirt.VIR_DOMAIN_PAUSED
+    lab.a.configure(lab.store)
 
 
 def test_sync_during_a_migration_changes_and_reports_nothing(lab: Lab) -> None:

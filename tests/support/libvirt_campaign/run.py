@@ -1,5 +1,7 @@
 """Run rounds of random operations and faults on two hosts with the hook.
 
+Each host also has hooks that rewrite the XML of incoming guests, before and after distjob's.
+
 In a round, each guest gets one operation, and one fault is injected while they run. During the
 fault, an operator with virsh tries to start each guest elsewhere, with or without destroying it
 first. Stale claims and orphans stay until a later round happens to run ``sync``.
@@ -91,6 +93,7 @@ class Campaign:
             self.observer = stack.enter_context(closing(Observer(folder / "qmp", daemons)))
             direct = {**target.settings, "session": {"ttl": 40}}
             self.client = stack.enter_context(distjob.connect(direct))
+            self._rewrite_logs = [stack.enter_context(host.rewriting_hooks()) for host in hosts]
             for host in hosts:
                 self._configure(host)
                 stack.callback(host.remove_guests)
@@ -136,6 +139,10 @@ class Campaign:
             *(f"missing claim of {host} on {guest}" for guest, host in copies - claims),
             *(f"job on {names[vm.vm]}: {job}" for vm in self.client.list() for job in vm.holders),
         ]
+
+    def rewrites(self) -> int:
+        """Return how often another hook has rewritten the XML of a guest."""
+        return sum(len(log.read_text().splitlines()) for log in self._rewrite_logs if log.exists())
 
     def complete(self) -> list[str]:
         """Without faults, run each kind of operation that has not yet succeeded with each tool.
@@ -340,6 +347,8 @@ class Campaign:
         outcome = operation.outcome(returncode, stderr)
         self._log(f"{operation}: {outcome} {' '.join(stderr.split())}")
         assert outcome != "crashed", f"{operation} exited with {returncode}: {stderr}"
+        if operation.kind in LIVE_MIGRATIONS and "Hook script execution failed" in stderr:
+            assert outcome == "store unreachable", f"a hook refused {operation}: {stderr}"
         return outcome
 
     def _sync(self, host: HookedHost) -> subprocess.CompletedProcess[str]:
