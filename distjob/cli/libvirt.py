@@ -40,6 +40,16 @@ if TYPE_CHECKING:
     from distjob.libvirt.placement import SyncReport
 
 HOOK_SETTINGS = Path("/etc/libvirt/hooks/distjob.conf")
+# As in the hook: -a exports every variable that the file sets, and -e stops at a line that fails.
+_READ_SETTINGS = r"""
+read_settings() {
+    lines=$(sed 's/^\xef\xbb\xbf//; s/\r$//' "$0")
+    eval "$lines
+    true"
+}
+read_settings >&2
+exec env -0
+"""
 EX_DUPLICATED = 3
 METRICS = """\
 # HELP distjob_placement_duplicated_guests Guests of this host that another host also claims.
@@ -139,10 +149,8 @@ def _read_hook_settings(file: Path) -> dict[str, str]:
     """Return the environment after a shell has read ``file``, as the hook does."""
     if not file.exists():
         return dict(os.environ)
-    # -a exports every variable that the file sets, and -e stops at a line that fails.
-    read = r"""lines=$(sed 's/^\xef\xbb\xbf//; s/\r$//' "$0")"""
     shell = subprocess.run(  # noqa: S603  the file is the administrator's
-        ["/bin/sh", "-aeuc", f'{read}; eval "$lines\n:" >&2; exec env -0', file.absolute()],
+        ["/bin/sh", "-aeuc", _READ_SETTINGS, file.absolute()],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         check=False,

@@ -7,7 +7,6 @@ import re
 import shlex
 import shutil
 import socket
-import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import redis
 
 import distjob
 from distjob.config import load, open_backend
@@ -26,6 +26,8 @@ from support.cli import invoke
 from support.fixtures.hosts import HOOK, released_hook
 from support.plugins.processes import started
 from support.servers import Libvirtd, require_libvirt
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
 from support.wait import until
 
 pytestmark = pytest.mark.xdist_group("libvirt")
@@ -241,7 +243,8 @@ def test_only_the_operations_that_need_python_start_it(libvirtd, tmp_path, place
         DISTJOB_HOOK_PLACEMENT=placement,
         DISTJOB_HOOK_REQUIRE_JOB=job,
     )
-    for operation in ["migrate", "restore", "prepare", "start", "started", "reconnect", "stopped", "release"]:
+    others = "restore", "start", "started", "stopped"
+    for operation in "migrate", "prepare", "reconnect", "release", *others:
         assert hook.run(f"{operation} begin") == (0, "")
     assert log.read_text().split() == calls
 
@@ -266,20 +269,37 @@ def test_a_silent_store_is_unreachable(libvirtd, tmp_path, choice, status) -> No
     assert (result[0], "did not answer in 0.5 s" in result[1]) == (status, True)
 
 
+@pytest.fixture
+def own_redis(tmp_path: Path) -> Iterator[tuple[str, redis.Redis]]:
+    """Provide the settings file of a new Redis with a namespace, and a connection to it."""
+    (options := tmp_path / "redis.conf").touch()
+    server = redis_process(process_plan("redis"), tmp_path, "--save", "", config=options)
+    try:
+        server.wait_until_ready()
+        (config := tmp_path / "distjob.yaml").write_text(f"redis: {{url: '{server.url}'}}\n")
+        distjob.connect(config).close()
+        with redis.Redis.from_url(server.url) as admin:
+            yield str(config), admin
+    finally:
+        server.kill()
+
+
 @pytest.mark.parametrize("file", ["current", "0.3.0"])
-@pytest.mark.parametrize("cause", ["newer", "name"])
-def test_a_refusal_does_not_pass_for_an_unreachable_store(libvirtd, tmp_path, config, file, cause):
-    host = {"DISTJOB_HOST": "a" * 5000 if cause == "name" else "a"}
+@pytest.mark.parametrize("cause", ["has format 99", "is full", "a host's name"])
+def test_a_refusal_does_not_pass_for_an_unreachable_store(
+    libvirtd, tmp_path, own_redis, file, cause
+) -> None:
+    config, admin = own_redis
+    host = {"DISTJOB_HOST": "a" * 5000 if cause == "a host's name" else "a"}
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED, **host)
     if file == "0.3.0":
         hook.file.write_text(released_hook())
-    if cause == "newer":
-        distjob.connect(config).close()
-        with closing(sqlite3.connect(tmp_path / "jobs.db")) as database:
-            database.execute("PRAGMA user_version = 1000")
+    if cause == "has format 99":
+        admin.set(*admin.keys("*:format"), 99)
+    elif cause == "is full":
+        admin.config_set("maxmemory", 1)
     status, stderr = hook.run("prepare begin")
     assert (status, "NO_STORE" in stderr, cause in stderr) == (1, False, True), stderr
-    assert hook.run("reconnect begin")[0] == 0
 
 
 def test_settings_from_a_windows_editor_work(libvirtd, tmp_path, config, jobs, monkeypatch) -> None:

@@ -39,7 +39,7 @@ FILTERS = {
     "minidom": lambda xml: minidom.parseString(xml).toprettyxml().encode(),
     "canonical": lambda xml: ElementTree.canonicalize(xml, rewrite_prefixes=False).encode(),
     "one line": lambda xml: xml.replace(b"\n", b""),
-    "Windows": lambda xml: b"\xef\xbb\xbf" + xml.replace(b"\n", b"\r\n"),
+    "Windows": lambda xml: xml.decode("utf-8-sig").replace("\n", "\r\n").encode("utf-8-sig"),
 }
 
 
