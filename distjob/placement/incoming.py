@@ -5,7 +5,8 @@ libvirt does not tell the hook's call ``prepare`` whether it belongs to a live m
 may follow those. So ``migrate`` puts a random mark into the incoming XML, which a start after a
 failure does not use. An offline migration can save the mark with the definition, so ``migrate``
 also records its context: one thread of the daemon makes both calls of a live migration, and saves
-no definition in between. Only the next call can belong to the migration, and only within a timeout.
+no definition in between. Only that thread's next call can belong to the migration, and only within
+a timeout. Calls of other threads, as for a start that is refused meanwhile, keep the record.
 """
 
 from __future__ import annotations
@@ -90,7 +91,9 @@ class GuestState:
             if not caller.is_waiting():
                 raise DistjobError("the process that called the hook has ended")
             self._record = os.pread(self._file, 1024, 0).decode(errors="replace").split()
-            os.ftruncate(self._file, 0)
+            self._same_thread = bool(self._record) and self._record[2:3] == [caller.thread()]
+            if self._same_thread:
+                os.ftruncate(self._file, 0)
         except OSError as error:
             raise _unwritable(error) from error
 
@@ -99,7 +102,8 @@ class GuestState:
         mark = os.urandom(16).hex()
         context = f"{mark} {self._caller.thread()} {self._caller.definition(self._name)}"
         try:
-            os.write(self._file, f"{clock.monotonic() * 1000:.0f} {context}\n".encode())
+            os.ftruncate(self._file, 0)
+            os.write(self._file, f"{int(clock.monotonic() * 1000)} {context}\n".encode())
         except OSError as error:
             raise _unwritable(error) from error
         return mark
@@ -110,14 +114,16 @@ class GuestState:
         If it is not, but follows a ``migrate`` call, the second value says why and what to do.
         """
         match self._record:
-            case [milliseconds, expected, thread, definition] if milliseconds.isdecimal():
+            case [milliseconds, expected, _, definition] if milliseconds.isdecimal():
                 age = clock.monotonic() - int(milliseconds) / 1000
             case _:
                 return False, ""
+        if age < 0:  # the record is from an earlier boot
+            return False, ""
         began = f"A migration to this host began {age:.1f} s ago"
         if definition != self._caller.definition(self._name):
             cause = "the guest was defined here since then, as by an offline migration"
-        elif thread != self._caller.thread():
+        elif not self._same_thread:
             cause = "this start is another request, or a script calls the hook in place of libvirt"
         elif mark != expected:
             return False, (

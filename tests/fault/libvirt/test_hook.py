@@ -192,6 +192,18 @@ def test_a_start_that_only_follows_a_migration_is_refused(
     assert ("placement release" in stderr) == (between == "released")
 
 
+def test_a_refused_start_does_not_disturb_a_migration(libvirtd, tmp_path, config, jobs) -> None:
+    """libvirt does not lock the guest between its two calls for a migration."""
+    settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_MIGRATION_TIMEOUT": "600"}
+    hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
+    Host(jobs, "host-a").start(hook.vm, "test")
+    assert hook.run("migrate begin") == (0, "")
+    with ThreadPoolExecutor(1) as pool:
+        assert [end[0] for end in pool.map(hook.run, ("prepare begin", "release end"))] == [1, 0]
+    assert hook.run("prepare begin") == (0, "")
+    assert hook.run("prepare begin")[0] == 1  # a mark admits only one start
+
+
 @pytest.mark.parametrize(("timeout", "delay"), [("", 12), ("120", 60), ("2m", 60)])
 def test_a_slow_migration_is_admitted_within_the_timeout(
     libvirtd, tmp_path, config, jobs, timeout, delay
