@@ -29,7 +29,7 @@ def wait_idle(state: ClientState, vm: str, wait: float) -> Op[None]:
     key, started_at, interval = Key(VM, vm), state.clock.monotonic(), FIRST_INTERVAL
     while True:
         state.check_open()
-        state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+        state.set_deadline(max(started_at + wait, state.clock.monotonic()) + 2 * GRACE)
         try:
             record = yield from _read_without_expired(state, key)
         except BackendUnavailable as error:

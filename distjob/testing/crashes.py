@@ -29,8 +29,8 @@ def crash(client: Any, *, expire: bool = True) -> asyncio.Task[None] | None:
 
     Args:
         client: A blocking or an asyncio client. It is closed afterwards.
-        expire: End the session now, as if the TTL had passed. With False, the jobs look alive to
-            other clients until the store ends the session.
+        expire: End the session now, as if the TTL had passed. With False, or if the store is
+            unreachable, the jobs look alive to other clients until the store ends the session.
 
     Returns:
         None for a blocking client. For an asyncio client, a task that you must await.
@@ -48,6 +48,7 @@ def crash(client: Any, *, expire: bool = True) -> asyncio.Task[None] | None:
         for connection in connections:
             runner, state = connection.runner, connection.state
             runner._io.store, runner.hooks = _DisconnectedStore(connection.store, expire), ()
+            state.set_deadline = lambda _: None  # ending the session may need a new connection
             state.close()
             if state.session is not None:
                 state.lose_session(state.session, _REASON)
