@@ -98,7 +98,7 @@ UNWRITABLE = "run as the owner, root|must be a writable SQLite file"  # the latt
 def test_path_in_a_read_only_directory_is_rejected_with_advice(
     connect: Connect, read_only_dir: Path, file: str, advice: str
 ) -> None:
-    with pytest.raises(ConfigError, match=advice):
+    with pytest.raises(ConfigError, match=advice), documented():
         connect(path=read_only_dir / file)
 
 
