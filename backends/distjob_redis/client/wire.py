@@ -39,22 +39,24 @@ with contextlib.suppress(ImportError):  # without it the slower `PublicApiWire` 
 
 _PUSHES: Any = getattr(hiredis, "PushNotification", ())
 _INCOMPLETE = object()
+_STRINGS = (bytes, str)
 _READ_SIZE = 1 << 16
 _READ_TIMEOUT = 3600.0
 """Seconds after which `PublicApiWire` restarts a read that has received nothing."""
 
 
 def pack_command(command: Command) -> bytes:
-    """Encode a command of bytes, str and int arguments in RESP.
+    """Encode a command of bytes, str and int arguments in RESP, with hiredis if it is installed.
 
-    hiredis's function of this name crashes the interpreter if a signal handler raises while it
-    encodes an int.
+    hiredis must not get a number. It passes one to ``repr``, which runs signal handlers, and
+    crashes the interpreter if a handler raises. It only copies bytes and str (``src/pack.c``).
     """
-    parts = [b"*%d\r\n" % len(command)]
-    for argument in command:
-        data = argument if isinstance(argument, bytes) else str(argument).encode()
-        parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
-    return b"".join(parts)
+    words = tuple([word if isinstance(word, _STRINGS) else str(word) for word in command])
+    if hiredis is not None:
+        packed: bytes = hiredis.pack_command(words)
+        return packed
+    encoded = [word.encode() if isinstance(word, str) else word for word in words]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in encoded)
 
 
 def avoid_hiredis_packer(connection: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hiredis
 import pytest
 
-from distjob_redis.client.wire import pack_command
+from distjob_redis.client import wire
 
 
 @pytest.mark.parametrize(
@@ -16,5 +16,7 @@ from distjob_redis.client.wire import pack_command
         ("EVALSHA", "0" * 40, 3, b"a", b"", -1, 1 << 62, b"x" * 70_000),
     ],
 )
-def test_encoding_is_the_same_as_that_of_hiredis(command: tuple[object, ...]) -> None:
-    assert pack_command(command) == hiredis.pack_command(command)
+@pytest.mark.parametrize("installed", [hiredis, None], ids=["with hiredis", "without"])
+def test_encoding_is_the_same_as_that_of_hiredis(command, installed, monkeypatch):
+    monkeypatch.setattr(wire, "hiredis", installed)
+    assert wire.pack_command(command) == hiredis.pack_command(command)
