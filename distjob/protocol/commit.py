@@ -19,6 +19,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+import msgspec
+
 from distjob.errors import OutcomeUnknown, RecordError
 from distjob.protocol.effects import Append, Commit
 from distjob.protocol.state import ClientState, Snapshot
@@ -35,7 +37,7 @@ R = TypeVar("R")
 LONG_QUEUE = 4
 """The number of waiters from which the heuristics for contention treat a queue as long."""
 PACK_INTERVAL = 16
-"""Of this many waiters that join a long queue, one tries a commit, which packs the log entries."""
+"""One in this many waiters that join a long queue tries a commit, which packs the log entries."""
 MAX_DROPPED_WAKEUPS = 32
 """A commit that drops waiters for lack of room wakes at most this many of their sessions.
 
@@ -43,41 +45,27 @@ Wake-ups count towards the size of a commit. The other sessions poll within half
 """
 
 
-class CommitBuilder:
-    """Builds the requests of one `update_record` call. ``author`` is the session that writes."""
+class CommitBuilder(msgspec.Struct, eq=False):
+    """Builds the requests of one `update_record` call."""
 
-    __slots__ = (
-        "_dropped",
-        "_sent_size",
-        "appended",
-        "author",
-        "conflicts",
-        "excess",
-        "key",
-        "new",
-        "state",
-        "unreplicated",
-        "wall",
-    )
+    state: ClientState
+    key: Key
+    author: str
+    """The session that writes."""
     new: Record
     """The record that the last request writes."""
-    wall: float
+    wall: float = 0.0
     """The wall-clock time of the grants in that record."""
-
-    def __init__(self, state: ClientState, key: Key, author: str) -> None:
-        self.state = state
-        self.key = key
-        self.author = author
-        self.conflicts = 0
-        self.appended = False
-        """This update has sent an append, and no commit has found a later write."""
-        self.unreplicated: AsyncHolder | None = None
-        """The holder whose change in the last commit must reach the replicas."""
-        self.excess = 0
-        """How many waiters the next commit drops so that the record fits."""
-        self._dropped: Sequence[Ticket] = ()
-        self._sent_size = 0
-        """The bytes in the last commit; 0 once it is answered."""
+    conflicts: int = 0
+    appended: bool = False
+    """This update has sent an append, and no commit has found a later write."""
+    unreplicated: AsyncHolder | None = None
+    """The holder whose change in the last commit must reach the replicas."""
+    excess: int = 0
+    """How many waiters the next commit drops so that the record fits."""
+    _dropped: Sequence[Ticket] = ()
+    _sent_size: int = 0
+    """The bytes in the last commit; 0 once it is answered."""
 
     def build(
         self,
@@ -132,11 +120,11 @@ class CommitBuilder:
     def _request(self, snapshot: Snapshot, new: Record, ended: frozenset[str]) -> Append | Commit:
         """Return the request that turns ``snapshot`` into ``new``. It wakes none of ``ended``."""
         kind = self.key.kind
-        if self._may_append(snapshot, new) and (
-            log_entry := kind.log_entry(snapshot.record, new, self.author, self.state.max_queued)
-        ):
-            self.appended = True
-            return Append(self.key, log_entry, self.author)
+        if self.conflicts and self._may_append(snapshot, new):
+            log_entry = kind.log_entry(snapshot.record, new, self.author, self.state.max_queued)
+            if log_entry:
+                self.appended = True
+                return Append(self.key, log_entry, self.author)
         wake = woken(snapshot.record, new, self.author)
         if snapshot.value:
             wake |= sessions_to_notify(snapshot.value, kind.decode)
@@ -147,7 +135,7 @@ class CommitBuilder:
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
         value = self._encode(snapshot.record, new)
         self._sent_size = len(value or b"")
-        return Commit(self.key, snapshot.version, value, self.author, wake - ended)
+        return Commit(self.key, snapshot.version, value, self.author, wake - ended if ended else wake)
 
     def _may_append(self, snapshot: Snapshot, new: Record) -> bool:
         """Return whether to append. The store does not check the size of an append.

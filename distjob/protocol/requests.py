@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from math import inf
 from typing import Any, ClassVar, Self
 
@@ -27,7 +28,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     record_kind: ClassVar[RecordKind]
     adopts: ClassVar[bool] = False
     """The request takes over a holder. If the call fails, that holder is detached again."""
-    blocker_check: ClassVar[Callable[[], BlockerCheck]] = BlockerCheck
+    blocker_check: ClassVar[Callable[[], BlockerCheck]] = cache(BlockerCheck)  # it has no state
 
     api: str
     """The name of the caller's operation; for display only."""

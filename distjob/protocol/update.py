@@ -131,7 +131,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
     snapshot = state.cache.best_guess(key)
     from_store = must_read = False  # from_store: the snapshot is not from the cache
     retry: _Retry[R] = _Retry(state, session, key, deadline)
-    builder = CommitBuilder(state, key, session.id)
+    builder = CommitBuilder(state, key, session.id, snapshot.record)
     while True:
         try:
             if key in session.in_doubt:
@@ -179,33 +179,21 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
         # Otherwise the reply is `Settled`: another operation's settle has rejected the commit.
 
 
-class _Retry(Generic[R]):
+class _Retry(msgspec.Struct, Generic[R], eq=False):
     """The requests of one `update_record` call that have failed, and whether one may be applied."""
 
-    __slots__ = (
-        "answered_at",
-        "deadline",
-        "failures",
-        "key",
-        "maybe_applied",
-        "session",
-        "state",
-        "unanswered",
-    )
-
-    def __init__(self, state: ClientState, session: Session, key: Key, deadline: float) -> None:
-        self.state = state
-        self.session = session
-        self.key = key
-        self.deadline = deadline
-        self.failures = 0
-        """How often the store was unreachable."""
-        self.answered_at = -inf
-        """When the store last reported a conflict."""
-        self.unanswered: tuple[int, R] | None = None
-        """The expected version and the edit's result of a commit without a reply, until a read."""
-        self.maybe_applied: tuple[R, ...] = ()
-        """See `UpdateResult.maybe_applied`."""
+    state: ClientState
+    session: Session
+    key: Key
+    deadline: float
+    failures: int = 0
+    """How often the store was unreachable."""
+    answered_at: float = -inf
+    """When the store last reported a conflict."""
+    unanswered: tuple[int, R] | None = None
+    """The expected version and the edit's result of a commit without a reply, until a read."""
+    maybe_applied: tuple[R, ...] = ()
+    """See `UpdateResult.maybe_applied`."""
 
     def note_no_reply(self, error: BaseException, version: int, result: R) -> bool:
         """Mark a request that ended with ``error`` as in doubt, unless it was certainly refused.

@@ -161,10 +161,14 @@ class AsyncServer(Server):
         if not self._outbox:  # otherwise a flush is scheduled, or a connection is being opened
             self._loop.call_soon(self._flush)
         self._outbox.append(request)
+        timer = None
         if (seconds := left(self.timeout)) < self.timeout:  # the caller's deadline is earlier
             timer = self._loop.call_later(max(0.0, seconds), self._expire_request, request, seconds)
-            finished.add_done_callback(lambda _: timer.cancel())
-        await finished
+        try:
+            await finished
+        finally:
+            if timer is not None:
+                timer.cancel()
         if (failure := request.failure) is not None:
             if isinstance(failure, RedisError | OSError):
                 raise self.to_fault(failure, is_write=is_write and request.sent_at > 0) from failure
