@@ -37,7 +37,7 @@ R = TypeVar("R")
 LONG_QUEUE = 4
 """The number of waiters from which the heuristics for contention treat a queue as long."""
 PACK_INTERVAL = 16
-"""One in this many waiters that join a long queue tries a commit, which packs the log entries."""
+"""One in this many waiters that join a queue tries a commit, which packs the log entries."""
 MAX_DROPPED_WAKEUPS = 32
 """A commit that drops waiters for lack of room wakes at most this many of their sessions.
 
@@ -143,21 +143,22 @@ class CommitBuilder(msgspec.Struct, eq=False):
         So waiters join by append only up to half the size limit. The other half is for the appends
         that other clients send at the same time.
         """
-        if self._dropped or not self.is_contended(snapshot):
-            return False
         joins = new.count() > snapshot.record.count()
+        if self._dropped or not self.is_contended(snapshot, joins):
+            return False
         return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
 
-    def is_contended(self, snapshot: Snapshot) -> bool:
+    def is_contended(self, snapshot: Snapshot, joins: bool) -> bool:
         """Return whether contention is so high that an append is better than compare-and-set.
 
         A commit is otherwise preferable. It notifies the holder of the new waiter, so that the
         holder's end does not conflict, and it packs the log entries into the queue.
 
-        One conflict is normal, because the first attempt assumes an idle VM. At a long queue, the
-        second attempt would probably fail too, so it is made only if it is time to pack.
+        One conflict is normal, because the first attempt assumes an idle VM. But a waiter that
+        ``joins`` behind another may be one of a burst, and a long queue changes often. The second
+        attempt would then probably fail too, so it is made only if it is time to pack.
         """
-        if self.conflicts == 1 and len(snapshot.record.queue) >= LONG_QUEUE:
+        if self.conflicts == 1 and len(snapshot.record.queue) >= (1 if joins else LONG_QUEUE):
             return (count_entries(snapshot.value) + 1) % PACK_INTERVAL != 0
         return self.conflicts > 1
 

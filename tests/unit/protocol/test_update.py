@@ -17,7 +17,7 @@ import pytest
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, OutcomeUnknown, RecordError
 from distjob.protocol.begin import begin
-from distjob.protocol.commit import LONG_QUEUE, MAX_DROPPED_WAKEUPS, PACK_INTERVAL
+from distjob.protocol.commit import MAX_DROPPED_WAKEUPS, PACK_INTERVAL
 from distjob.protocol.effects import Append, Commit, Op, Read, Settle, Wait
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.state import ClientState, Session, Snapshot
@@ -100,8 +100,8 @@ class ContendedStore:
 
 def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Clock) -> None:
     store = ContendedStore(state, clock)
-    for _ in range(2):
-        store.conflict()
+    store.effect = store.op.send(Stale(store.version, store.value))  # nobody waits yet
+    store.conflict()
     update = store.append()
     assert update.result is Verdict.WAITING
     assert update.snapshot.record.queue[-1] == store.ticket
@@ -111,13 +111,13 @@ def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Cloc
 @pytest.mark.parametrize(
     ("waiters", "entries", "expected_effect"),
     [
-        (LONG_QUEUE - 1, 0, Commit),
-        (LONG_QUEUE, 0, Append),
-        (LONG_QUEUE, PACK_INTERVAL - 1, Commit),
-        (LONG_QUEUE, PACK_INTERVAL, Append),
+        (0, 0, Commit),
+        (1, 0, Append),
+        (1, PACK_INTERVAL - 1, Commit),
+        (1, PACK_INTERVAL, Append),
     ],
 )
-def test_long_queue_is_joined_by_append_after_one_conflict_unless_it_is_time_to_pack(
+def test_queue_with_a_waiter_is_joined_by_append_after_one_conflict_unless_it_is_time_to_pack(
     state: ClientState, clock: Clock, waiters: int, entries: int, expected_effect: type
 ) -> None:
     store = ContendedStore(state, clock)
@@ -197,8 +197,7 @@ def test_append_that_finds_the_vm_idle_is_followed_by_a_granting_commit(
     state: ClientState, clock: Clock
 ) -> None:
     store = ContendedStore(state, clock)
-    for _ in range(2):
-        store.conflict()
+    store.conflict()
     commit: Any = store.op.send(Versioned(ABSENT, None))
     assert commit.expected == ABSENT
     with pytest.raises(StopIteration) as returned:
@@ -211,8 +210,7 @@ def test_appended_request_that_can_start_commits_its_own_grant(
 ) -> None:
     """Only an agent job is left, so no other client would commit the grant."""
     store = ContendedStore(state, clock)
-    for _ in range(2):
-        store.conflict()
+    store.conflict()
     agent = new_ticket(state, store.other_session, JobRequest("x", agent=AgentJob.QUERY))
     value = encode(JobRecord().request(agent, wall=0.0)[1])
     assert value is not None
