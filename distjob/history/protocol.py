@@ -82,7 +82,7 @@ _STORE_ERRORS = (BackendUnavailable, ClientClosed, SessionEnded)
 
 
 class HistoryExtension(Extension):
-    """What every client does for the histories: report removals, and expire old entries."""
+    """Reports removed jobs and expires old entries. Every client has this extension."""
 
     def __init__(self, state: ClientState) -> None:
         self.state = state

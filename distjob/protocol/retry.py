@@ -1,4 +1,4 @@
-"""What an operation does when the store fails or the client's session ends."""
+"""Retries after a failure of the store, and the handling of a session that has ended."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"
     agent: int
     async_: int
     _origin: Origin | None = None
-    """What was granted, if the floors do not show it. Comparisons ignore it."""
+    """The kind of the grant, if the floors do not show it. Comparisons ignore it."""
 
     def __post_init__(self) -> None:
         for token in (self.sync, self.agent, self.async_):

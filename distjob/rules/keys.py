@@ -23,7 +23,7 @@ class Kind:
     """A kind of stored value, which has its own store keys."""
 
     public_name: ClassVar[Origin] = "vm"
-    """What errors, events and fences of this kind are about."""
+    """The name of this kind in errors, events and fences."""
 
     def __init__(self, space: KeySpace) -> None:
         self.space = space

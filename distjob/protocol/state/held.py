@@ -72,7 +72,7 @@ class HeldJob:
         self.end_emitted = False
         """The hooks are not told about the end again."""
         self.end_note = ""
-        """What was unusual about the job's end, or empty."""
+        """A remark on an unusual end of the job, or empty."""
         self.detaches = adopted
         """Background cleanup detaches the job instead of ending it."""
         self.detaches_on_error: bool | None = None
@@ -100,7 +100,7 @@ class HeldJob:
         self.progress_due = 0.0
         """The earliest time for the next write of progress."""
         self.dependency: Dependency | None = None
-        """What else must be held for this job, or the async job of this step, to be valid."""
+        """The other holdings that this job, or the async job of this step, needs to be valid."""
         self.part_of: Dependency | None = None
         """The dependency of other jobs to which this one belongs."""
         self.more = holder.more

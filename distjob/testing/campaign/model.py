@@ -57,7 +57,7 @@ class Op(NamedTuple):
 
 
 class Expiry(NamedTuple):
-    """What may happen to a job when its session ends."""
+    """The possible outcomes for a job whose session ends."""
 
     gone: bool
     """The job may be removed."""
