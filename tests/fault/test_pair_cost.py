@@ -1,7 +1,7 @@
 """Bounds on the Python calls, the live objects and the requests of an uncontended begin and end.
 
 The counts do not depend on the machine's speed. They include distjob and its backends, but not the
-client libraries. Each bound is about 15% above the count, so that a refactoring does not exceed it.
+client libraries. Each bound is about 5% above the count.
 If a change needs a higher bound, measure it with ``distjob bench pair rate``.
 The servers' own request counters are checked in test_round_trips.py.
 """
@@ -18,9 +18,9 @@ from distjob import aio
 from distjob.config import load
 from support.fixtures.stores import settings_of
 
-MAX_CALLS = {"sqlite": 290, "redis": 245, "etcd": 310, "zookeeper": 370}
+MAX_CALLS = {"sqlite": 272, "redis": 235, "etcd": 290, "zookeeper": 360}
 """The function calls in the caller's thread. Resuming a generator counts as a call."""
-MAX_OBJECTS = {"redis": 33, "etcd": 42}
+MAX_OBJECTS = {"redis": 30, "etcd": 42}
 """The objects that the garbage collector tracks for one begin that waits for its reply."""
 TASKS = 200
 
