@@ -133,9 +133,11 @@ class CommitBuilder(msgspec.Struct, eq=False):
         if self._dropped:
             dropped_sessions = {ticket.session for ticket in self._dropped} - new.sessions()
             wake -= frozenset(sorted(dropped_sessions)[MAX_DROPPED_WAKEUPS:])
+        if ended:
+            wake -= ended
         value = self._encode(snapshot.record, new)
         self._sent_size = len(value or b"")
-        return Commit(self.key, snapshot.version, value, self.author, wake - ended if ended else wake)
+        return Commit(self.key, snapshot.version, value, self.author, wake)
 
     def _may_append(self, snapshot: Snapshot, new: Record) -> bool:
         """Return whether to append. The store does not check the size of an append.
