@@ -18,6 +18,7 @@ from support.wait import until
 _NGINX = """\
 daemon off;
 master_process off;
+user root;  # ignored unless root runs it; the default group may not exist
 pid pid;
 events {{ worker_connections 1024; }}
 http {{
