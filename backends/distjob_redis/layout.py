@@ -158,15 +158,15 @@ class Layout:
         if isinstance(value, Marked):
             flags = b"x" * value.exclusive + b"r" * value.replicated
         return (
-            len(sessions) + 3,
+            str(len(sessions) + 3),
             self.version,
             self.vms + vm.encode(),
             self._sessions + sessions[0].encode(),
             self.epoch,
             *map(self.session, sessions[1:]),
-            expected,
+            str(expected),
             b"" if value is None else b":" + value,
-            number,
+            str(number),
             flags,
             *self.publish,
         )

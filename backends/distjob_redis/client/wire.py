@@ -39,7 +39,7 @@ with contextlib.suppress(ImportError):  # without it the slower `PublicApiWire` 
 
 _PUSHES: Any = getattr(hiredis, "PushNotification", ())
 _INCOMPLETE = object()
-_STRINGS = (bytes, str)
+_STRINGS = frozenset((bytes, str))
 _READ_SIZE = 1 << 16
 _READ_TIMEOUT = 3600.0
 """Seconds after which `PublicApiWire` restarts a read that has received nothing."""
@@ -51,7 +51,9 @@ def pack_command(command: Command) -> bytes:
     hiredis must not get a number. It passes one to ``repr``, which runs signal handlers, and
     crashes the interpreter if a handler raises. It only copies bytes and str (``src/pack.c``).
     """
-    words = tuple([word if isinstance(word, _STRINGS) else str(word) for word in command])
+    words = tuple(command)
+    if not _STRINGS.issuperset(map(type, words)):  # a commit has only strings, which is faster
+        words = tuple(word if isinstance(word, bytes) else str(word) for word in words)
     if hiredis is not None:
         packed: bytes = hiredis.pack_command(words)
         return packed
