@@ -1,4 +1,4 @@
-"""Fuzz a decoder or the HTTP/2 client with atheris (``pip install atheris``).
+"""Fuzz a decoder or the HTTP/2 client with atheris, which no extra installs.
 
     python tests/fuzz.py record|history|placement|http2 -max_total_time=600
 

@@ -102,8 +102,9 @@ def abandon_later(
     With ``detaches``, an async job stays in the record without an owner. With ``may_orphan``, the
     job would outlive the session, so the removal is still attempted after the session has ended.
     """
-    state.holdings.abandon(key, ticket_id)
+    # In this order, the ticket is removed even if a signal handler raises in between.
     state.schedule_cleanup(key, ticket_id, detaches=detaches, may_orphan=may_orphan)
+    state.holdings.abandon(key, ticket_id)
 
 
 def abandon_now(

@@ -61,7 +61,7 @@ with distjob.connect(load(settings | {"session": {"ttl": 20}})) as jobs:
         except KeyboardInterrupt:
             caught += 1
     give_up_at = time.monotonic() + 50
-    while left := [*jobs.list(), *jobs.resources()]:
+    while left := [*jobs.list(), *jobs.resources(), *jobs._state.holdings.by_key]:
         interrupted = [stack for vm, stack in stacks.items() if f"{vm}'" in repr(left)]
         assert time.monotonic() < give_up_at, (left, interrupted)
         time.sleep(0.05)

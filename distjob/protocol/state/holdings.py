@@ -72,8 +72,12 @@ class Holdings:
         held = self.find(key, ticket_id)
         if held is None or held.ended:
             return None
-        held.ended = True
-        self.remove(held)
+        try:
+            held.ended = True
+            self.remove(held)
+        except BaseException:  # from a signal handler; a later call would skip an ended job
+            self.remove(held)
+            raise
         return held
 
     def emit_ended(self, held: HeldJob, ended_at: float) -> None:

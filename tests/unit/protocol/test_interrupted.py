@@ -156,6 +156,7 @@ def is_idle(jobs: Client | AsyncClient) -> bool:
         state.cleanup.in_flight,
         state.cleanup.pending,
         state.coalesced.by_key,
+        state.holdings.by_key,
     )
     # Housekeeping, the client's background task, receives the events while no caller waits.
     return not any(left) and state.waiting.receiver is HOUSEKEEPING
