@@ -265,6 +265,16 @@ def test_cancel_stops_a_waiting_a_running_and_an_orphaned_migration(service):
 
 
 @pytest.mark.timeout(240)
+def test_worker_ends_the_migration_of_a_deleted_vm(service):
+    labels = {"target": "host-b"}
+    service.jobs.begin_async(
+        "vm-0", "migration out", on_owner_loss="orphan", labels=labels
+    ).detach()
+    service.jobs.wait_idle("vm-0", wait=60)
+    assert service.db.query("SELECT vm FROM transfers") == []
+
+
+@pytest.mark.timeout(240)
 def test_command_of_the_guide_starts_the_service_and_ctrl_c_stops_it(start, tmp_path):
     sql.postgresql_program()
     api = Api()

@@ -18,8 +18,8 @@ async def migrate(job: aio.AsyncJobLease) -> None:
     target, done = job.labels["target"], 0.0
     async with fenced(job) as db:  # the fence comes before the first read
         await db.execute("SELECT host FROM vms WHERE name = %s", (job.vm,))
-        source = (await db.fetchone()).host
-    if source == target:
+        row = await db.fetchone()
+    if row is None or (source := row.host) == target:  # the VM was deleted, or has arrived
         return
     with suppress(JobEvicted):  # the migration was cancelled
         await job.add_limits([f"{source}/out", f"{target}/in"], wait=3600)
@@ -36,6 +36,15 @@ async def migrate(job: aio.AsyncJobLease) -> None:
             await db.execute("UPDATE vms SET host = %s WHERE name = %s", (target, job.vm))
 
 
+async def work(jobs: aio.AsyncClient) -> None:
+    async with asyncio.TaskGroup() as tasks:  # when cancelled, this cancels the migrations
+        while True:
+            with suppress(BackendUnavailable):
+                for status in await jobs.orphans():
+                    tasks.create_task(adopt(jobs, status.vm))
+            await asyncio.sleep(1)
+
+
 async def adopt(jobs: aio.AsyncClient, vm: str) -> None:
     try:
         async with jobs.adopt(vm, "migration out", on_error="detach", hold=7200) as job:
@@ -48,13 +57,9 @@ async def adopt(jobs: aio.AsyncClient, vm: str) -> None:
 
 async def main() -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-    async with aio.connect("distjob.yaml") as jobs, asyncio.TaskGroup() as tasks:
+    async with aio.connect("distjob.yaml") as jobs:
         print("the worker is ready", flush=True)
-        while True:
-            with suppress(BackendUnavailable):
-                for status in await jobs.orphans():
-                    tasks.create_task(adopt(jobs, status.vm))
-            await asyncio.sleep(1)
+        await work(jobs)
 
 
 with suppress(asyncio.CancelledError, KeyboardInterrupt):
