@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from psycopg.errors import SerializationFailure
 
 import distjob
 from distjob import Fence, Slot, StaleToken
@@ -135,10 +136,20 @@ def test_real_holders_are_admitted_until_a_later_grant_supersedes_them(resource,
             resource.admit(connection, "x", migration.fence)
 
 
-def test_concurrent_writers_lose_no_update_and_write_in_the_order_of_their_tokens(resource):
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_concurrent_writers_lose_no_update_and_write_in_the_order_of_their_tokens(resource, level):
     """All writers reach each VM together, so they also race to create its row."""
     writers, tokens, written = 6, itertools.count(1), []
     together = threading.Barrier(writers, timeout=60)
+
+    def increment(connection, fence, name):
+        while True:
+            connection.cursor().execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+            try:
+                return resource.increment(connection, fence, name)
+            except SerializationFailure:  # PostgreSQL above READ COMMITTED
+                assert level != "READ COMMITTED"
+                connection.rollback()
 
     def write(_):
         with resource.database.connect() as connection:
@@ -147,7 +158,7 @@ def test_concurrent_writers_lose_no_update_and_write_in_the_order_of_their_token
                 together.wait()
                 for _ in range(3):
                     with suppress(StaleToken):
-                        value = resource.increment(connection, sync(token), f"vm-{number}")
+                        value = increment(connection, sync(token), f"vm-{number}")
                         written.append((value, token))
                 together.wait()
 
