@@ -566,6 +566,7 @@ class Client(BaseClient):
 
         Raises:
             JobTimeout: The VM is still busy, or on a manual hold. The error has the ``holders``.
+                It is ``paused`` if the store may have lost a holder, as after a Redis failover.
             DistjobError: Any error of `status`. The call retries an unreachable store until the
                 timeout.
         """

@@ -39,6 +39,12 @@ ABSENT = 0
 A version is an integer that increases with every write. Pass a version back to the store as the
 same object: it may be a subclass of int that carries more data for the comparison.
 """
+NO_VERSION = -1
+"""A version that no value has. Only a store with `Guarantees.pauses` gets commits that expect it.
+
+Such a commit changes nothing, and asks whether grants are paused: if its value is exclusive (see
+`Marked`), `Paused` takes precedence over `Stale`.
+"""
 
 
 class Versioned(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 -- Commit: compare-and-set one VM's value and publish its wake-ups, atomically.
 --
 --   KEYS  the version counter, the VM, the author's session, the epoch, the sessions to wake ...
---   ARGV  1: the expected version ("0": no value)
+--   ARGV  1: the expected version ("0": no value; "-1": none matches, but a pause is reported)
 --         2: ":" .. the new value ("": delete the value)
 --         3: the session's settle number as known to the author
 --         4: flags ("x": exclusive, "r": replicated)
@@ -29,11 +29,11 @@ end
 
 local expected, flags = ARGV[1], ARGV[4]
 local stored = redis.call('GET', KEYS[2])
-if not stored then
-  if expected ~= '0' then
-    return stored
-  end
-elseif string.sub(stored, 1, #expected + 1) ~= expected .. ':' then
+local conflict = expected ~= '0'
+if stored then
+  conflict = string.sub(stored, 1, #expected + 1) ~= expected .. ':'
+end
+if conflict and expected ~= '-1' then
   return stored
 end
 
@@ -48,6 +48,9 @@ if flags ~= '' and not (flags == 'x' and unpaused(KEYS[4])) then
     force_set(KEYS[4], epoch_text(epoch))
     return {-2, left}
   end
+end
+if conflict then
+  return stored
 end
 
 local secrets

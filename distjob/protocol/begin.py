@@ -458,7 +458,7 @@ class _Attempt:
                 **key.fields,
             )
         if verdict is Verdict.BUSY:  # for an adoption, this means that grants are paused
-            raise BackendUnavailable(f"{key}: {name} was not adopted: {_pause_text(state)}")
+            raise BackendUnavailable(f"{key}: {name} was not adopted: {state.describe_pause()}")
         if verdict is Verdict.FULL:
             state.outbox.emit(Refused(**self.event_fields(), depth=record.count()))
             raise QueueFull(
@@ -480,7 +480,7 @@ class _Attempt:
         state.outbox.emit(TimedOut(**self.event_fields(), waited=waited, blockers=blockers))
         self.note_failure("retried" if self.request.brief else "timed out", record)
         was_paused = state.paused_until > state.clock.monotonic() - waited
-        pause = _pause_text(state) if was_paused else ""
+        pause = state.describe_pause() if was_paused else ""
         wall, log = state.clock.wall(), state.waiting.register(self.key, ticket.id).delays
         log.note(record, ticket.id, wall)
         delays = log.delays(wall)
@@ -564,10 +564,3 @@ class _Attempt:
     def waited(self) -> float:
         """Return the seconds since the begin call started."""
         return self.state.clock.monotonic() - self.started_at
-
-
-def _pause_text(state: ClientState) -> str:
-    """Describe the store's last pause for an error message."""
-    remaining = state.paused_until - state.clock.monotonic()
-    status = f"are paused for another {remaining:.1f} s" if remaining > 0 else "were paused"
-    return f"grants {status} because {state.pause_reason}"

@@ -153,6 +153,12 @@ class ClientState:
         """Return whether the store is known to refuse grants now."""
         return self.clock.monotonic() < self.paused_until
 
+    def describe_pause(self) -> str:
+        """Describe the store's last pause for an error message."""
+        remaining = self.paused_until - self.clock.monotonic()
+        status = f"are paused for another {remaining:.1f} s" if remaining > 0 else "were paused"
+        return f"grants {status} because {self.pause_reason}"
+
     def check_open(self) -> None:
         """Raise `ClientClosed` if `close` has been called."""
         if self.closing:

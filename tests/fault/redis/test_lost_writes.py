@@ -153,6 +153,30 @@ def test_a_lost_grant_is_not_repeated_while_its_lease_is_valid(client, server, r
     assert second.status("vm").idle
 
 
+def test_a_vm_whose_grant_was_lost_is_not_idle_while_the_lease_is_valid(client, server, replica):
+    first = client(server.url)
+    replica.link.stall()
+    lease = keep(first.begin("vm", Job.MODIFY))
+    second = client(replica.promote())
+    with pytest.raises(JobTimeout, match=r"may not be idle .* grants are paused") as caught:
+        second.wait_idle("vm", 0)
+    assert (caught.value.paused, caught.value.holders) == (True, ())
+    assert not lease.lost
+
+
+def test_wait_idle_returns_when_the_pause_ends_and_writes_no_record(
+    client, server, fresh_namespace
+):
+    jobs, layout = client(server.url, ttl=SHORT_TTL), Layout(fresh_namespace)
+    began = clock.monotonic()
+    change_replication_id(server)
+    with raw_client(server) as admin:
+        version = admin.get(layout.version)
+        jobs.wait_idle("vm", WAIT_TIMEOUT)
+        assert clock.monotonic() >= began + SHORT_TTL
+        assert (admin.get(layout.vm("vm")), admin.get(layout.version)) == (None, version)
+
+
 def test_a_lost_permit_is_not_given_again_while_its_lease_is_valid(client, server, replica):
     first = client(server.url)
     replica.link.stall()
