@@ -16,7 +16,7 @@ from typing import Any
 
 from distjob.errors import DistjobError, NotOwner
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings, noop
+from distjob.libvirt.proxy import DomainSettings
 from distjob.libvirt.runtime import Runtime
 
 _NOTHING_HELD = Held()
@@ -38,8 +38,11 @@ class _Block:
         if self.wakeup is not None:
             self.wakeup.set()
 
-    async def end(self, runtime: Runtime) -> None:
-        """Accept no more calls, and wait for those in progress while the jobs are held."""
+    async def end(self, runtime: Runtime, abort: Callable[[], Any]) -> None:
+        """Accept no more calls, and wait for those in progress while the jobs are held.
+
+        An interruption calls ``abort``, and is raised after the wait.
+        """
         self.ended = True
         self.callers.discard(runtime.caller())  # Ctrl-C can leave it behind
         if not self.callers:
@@ -58,7 +61,7 @@ class _Block:
                 await runtime.wait(self.wakeup, _RECHECK_INTERVAL)
                 self.wakeup.clear()
 
-        await runtime.repeat_until(is_done, wait, self.held.watch.stop if self.held.watch else noop)
+        await runtime.repeat_until(is_done, wait, abort)
 
 
 _BLOCKS: ContextVar[Mapping[tuple[object, str], tuple[_Block, ...]]] = ContextVar(
@@ -107,9 +110,14 @@ def calling(settings: DomainSettings, vm: str) -> Iterator[Held]:
 
 @asynccontextmanager
 async def entered(
-    settings: DomainSettings, vm: str, hold: Callable[[Held], AbstractAsyncContextManager[Held]]
+    settings: DomainSettings,
+    vm: str,
+    hold: Callable[[Held], AbstractAsyncContextManager[Held]],
+    abort: Callable[..., Any],
 ) -> AsyncIterator[Held]:
     """Open a block. ``hold`` gets the jobs that are already held, and adds those of the block.
+
+    ``abort`` gets the body's exception before the exit waits for calls, which may take hours.
 
     Blocks on different VMs need not end in reverse order. So only this VM's entry is restored on
     exit, and not the whole context variable.
@@ -120,7 +128,10 @@ async def entered(
         _BLOCKS.set({**_BLOCKS.get(), key: (*outer, block)})
         try:
             yield held
+        except BaseException as error:
+            abort(error)
+            raise
         finally:
             others = {name: blocks for name, blocks in _BLOCKS.get().items() if name != key}
             _BLOCKS.set(others | ({key: outer} if outer else {}))
-            await block.end(settings.runtime)
+            await block.end(settings.runtime, abort)

@@ -56,6 +56,8 @@ class CallRunner:
         self._domain = domain
         self._on_owner_loss = on_owner_loss
         self._wait = settings.wait if wait is None else wait
+        self._own_monitor: JobMonitor | None = None
+        """The monitor of the async job that this runner has begun, and not adopted or inherited."""
 
     async def call(self, call: PlannedCall) -> Any:
         """Acquire the jobs that ``call`` needs, make the call, and return libvirt's result."""
@@ -71,7 +73,20 @@ class CallRunner:
 
     def block(self, call: PlannedCall) -> AbstractAsyncContextManager[Held]:
         """Hold the jobs of the block ``call``, and run the caller's calls under them."""
-        return blocks.entered(self._settings, self._vm, partial(self.hold, call))
+        return blocks.entered(self._settings, self._vm, partial(self.hold, call), self._abort)
+
+    def _abort(self, error: BaseException | None = None) -> bool:
+        """Abort the work of this runner's own async job, and return whether that was requested.
+
+        If ``error`` is a failure of the store, an orphaning job keeps its work for the next owner.
+        """
+        orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
+        if self._own_monitor is None or (
+            orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)
+        ):
+            return False
+        self._own_monitor.stop()
+        return True
 
     async def _for_daemon(self, call: PlannedCall, block: Held) -> PlannedCall:
         """Return ``call`` with the jobs that it needs in the version of its daemon.
@@ -193,14 +208,13 @@ class CallRunner:
         that job first, unless the store has failed. If libvirt may still be working after that,
         detach an orphaning job.
         """
-        orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
         held = self._attach_monitor(held)
+        self._own_monitor = held.watch
         try:
             try:
                 yield held
             except BaseException as error:
-                if not (orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)):
-                    held.watch.stop()
+                if self._abort(error):
                     await self._await_background(held)
                 raise
             if await self._await_background(held):
@@ -209,13 +223,15 @@ class CallRunner:
             tracking.note_error(held, error)
             raise
         finally:
-            if orphans:
+            if self._on_owner_loss == OnOwnerLoss.ORPHAN:
                 await tracking.detach_if_unfinished(held)
                 await tracking.discard_if_finished(self._settings.jobs, held)
 
     def adopt(self, kind: AsyncJobLike, api: str) -> AbstractAsyncContextManager[Held]:
         """Adopt the VM's async job, and run the caller's calls under it until the context exits."""
-        return blocks.entered(self._settings, self._vm, lambda _: self._adopt(kind, api))
+        return blocks.entered(
+            self._settings, self._vm, lambda _: self._adopt(kind, api), self._abort
+        )
 
     @asynccontextmanager
     async def _adopt(self, kind: AsyncJobLike, api: str) -> AsyncIterator[Held]:

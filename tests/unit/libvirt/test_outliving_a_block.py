@@ -93,3 +93,51 @@ def test_block_keeps_its_job_during_the_call_of_another_thread_or_task(env, api,
             finish.set()
         assert (block.exception(30) is None) == (ending == "the call returns")
     assert env.pop_begun_jobs() == ["modify"]
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+def test_exception_in_a_block_aborts_the_long_call_that_its_exit_waits_for(env, api):
+    started, aborted = threading.Event(), threading.Event()
+    env.raw.managedSave = lambda flags=0: started.set() or aborted.wait(30)
+    env.raw.jobStats = lambda flags=0: {"type": 2 * (started.is_set() and not aborted.is_set())}
+    env.raw.abortJob = aborted.set
+
+    def blocking():
+        with ThreadPoolExecutor() as pool, env.dom.job("save"):
+            pool.submit(copy_context().run, env.dom.managedSave)
+            assert started.wait(30)
+            raise KeyError
+
+    async def in_task():
+        async with env.async_domain() as dom:
+            try:
+                async with dom.job("save"):
+                    task = asyncio.create_task(dom.managedSave())
+                    assert await asyncio.to_thread(started.wait, 30)
+                    raise KeyError
+            finally:
+                await task
+
+    with pytest.raises(KeyError):
+        blocking() if api == "blocking" else asyncio.run(in_task())
+    assert aborted.is_set()
+    assert env.jobs.status(env.vm).idle
+
+
+def test_cancelled_exit_of_an_inner_block_does_not_abort_the_outer_job(env):
+    started, finish = threading.Event(), threading.Event()
+    env.raw.suspend = lambda: started.set() or finish.wait(30)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        async with env.async_domain() as dom, dom.job("maintenance") as outer:
+            with pytest.raises(asyncio.CancelledError):
+                async with dom.job("modify"):
+                    task = asyncio.create_task(dom.suspend())
+                    assert await asyncio.to_thread(started.wait, 30)
+                    loop.call_soon(asyncio.current_task().cancel)
+                    loop.call_soon(finish.set)
+            await task
+            assert not outer.watch.stopping
+
+    asyncio.run(main())
