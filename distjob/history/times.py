@@ -28,6 +28,8 @@ _EPOCH = re.compile(r"@?(\d{9,}(\.\d+)?|0)", re.ASCII)
 _AGO = re.compile(r"-?\s*(?P<duration>[\d.].*?[a-z])(\s+ago)?")
 _WEEKS = re.compile(r"(?<![\d.])(\d+(?:\.\d+)?) ?w(?:eeks?)?(?![a-z])", re.ASCII)
 _UTC_NAMES = ("z", "utc", "gmt")
+_WESTERN_OFFSET = re.compile(r"-(0\d|1[0-2])(:?00)?|-0[239]:?30")
+"""The negative offsets that time zones have. Any other is more likely a second time."""
 _TWO_TIMES = "a hyphen could join two times; give one time, and write an offset as UTC-04:00"
 _CALENDAR = re.compile(
     r"""
@@ -182,11 +184,11 @@ def _zone(parts: re.Match[str]) -> tzinfo | None:
         return UTC if name in _UTC_NAMES else None
     if name not in (None, *_UTC_NAMES):
         raise ValueError("give a zone or an offset, not both")
-    if offset.startswith("-") and not name:
+    if offset.startswith("-") and name not in ("utc", "gmt"):
         # Programs print an offset after a full timestamp, or after a space and without a colon.
         is_timestamp = parts["year"] and (parts["second"] or re.search(r"\dt\d", parts[0]))
         is_separate = (parts["year"] or parts["hour"]) and parts["space"] and ":" not in offset
-        if not (is_timestamp or is_separate):
+        if name or not ((is_timestamp or is_separate) and _WESTERN_OFFSET.fullmatch(offset)):
             raise ValueError(_TWO_TIMES)
     return time.fromisoformat(f"00:00{offset}").tzinfo
 
