@@ -107,13 +107,13 @@ def _call(caller: Caller, operation: str, name: str, source: _Source) -> bool:
     guest = GuestXML(sys.stdin.buffer.read())
     request = _Request("start" if operation == "prepare" else operation, guest.uuid, name)
     if _is_on("DISTJOB_HOOK_PLACEMENT"):
-        state = GuestState(caller, guest.uuid, name)
+        state = GuestState(caller, guest, name)
         if operation == "migrate":
             sys.stdout.buffer.write(guest.with_mark(state.expect_migration()))
             return True
         if operation == "prepare":
-            timeout = _seconds("DISTJOB_HOOK_MIGRATION_TIMEOUT", 30)
-            incoming, advice = state.match_migration(guest.mark, timeout)
+            timeout = _seconds("DISTJOB_HOOK_MIGRATION_TIMEOUT", 10)
+            incoming, advice = state.match_migration(timeout)
             request = _Request("incoming" if incoming else "start", guest.uuid, name, advice)
     error = _ask_within(patience, request, _load(source))
     allowed = _allows(error)

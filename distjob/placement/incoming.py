@@ -6,7 +6,11 @@ may follow those. So ``migrate`` puts a random mark into the incoming XML, which
 failure does not use. An offline migration can save the mark with the definition, so ``migrate``
 also records its context: one thread of the daemon makes both calls of a live migration, and saves
 no definition in between. Only that thread's next call can belong to the migration, and only within
-a timeout. Calls of other threads, as for a start that is refused meanwhile, keep the record.
+a timeout. Calls of other threads, as for a start that is refused meanwhile, keep the record unless
+their XML has the mark.
+
+If libvirt fails to save the definition of an offline migration, it keeps the mark in memory. Only
+the thread and the timeout then stop a start, so the default timeout must stay short.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from pathlib import Path
 
 from distjob._util import clock
 from distjob.errors import ConfigError, DistjobError
-from distjob.placement.guest_xml import NAMESPACE
+from distjob.placement.guest_xml import NAMESPACE, GuestXML
 
 
 class Caller:
@@ -82,17 +86,17 @@ class GuestState:
     start, so it either has the lock before that start, or finds that its daemon has ended.
     """
 
-    def __init__(self, caller: Caller, vm: str, name: str) -> None:
-        self._caller, self._name = caller, name
+    def __init__(self, caller: Caller, guest: GuestXML, name: str) -> None:
+        self._caller, self._name, self._mark = caller, name, guest.mark
         try:
             caller.state.mkdir(parents=True, exist_ok=True)
-            self._file = os.open(caller.state / vm, os.O_RDWR | os.O_CREAT, 0o644)
+            self._file = os.open(caller.state / guest.uuid, os.O_RDWR | os.O_CREAT, 0o644)
             fcntl.flock(self._file, fcntl.LOCK_EX)
             if not caller.is_waiting():
                 raise DistjobError("the process that called the hook has ended")
             self._record = os.pread(self._file, 1024, 0).decode(errors="replace").split()
             self._same_thread = bool(self._record) and self._record[2:3] == [caller.thread()]
-            if self._same_thread:
+            if self._same_thread or self._record[1:2] == [guest.mark]:
                 os.ftruncate(self._file, 0)
         except OSError as error:
             raise _unwritable(error) from error
@@ -108,8 +112,8 @@ class GuestState:
             raise _unwritable(error) from error
         return mark
 
-    def match_migration(self, mark: str, timeout: float) -> tuple[bool, str]:
-        """Return whether a start whose XML has ``mark`` is the target of a live migration.
+    def match_migration(self, timeout: float) -> tuple[bool, str]:
+        """Return whether this start is the target of a live migration.
 
         If it is not, but follows a ``migrate`` call, the second value says why and what to do.
         """
@@ -125,9 +129,9 @@ class GuestState:
             cause = "the guest was defined here since then, as by an offline migration"
         elif not self._same_thread:
             cause = "this start is another request, or a script calls the hook in place of libvirt"
-        elif mark != expected:
-            return False, (
-                f"{began}, but the XML lacks its element of the namespace {NAMESPACE}. Either that"
+        elif self._mark != expected:
+            cause = (
+                f"the XML lacks its element of the namespace {NAMESPACE}. Either that"
                 " migration has failed, or another hook removes the element and must keep it"
             )
         elif age > timeout:

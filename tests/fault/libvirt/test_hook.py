@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import fcntl
 import re
 import shlex
@@ -160,7 +161,9 @@ def test_the_placement_check_can_be_turned_off(libvirtd, tmp_path, config, jobs)
         ("saved", "the guest was defined here"),
         ("released", "Stop or migrate it there"),
         ("other thread", "another request"),
-        ("31 s", "DISTJOB_HOOK_MIGRATION_TIMEOUT is 30 s"),
+        ("11 s", "DISTJOB_HOOK_MIGRATION_TIMEOUT is 10 s"),
+        ("failed long ago", "Stop or migrate it there"),
+        ("tried by another thread", "Stop or migrate it there"),
         ("third host", "cannot add a third host"),
     ],
 )
@@ -168,7 +171,7 @@ def test_a_start_that_only_follows_a_migration_is_refused(
     libvirtd, tmp_path, config, jobs, between, cause
 ) -> None:
     """Real daemons admit live migrations in test_placement.py."""
-    timeout = {"DISTJOB_HOOK_MIGRATION_TIMEOUT": "" if between == "31 s" else "600"}
+    timeout = {"DISTJOB_HOOK_MIGRATION_TIMEOUT": "" if between == "11 s" else "600"}
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED, **timeout)
     Host(jobs, "host-a").start(hook.vm, "test")
     definition = hook.xml
@@ -183,13 +186,18 @@ def test_a_start_that_only_follows_a_migration_is_refused(
             hook.definition.touch()
         elif between == "released":
             assert hook.run("release end") == (0, "")
-        elif between == "31 s":
-            hook.age_migration(31)
+        elif between == "11 s":
+            hook.age_migration(11)
+        elif between == "failed long ago":
+            hook.xml = definition
+            hook.age_migration(601)
+        elif between == "tried by another thread":
+            assert pool.submit(hook.run, "prepare begin").result()[0] == 1
         elif between == "third host":
             Host(jobs, "host-c").start(hook.vm, "test", incoming=True)
         status, stderr = hook.run("prepare begin")
     assert (status, "is on host 'host-a'" in stderr, cause in stderr) == (1, True, True)
-    assert ("placement release" in stderr) == (between == "released")
+    assert ("placement release" in stderr) == cause.startswith("Stop")
 
 
 def test_a_refused_start_does_not_disturb_a_migration(libvirtd, tmp_path, config, jobs) -> None:
@@ -197,14 +205,15 @@ def test_a_refused_start_does_not_disturb_a_migration(libvirtd, tmp_path, config
     settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_MIGRATION_TIMEOUT": "600"}
     hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
     Host(jobs, "host-a").start(hook.vm, "test")
+    start = copy.copy(hook)  # it keeps the XML without the mark
     assert hook.run("migrate begin") == (0, "")
     with ThreadPoolExecutor(1) as pool:
-        assert [end[0] for end in pool.map(hook.run, ("prepare begin", "release end"))] == [1, 0]
+        assert [end[0] for end in pool.map(start.run, ("prepare begin", "release end"))] == [1, 0]
     assert hook.run("prepare begin") == (0, "")
     assert hook.run("prepare begin")[0] == 1  # a mark admits only one start
 
 
-@pytest.mark.parametrize(("timeout", "delay"), [("", 12), ("120", 60), ("2m", 60)])
+@pytest.mark.parametrize(("timeout", "delay"), [("120", 60), ("2m", 60)])
 def test_a_slow_migration_is_admitted_within_the_timeout(
     libvirtd, tmp_path, config, jobs, timeout, delay
 ) -> None:
