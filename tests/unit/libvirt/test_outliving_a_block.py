@@ -128,16 +128,19 @@ def test_cancelled_exit_of_an_inner_block_does_not_abort_the_outer_job(env):
     started, finish = threading.Event(), threading.Event()
     env.raw.suspend = lambda: started.set() or finish.wait(30)
 
+    async def inner(dom):
+        async with dom.job("modify"):
+            calls.append(asyncio.create_task(dom.suspend()))
+            assert await asyncio.to_thread(started.wait, 30)
+            asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+            asyncio.get_running_loop().call_soon(finish.set)
+
     async def main():
-        loop = asyncio.get_running_loop()
         async with env.async_domain() as dom, dom.job("maintenance") as outer:
             with pytest.raises(asyncio.CancelledError):
-                async with dom.job("modify"):
-                    task = asyncio.create_task(dom.suspend())
-                    assert await asyncio.to_thread(started.wait, 30)
-                    loop.call_soon(asyncio.current_task().cancel)
-                    loop.call_soon(finish.set)
-            await task
+                await asyncio.create_task(inner(dom))
+            await asyncio.gather(*calls)
             assert not outer.watch.stopping
 
+    calls = []
     asyncio.run(main())
