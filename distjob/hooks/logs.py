@@ -121,6 +121,8 @@ def _job_message(event: JobEvent) -> tuple[Any, ...]:
             return text, event.vm, event.job, event.held, event.token, event.why
         case Evicted():
             holder, outcome = owner_name(event.owner), _EVICTION_OUTCOMES[event.how]
+            if event.resource and event.how == "orphaned":
+                outcome = "has no owner: its session has ended; it stays taken while its job exists"
             state = f"held {event.seconds:.1f} s, token {event.token}"
             if not event.token:
                 state = f"waited {event.seconds:.1f} s"

@@ -111,3 +111,8 @@ def test_lost_lease_is_logged_without_any_hook(records: list[logging.LogRecord])
     by_event = {vars(record)["event"]: record for record in records}
     assert set(by_event) == {"Lost", "Evicted"}
     assert vars(by_event["Lost"])["token"] == lease.token == vars(by_event["Evicted"])["token"]
+
+
+def test_orphaned_permit_is_not_said_to_need_an_adoption(caplog):
+    warn(Evicted(vm="out", resource=True, job="shared", token=5, **EVICTED_FIELDS, how="orphaned"))
+    assert "stays taken while its job exists" in caplog.text
