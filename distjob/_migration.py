@@ -57,28 +57,31 @@ def migrate(client: Client, progress: Callable[[int, int], object] = lambda *_: 
 
     Raises:
         BackendUnavailable: An older release has a session, or the store is unreachable.
-        RecordError: The store cannot read one of the values.
+        RecordError: A placement is corrupt, or the store cannot read one of the values.
     """
     if not client.guarantees.ranges:
         return None
     shards = connections(client)
     unmigrated = _unmigrated([shard.store for shard in shards])
-    for store in unmigrated:
-        _check_none_older(_ranges(store).advance_stage(Stage.MOVING))
+
+    def advance_and_scan(stage: Stage) -> list[tuple[Connection, Key[RangeKind]]]:
+        for store in unmigrated:
+            _check_none_older(_ranges(store).advance_stage(stage))
+        return [(shard, key) for shard in shards for key in _reserved_keys(shard.store)]
+
     moved, pool = 0, ThreadPoolExecutor(_WORKERS, "distjob-migrate")
     try:
-        # Scan until nothing is left, because a restart of the store can undo the latest moves.
-        # A shard that is already migrated can have values from clients that crashed in the move.
-        while work := [(shard, key) for shard in shards for key in _reserved_keys(shard.store)]:
-            for start in range(0, len(work), _BATCH):
-                progress(moved + start, moved + len(work))
-                list(pool.map(lambda item: _move(*item), work[start : start + _BATCH]))
-            moved += len(work)
+        # Scan until nothing is left, because a restart of the store can undo the latest moves. The
+        # last stage can have values from such a restart too, and from clients that have crashed.
+        for stage in (Stage.MOVING, Stage.RANGES):
+            while work := advance_and_scan(stage):
+                for start in range(0, len(work), _BATCH):
+                    progress(moved + start, moved + len(work))
+                    list(pool.map(lambda item: _move(*item), work[start : start + _BATCH]))
+                moved += len(work)
     finally:
         pool.shutdown(cancel_futures=True)
-    for store in unmigrated:
-        _ranges(store).advance_stage(Stage.RANGES)
-    if not unmigrated:
+    if not (unmigrated or moved):
         return None
     progress(moved, moved)
     return moved
@@ -88,11 +91,8 @@ def _move(shard: Connection, key: Key[RangeKind]) -> None:
     state = shard.state
 
     def move(session: Session) -> Op[None]:
-        stage = yield from ranges.current_stage(state, session)
-        if stage is Stage.RESERVED_NAMES:
+        if (yield from ranges.current_stage(state, session)) is Stage.RESERVED_NAMES:
             raise BackendUnavailable("the store was restored during the migration; run it again")
-        if stage is Stage.RANGES:
-            return (yield from ranges.remove_reserved(session, key))
         index = partial(index_moved, state, session, key.name) if key.kind is PLACEMENT else None
         return (yield from ranges.move(state, session, key, index))
 

@@ -108,6 +108,11 @@ class Ranges(Protocol):
         Returns:
             An empty collection on success. If the stage is `Stage.RESERVED_NAMES` and there are
             `older_controllers`, their names; the stage is then unchanged.
+
+        Raises:
+            BackendUnavailable: The call would skip a stage. A store that can lose writes also
+                refuses `Stage.RANGES` if it may have lost any since this client's last call with
+                `Stage.MOVING`, because the values that the client has moved may be among them.
         """
 
 

@@ -47,7 +47,7 @@ from distjob._util.clock import wall
 from distjob._util.keys import describe_key
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.identity import Identity, WrongStore
-from distjob.backend.migration import OldLayout
+from distjob.backend.migration import OldLayout, check_next_stage
 from distjob.backend.settling import Numbers
 from distjob.errors import RecordError
 from distjob.ranges import Page, RangeReply, Stage
@@ -343,9 +343,7 @@ class EtcdStoreConnection:
             key, stored = await self._read_format()
             if stored.stage >= stage:
                 return ()
-            if stored.stage < stage - 1:  # for example, a backup was restored between the steps
-                msg = f"etcd at {self.cluster.name}: the placements have not been moved yet"
-                raise StoreError(msg, "run `distjob migrate` again")
+            check_next_stage(f"etcd at {self.cluster.name}", stored.stage, stage)
             [owners] = await self._read(self._layout.owners_request())
             if stage is Stage.MOVING and (older := older_owners(owners.kvs)):
                 return older

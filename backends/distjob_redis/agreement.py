@@ -102,8 +102,8 @@ class Agreement:
         await router.servers()  # slots may have moved since the client connected
         return await self.establish(router, {})
 
-    async def advance(self, router: Router, new_format: bytes) -> None:
-        """Raise the shard's stage by one step to that of ``new_format``. Raises `StoreError`."""
+    async def advance(self, router: Router, new_format: bytes, replication_id: bytes) -> None:
+        """Raise the shard's stage by one step; see `Layout.write_format`. Raises `StoreError`."""
         await check_range_permissions(router, self.layout)
         stage = stage_of(new_format)
         if isinstance(router, ClusterRouter) and self._shards > 1:
@@ -111,7 +111,7 @@ class Agreement:
             steps = [format_at(step, new_format) for step in Stage if 0 < step <= stage]
             writes = [root.write_format(step, replace=True) for step in steps]
             raise_on_fault(await router.scatter(writes, {}))
-        write = self.layout.write_format(new_format, replace=True)
+        write = self.layout.write_format(new_format, replace=True, replication_id=replication_id)
         self.stage = stage_of(await router.execute(*write, is_write=True))
         if self.stage < stage:
             text = f"Redis at {router.name}: this namespace is at the stage {self.stage.name}"

@@ -51,6 +51,8 @@ class VerifiedStoreConnection(RedisStoreConnection):
     """
 
     agreement: Agreement
+    _moving_id = b""
+    """The server's replication id at the last call of `advance_stage` with `Stage.MOVING`."""
 
     async def open(self, ttl: float, owner: str) -> str:
         session = await super().open(ttl, owner)
@@ -72,12 +74,14 @@ class VerifiedStoreConnection(RedisStoreConnection):
 
     async def advance_stage(self, stage: Stage) -> Collection[str]:
         # Wait for the replicas even if nothing changes: an earlier call may have failed there.
-        async with self._epoch.replicating(self.ttl):
+        async with self._epoch.replicating(self.ttl) as replication_id:
+            if stage is Stage.MOVING:
+                self._moving_id = replication_id
             stored = await self.agreement.verify(self.router, self._read_from_primary)
             if (current := stage_of(stored)) < stage:
                 if current is Stage.RESERVED_NAMES and (owners := await self.older_controllers()):
                     return owners
-                await self.agreement.advance(self.router, format_at(stage, stored))
+                await self.agreement.advance(self.router, format_at(stage, stored), self._moving_id)
         return ()
 
 

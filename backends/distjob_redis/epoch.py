@@ -81,12 +81,15 @@ class Epoch:
         return int(since)
 
     @asynccontextmanager
-    async def replicating(self, ttl: float) -> AsyncIterator[None]:
-        """Wait after the block until the replicas have its writes; see `replicate`."""
+    async def replicating(self, ttl: float) -> AsyncIterator[bytes]:
+        """Wait after the block until the replicas have its writes; see `replicate`.
+
+        The block gets the server's replication id, which is empty if the pause is turned off.
+        """
         if self._enforced:
             reply = await self._router.run_script(REGISTER, *self.register_command(ttl)[2:])
             await self.handle_register_reply(ttl, reply)
-        yield
+        yield reply[3] if self._enforced else b""
         if self._enforced:
             await self.replicate(reply[3], reply[4])
 

@@ -205,12 +205,16 @@ class Layout:
         start, end = f"({range_}:".encode() + bytes.fromhex(cursor), f"({range_};"
         return "ZRANGE", self.ranges, start, end, "BYLEX", "LIMIT", 0, limit
 
-    def write_format(self, new: bytes, *, replace: bool = False) -> tuple[Any, ...]:
+    def write_format(
+        self, new: bytes, *, replace: bool = False, replication_id: bytes = b""
+    ) -> tuple[Any, ...]:
         """Return the command that writes a missing format, and replies with the stored one.
 
-        With ``replace``, it also replaces the layout whose number is lower by one.
+        With ``replace``, it also replaces the layout whose number is lower by one, unless a
+        ``replication_id`` is given and the server has another.
         """
-        return "EVAL", STAGE.text, 3, self.format, self.version, self.ranges, new, "next" * replace
+        keys = self.format, self.version, self.ranges
+        return "EVAL", STAGE.text, 3, *keys, new, "next" * replace, replication_id
 
     def range_probes(self) -> list[tuple[Any, ...]]:
         """Return commands that change nothing, but need the permissions for ranges."""

@@ -3,6 +3,7 @@
 --   KEYS  the format, the version counter, the ranges
 --   ARGV  1: the format to write if there is none. Existing data decides on its stage.
 --         2: "next" to write it also over the layout that precedes it
+--         3: the replication id that the server must have for that, or ""
 --
 -- Returns the stored format.
 
@@ -26,7 +27,9 @@ if not stored then
     number = math.min(number, FIRST)
   end
 elseif ARGV[2] == 'next' and number == proposed - 1 then
-  number, options = number + 1, proposed_options
+  if ARGV[3] == '' or string.find(redis.call('INFO', 'replication'), 'master_replid:' .. ARGV[3], 1, true) then
+    number, options = number + 1, proposed_options
+  end
 end
 stage = math.max(stage, number - FIRST)
 if number >= FIRST then

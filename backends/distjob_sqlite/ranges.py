@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import sqlite3
 
+from distjob.backend.migration import check_next_stage
 from distjob.ranges import Stage
 
 SHARED_SCHEMA, SCHEMA = 1, 2
@@ -64,8 +65,9 @@ def older_controllers(conn: sqlite3.Connection) -> set[str]:
 
 def advance(conn: sqlite3.Connection, namespace: str, stage: Stage) -> set[str]:
     """Do the work of `Ranges.advance_stage` in a transaction that has purged the sessions."""
-    if conn.execute(READ_STAGE, (namespace,)).fetchone()[0] >= stage:
+    if (current := conn.execute(READ_STAGE, (namespace,)).fetchone()[0]) >= stage:
         return set()
+    check_next_stage(f"SQLite namespace {namespace!r}", current, stage)
     if owners := older_controllers(conn):
         return owners
     if conn.execute("UPDATE meta SET schema = ?1 WHERE schema <> ?1", (SCHEMA,)).rowcount:

@@ -22,6 +22,7 @@ from typing import Any
 from kazoo.exceptions import NoNodeError
 
 from distjob.backend.connection import StoreError
+from distjob.backend.migration import check_next_stage
 from distjob.ranges import Stage
 from distjob_zookeeper.client.requests import (
     MultiFailure,
@@ -71,6 +72,7 @@ class Stages:
             current, base = read_format(self._connection, layout, node)
             if current >= stage:
                 return ()
+            check_next_stage(self._connection.where, current, stage)
             if current is not Stage.RESERVED_NAMES:
                 sessions_stat = None  # older releases are already locked out
             elif owners := await self._older_owners(sessions):

@@ -13,6 +13,7 @@ from collections.abc import Collection
 import msgspec
 
 from distjob.backend.connection import StoreError
+from distjob.ranges import Stage
 
 _MAX_NAMED = 5
 
@@ -48,6 +49,13 @@ def check_no_old_controllers(where: str, owners: tuple[str, ...]) -> None:
         f"{where}: cannot migrate while distjob 0.1.0 is in use by {describe_owners(owners)}",
         "stop these controllers and try again; the session of a killed one expires after its TTL",
     )
+
+
+def check_next_stage(where: str, current: Stage, stage: Stage) -> None:
+    """Raise `StoreError` if a stage would be skipped, as after the restore of a backup."""
+    if current < stage - 1:
+        msg = f"{where}: the placements have not been moved yet"
+        raise StoreError(msg, "run `distjob migrate` again")
 
 
 def describe_owners(owners: Collection[str]) -> str:

@@ -40,7 +40,7 @@ def migrate(source: Source, dry_run: bool) -> None:
     of the file. Clients of 0.4.0 keep working meanwhile. If the migration is interrupted, run it
     again.
 
-    Exit codes: 0 on success; 65 if the store cannot read a value; 75 if an older release still has
+    Exit codes: 0 on success; 65 if a stored value is unreadable; 75 if an older release still has
     a session, or if the store is unreachable; 78 if the settings are invalid.
     """
     mute_controller_warnings()

@@ -159,8 +159,11 @@ def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
 
 
 def index_moved(state: ClientState, session: Session, vm: str, value: bytes) -> Op[None]:
-    """Write the index entries for the placement ``value``, which is about to be moved."""
-    placement = _decode_entry(vm, Versioned(ABSENT, value))
+    """Write the index entries for the placement ``value``, which is about to be moved.
+
+    Raises `RecordError` if it is corrupt. In its range, no listing of a host would find it.
+    """
+    placement = rules.decode(vm, ABSENT, value)
     for host in placement.hosts:
         yield from index.add(state, session, placement, host)
 

@@ -196,6 +196,6 @@ def unreadable(vm: str) -> RecordError:
     """Return the error for a placement that cannot be decoded."""
     return RecordError(
         f"VM {vm!r}: its placement record is corrupt or from a newer distjob. Upgrade, or delete"
-        f" {vm!r} from the store's range {PLACEMENT.range!r} (before distjob migrate: the record"
-        f" whose name begins with {PLACEMENTS.prefix + vm!r}) and run distjob libvirt sync"
+        f" {vm!r} from the store's range {PLACEMENT.range!r} (until distjob migrate ends: the"
+        f" record whose name begins with {PLACEMENTS.prefix + vm!r}) and run distjob libvirt sync"
     )

@@ -120,23 +120,17 @@ def change(
         target = yield from read_value(in_range(key))
         if target.value is None and target.version != ABSENT:
             yield from commit_value(session, in_range(key), target.version, None)
-        if stage is Stage.RANGES:
-            yield from remove_reserved(session, key)
+        if stage is Stage.RANGES and (late := (yield from read_value(key))).value is not None:
+            yield from commit_value(session, key, late.version, None)
     if stage is Stage.MOVING:
         yield from move(state, session, key, before_copy)
     return (yield from operation(in_range(key)))
 
 
-def remove_reserved(session: Session, key: Key[RangeKind]) -> Op[None]:
-    """Delete what was written under the reserved name too late. Only for `Stage.RANGES`."""
-    if (stored := (yield from read_value(key))).value is not None:
-        yield from commit_value(session, key, stored.version, None)
-
-
 def move(
     state: ClientState, session: Session, key: Key[RangeKind], before_copy: BeforeCopy | None
 ) -> Op[None]:
-    """Move the value of ``key`` into its range. Only for `Stage.MOVING`.
+    """Move the value of ``key`` into its range, unless it has one there. From `Stage.MOVING` on.
 
     Any number of clients can do this at once, and any of them can stop at any point.
     """

@@ -23,6 +23,7 @@ from distjob._util import clock
 from distjob.backend._renamed import old_names
 from distjob.backend.appending import appended
 from distjob.backend.connection import StoreError, Subscription
+from distjob.backend.migration import check_next_stage
 from distjob.backend.runtime import Runtime, WakeupEvent
 from distjob.backend.settling import Settling
 from distjob.backend.tasks import Tasks
@@ -243,6 +244,7 @@ class MemoryServer:
 
     def advance_stage(self, stage: Stage) -> Collection[str]:
         """Raise the stage. No older release can connect to this server, so none prevents that."""
+        check_next_stage("the memory store", self.stage, stage)
         self.stage = max(self.stage, stage)
         return ()
 

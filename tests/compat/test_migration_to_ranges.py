@@ -16,7 +16,9 @@ from compat.data.stores import STORES
 from compat.data.support import HISTORY, OldController, load_recording
 from compat.releases import WITH_FEATURES
 from compat.test_stored_data import CHANGING, assert_same
+from distjob._internal import connections
 from distjob.placement.host import Host
+from distjob.placement.rules import key_of
 from distjob.placement.twins import resolve
 from support.cli import invoke
 from support.fixtures.stores import settings_of
@@ -81,6 +83,40 @@ def test_recorded_placements_and_histories_are_moved_whole(settings, recorded, c
         assert [vm.vm for vm in client.orphans()] == ["detached", "orphan"]
         with pytest.raises(distjob.WrongHost):
             Host(client, "host-b").start("active", "web-1")
+
+
+def write_reserved(client, vm, value):
+    """Replace the value under the reserved name of a placement, and return the former one."""
+    store, key = connections(client)[0].store, key_of(vm).stored
+    old, session = store.read(key), store.open_session(60, "test")
+    store.commit(key, old.version, value, session, ())
+    store.close_session(session)
+    return old.value
+
+
+@pytest.mark.usefixtures("recorded")
+def test_corrupt_placement_stays_listed_and_stops_the_migration(settings, command) -> None:
+    with distjob.connect(settings) as client:
+        write_reserved(client, "active", b"garbage")
+        result = command("migrate")
+        assert (result.exit_code, "VM 'active'" in result.stderr) == (65, True)
+        assert [one.vm for one in client.placements(host="host-a") if one.unreadable] == ["active"]
+        with pytest.raises(distjob.RecordError, match="corrupt"):
+            Host(client, "host-b").start("active", "web-1")
+        write_reserved(client, "active", None)
+        assert command("migrate").exit_code == 0
+
+
+@pytest.mark.usefixtures("recorded")
+def test_value_left_in_a_migrated_namespace_is_moved_but_replaces_none(settings, command) -> None:
+    with distjob.connect(settings) as client:
+        value = write_reserved(client, "active", None)
+        assert command("migrate").exit_code == 0
+        for vm in ("active", "migrating"):
+            write_reserved(client, vm, value)
+        assert "migrated 2 placements" in command("migrate").stdout
+        assert "active" in [one.vm for one in client.placements(host="host-a")]
+        assert client.placement("migrating").hosts == ("host-a", "host-b")
 
 
 @pytest.mark.second_tier

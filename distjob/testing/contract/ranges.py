@@ -8,6 +8,7 @@ from typing import Protocol, cast
 
 import pytest
 
+from distjob.errors import BackendUnavailable
 from distjob.ranges import Page, Ranges, Stage
 from distjob.store import ABSENT, Committed, Entry, Gone, Marked, Stale, Store, Versioned
 from distjob.testing.contract.helpers import TTL, Connect, committed
@@ -189,6 +190,8 @@ class RangeValues:
         store, operator = with_ranges(connect()), with_ranges(connect())
         session = store.open_session(TTL, "current release")
         version = committed(store, "vm", b"job", session)
+        with pytest.raises(BackendUnavailable):  # this would hide the values that are not moved
+            operator.advance_stage(Stage.RANGES)
         assert store.read_stage() is Stage.RESERVED_NAMES
         assert not operator.older_controllers()
         for stage in (Stage.MOVING, Stage.MOVING, Stage.RANGES):

@@ -17,6 +17,7 @@ import pytest
 from redis.crc import key_slot
 
 from distjob import AsyncJob, Client, Job, OnOwnerLoss
+from distjob._migration import migrate
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.placement.host import Host
@@ -355,6 +356,33 @@ def test_a_new_stage_and_a_marked_range_value_need_the_replicas(
     with pytest.raises(BackendUnavailable, match="not confirmed"):
         opened.commit_range("r", "a", ABSENT, value, session)
     assert store(RedisSettings(url=replica.promote())).read_stage() is Stage.MOVING
+
+
+def test_a_restart_that_undoes_the_moves_prevents_the_last_stage(
+    stack, server, fresh_namespace, monkeypatch
+):
+    with raw_client(server) as admin:
+        create_unmigrated(admin, fresh_namespace)
+    opened = open_blocking_store(RedisSettings(url=server.url), fresh_namespace, LONG_TTL)
+    jobs, advance = stack.enter_context(Client(opened, ttl=LONG_TTL)), opened.advance_stage
+    Host(jobs, "a").start("vm", "web-1")
+    advance(Stage.MOVING)
+    server.ask("SAVE")
+
+    def restart_before_the_last_stage(stage):
+        if stage is Stage.RANGES:
+            server.kill()
+            server.start()
+            try_until(opened.read_stage)
+        return advance(stage)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(opened, "advance_stage", restart_before_the_last_stage)
+        with pytest.raises(BackendUnavailable, match="may have lost data"):
+            migrate(jobs)
+    assert jobs.placement("vm").hosts == ("a",)
+    assert migrate(jobs) == 1
+    assert [one.vm for one in jobs.placements(host="a")] == ["vm"]
 
 
 @pytest.mark.long

@@ -94,14 +94,13 @@ class Cluster:
 
     def migrate(self) -> Op[None]:
         state = self.connect()
-        yield STEP
-        self.server.advance_stage(Stage.MOVING)
-        yield STEP
-        if self.server.scan() and self.server.stage is Stage.MOVING:
-            before_copy = partial(ops.index_moved, state, state.session, VM)
-            yield from ranges.move(state, state.session, KEY, before_copy)
-        yield STEP
-        self.server.advance_stage(Stage.RANGES)
+        for stage in (Stage.MOVING, Stage.RANGES):
+            yield STEP
+            self.server.advance_stage(stage)
+            yield STEP
+            if self.server.scan():
+                before_copy = partial(ops.index_moved, state, state.session, VM)
+                yield from ranges.move(state, state.session, KEY, before_copy)
 
     def check(self, reader: ClientState) -> None:
         assert self.running <= set(self.run(ops.read(reader, VM)).hosts), "a claim is hidden"

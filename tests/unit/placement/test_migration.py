@@ -8,14 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from distjob import BackendUnavailable, Client, ConfigError, RecordError, WrongHost
+from distjob import BackendUnavailable, Client, ConfigError, WrongHost
 from distjob._internal import run_on_shard_of
 from distjob._migration import migrate
 from distjob.placement.host import Host
 from distjob.placement.names import find_named
-from distjob.placement.rules import key_of
 from distjob.ranges import Stage
-from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.shards import VMS, Shards, sharded_client
 
@@ -133,15 +131,6 @@ def test_connected_client_keeps_its_job_and_follows_the_values() -> None:
         client.close()
         assert [entry.api for entry in other.history("vm-1").entries] == ["modify", "across"]
         assert (server.scan(), migrate(other)) == ([], None)
-
-
-def test_unreadable_placement_still_admits_no_start_after_the_migration() -> None:
-    server = unmigrated()
-    server.commit(key_of("bad").stored, ABSENT, b"garbage", server.open_session(60, "test"), ())
-    with Client(MemoryStore(server)) as client:
-        migrate(client)
-        with pytest.raises(RecordError, match="corrupt"):
-            Host(client, "a").start("bad", "bad")
 
 
 def test_older_controller_on_any_shard_prevents_the_migration_of_all(monkeypatch) -> None:
