@@ -150,7 +150,8 @@ class Recorder(HistoryExtension):
         self, key: Key, record: Record, sessions: Collection[str], wall: float
     ) -> None:
         if _has_history(key):
-            self.buffer.add_expired(key.name, record, sessions, wall)
+            duplicates = [ticket.id for ticket in record.queue if key.kind.is_duplicate(ticket)]
+            self.buffer.add_expired(key.name, record.dequeue(duplicates), sessions, wall)
 
     def report(self, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str) -> Op[None]:
         yield from ()

@@ -141,6 +141,9 @@ class _AnnouncementKind(RecordKind):
     def add_details(self, status: JobStatus, holder: Holder, wall: float) -> Announced:  # noqa: ARG002
         return Announced(**asdict(status), target=_target_of(holder.ticket))
 
+    def is_duplicate(self, ticket: Ticket) -> bool:
+        return _target_of(ticket).is_vm
+
     def log_entry(self, *_args: Any) -> None:
         """Return None: few clients write this record, so a commit soon succeeds."""
 
@@ -183,6 +186,7 @@ class Announcement:
         self._request = request
         self._written: tuple[Session, Ticket] | None = None
         """The ticket that may be in the record, with its session."""
+        self._has_notice = False
 
     @property
     def is_written(self) -> bool:
@@ -244,7 +248,8 @@ class Announcement:
         record, target = Announcements(), _target_of(ticket)
         if isinstance(error, JobEvicted) and error.by:
             record = Announcements(evicted=(Eviction(ticket.id, "", error.by, error.reason),))
-        for extension in () if target.is_vm else self.state.extensions:  # else `begin` reports it
+        # `begin` reports a failure in a VM's queue, but knows nothing of this record's notice.
+        for extension in () if target.is_vm and not self._has_notice else self.state.extensions:
             extension.request_failed(self.key, ticket, how, record, f"in the queue of {target.key}")
         self.state.set_deadline(self.state.clock.monotonic() + 2 * GRACE)
         self.state.cleanup.finish_begin(self.key, ticket.id)
@@ -260,6 +265,7 @@ class Announcement:
 
     def _check(self, ticket: Ticket, notice: Eviction | None) -> None:
         if notice is not None:
+            self._has_notice = True
             raise called_off(_target_of(ticket).key, "evicted", notice.by, notice.reason)
 
 

@@ -202,9 +202,10 @@ def evict(
     # `maybe_applied`: earlier attempts whose reply was lost may have removed the tickets already.
     for result in (*update.maybe_applied, update.result):
         evicted |= result
-    for holder, _ in evicted.values():
+    reported = [holder for holder, _ in evicted.values() if not kind.is_duplicate(holder.ticket)]
+    for holder in reported:
         state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
-    yield from _notify(state, key, [holder for holder, _ in evicted.values()], "evicted", reason)
+    yield from _notify(state, key, reported, "evicted", reason)
     return [*(status for _, status in evicted.values()), *elsewhere]
 
 

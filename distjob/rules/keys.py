@@ -86,6 +86,10 @@ class RecordKind(Kind, ABC):
         """Return libvirt's own message for a timeout or a ``full`` queue, if it has one."""
         return ""
 
+    def is_duplicate(self, ticket: Ticket) -> bool:  # noqa: ARG002
+        """Return whether the same request has another ticket in the VM's own record."""
+        return False
+
     @abstractmethod
     def add_details(self, status: JobStatus, holder: Holder, wall: float) -> JobStatus:
         """Return the ``status`` of a holder or a waiter with the fields of this kind filled in."""

@@ -63,7 +63,9 @@ def woken(old: Record, new: Record, author: str) -> frozenset[str]:
     sessions = displaced_sessions(old, new, author)
     sessions.update(old.holders_to_wake(new, author))
     if new.evicted:
-        sessions.update(notice.session for notice in new.evicted if notice.session != author)
+        # The author's own waiter may be blocked in a receive, which only a message ends.
+        known = [notice for notice in old.evicted if notice.session == author]
+        sessions.update(notice.session for notice in new.evicted if notice not in known)
     if not old.queue and not new.queue:
         return frozenset(sessions)
     sessions.update(ticket.session for ticket in affected_waiters(old, new))

@@ -188,6 +188,33 @@ def test_request_that_waits_for_its_vm_is_called_off(a, b, pool, how, permits):
     assert a.list() == []
 
 
+@pytest.mark.parametrize("how", ["abort", "evict"])
+def test_cancellation_in_the_queue_of_a_vm_is_in_the_history_once(a, b, pool, how):
+    with a.begin("vm", "modify"):
+        waiting = pool.submit(b.begin_async, "vm", OUT, limits=LIMITS, wait=TTL)
+        until(lambda: a.status("vm").waiters and not a.resources())
+        until(lambda: any(waiter.waits_for for waiter in a.status("vm").waiters))
+        joined = a.status("vm").waiters[-1].seconds  # it then rewrites its announcement once
+        until(lambda: a.status("vm").waiters[-1].seconds > joined + 0.5)
+        if how == "abort":
+            b.abort("vm", reason="stays")
+        else:
+            b.evict("vm", [a.status("vm").waiters[-1].ticket], reason="stays")
+        with pytest.raises(JobEvicted):
+            waiting.result(EVENT_TIMEOUT)
+    evicted = [entry for entry in b.history("vm").entries if entry.outcome is Outcome.EVICTED]
+    assert [entry.reason for entry in evicted] == ["stays"]
+
+
+def test_waiter_that_its_own_client_evicts_is_woken(a, b, pool):
+    with a.begin("vm", "modify"):
+        waiting = pool.submit(b.begin, "vm", "modify", wait=TTL)
+        until(lambda: any(waiter.seconds > 0.3 for waiter in a.status("vm").waiters))
+        b.evict("vm", [a.status("vm").waiters[0].ticket])
+        with pytest.raises(JobEvicted):
+            waiting.result(EVENT_TIMEOUT)
+
+
 def test_ticket_of_a_waiting_request_stays_valid_in_the_queue_of_its_vm(a, b, pool):
     with a.begin("vm", "modify"):
         with a.acquire("host/out"):
