@@ -60,4 +60,4 @@ def bind_job(record: JobRecord, ticket_id: str, binding: Binding) -> JobRecord:
         return record
     fields = msgspec.json.decode(running.more, type=dict[str, msgspec.Raw]) if running.more else {}
     more = msgspec.Raw(msgspec.json.encode({**fields, "limits": binding}))
-    return confirm(record.with_lasting(running, replace(running, more=more)), ticket_id)
+    return confirm(record.with_async_holder(running, replace(running, more=more)), ticket_id)

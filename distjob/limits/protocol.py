@@ -317,13 +317,15 @@ class _BeginCall(_Call[R]):
                 continue
             started_at, keep_for = self.clock.monotonic(), max(JOB_WAIT, 2 * job_wait)
             if self.permits:
-                is_brief = keep_for < self.time_left()
+                will_retry = keep_for < self.time_left()
                 errors = (JobTimeout, LeaseLost, BackendUnavailable, OutcomeUnknown)
-                with suppress(_Deadlock, *(errors if is_brief else ())):
-                    yield from self.take_jobs(min(keep_for, self.time_left()), brief=is_brief)
+                with suppress(_Deadlock, *(errors if will_retry else ())):
+                    yield from self.take_jobs(
+                        min(keep_for, self.time_left()), will_retry=will_retry
+                    )
             if not self.jobs:
                 yield from self.give_back()
-                yield from self.take_jobs(self.time_left(), brief=False)
+                yield from self.take_jobs(self.time_left(), will_retry=False)
             job_wait += self.clock.monotonic() - started_at
             if (yield from self.take_free_permits()):
                 yield from self.finish_announcements()
@@ -336,13 +338,15 @@ class _BeginCall(_Call[R]):
             if hold < math.inf:
                 yield runner, set_hold_limit(runner.state, job, hold)
 
-    def take_jobs(self, wait: float, *, brief: bool) -> Plan[R, None]:
+    def take_jobs(self, wait: float, *, will_retry: bool) -> Plan[R, None]:
         items = []
         for runner, (vm, request) in self.items:
             if self.order:
                 request = replace(request, asked=self.asked, supervisor=_JobWait(self, Key(VM, vm)))  # noqa: PLW2901
             # A job must not outlive its owner before its permits do, so `bind` confirms it.
-            items.append((runner, Item(vm, replace(request, confirms=False, brief=brief))))
+            items.append(
+                (runner, Item(vm, replace(request, confirms=False, will_retry=will_retry)))
+            )
         self.jobs = yield from begin_many(items, self.clock.monotonic(), wait)
 
     def give_back(self) -> Plan[R, None]:

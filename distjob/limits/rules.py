@@ -137,7 +137,7 @@ class ResourceRecord(Record, frozen=True, gc=False):
         """Yield each permit. All of them are reported as the sync slot."""
         return ((Slot.SYNC, permit) for permit in self.permits)
 
-    def lasting(self, ticket_id: str) -> Permit | None:
+    def async_holder(self, ticket_id: str) -> Permit | None:
         return next((permit for permit in self.permits if permit.ticket.id == ticket_id), None)
 
     def bound_to(self, job: tuple[str, str]) -> Permit | None:
@@ -208,7 +208,7 @@ class ResourceRecord(Record, frozen=True, gc=False):
         permits = tuple(permit for permit in self.permits if not free(permit.ticket))
         return replace(self, permits=permits, queue=tuple(filterfalse(drop, self.queue)))
 
-    def with_lasting(self, old: AsyncHolder, new: AsyncHolder) -> Self:
+    def with_async_holder(self, old: AsyncHolder, new: AsyncHolder) -> Self:
         return replace(
             self, permits=tuple(new if permit is old else permit for permit in self.permits)
         )
@@ -221,10 +221,10 @@ def bind(
     record: ResourceRecord, ticket_id: str, jobs: tuple[tuple[str, str], ...]
 ) -> ResourceRecord:
     """Bind the permit of this ticket to ``jobs``. Return ``record`` if the ticket owns none."""
-    permit = record.lasting(ticket_id)
+    permit = record.async_holder(ticket_id)
     if permit is None or permit.owner_gone or permit.bound == jobs:
         return record
-    return record.with_lasting(permit, replace(permit, bound=jobs, outlives=bool(jobs)))
+    return record.with_async_holder(permit, replace(permit, bound=jobs, outlives=bool(jobs)))
 
 
 def adopt_permit(
@@ -243,4 +243,4 @@ def adopt_permit(
         return Verdict.BUSY, record
     new_owner = replace(ticket, more=permit.ticket.more)
     adopted = replace(permit, ticket=new_owner, token=0, owner_gone=None)
-    return Verdict.GRANTED, record.with_lasting(permit, adopted)
+    return Verdict.GRANTED, record.with_async_holder(permit, adopted)

@@ -478,7 +478,7 @@ class _Attempt:
         self.outcome_event_due = False
         waited, blockers = self.waited(), self.event_blockers(record)
         state.outbox.emit(TimedOut(**self.event_fields(), waited=waited, blockers=blockers))
-        self.note_failure("retried" if self.request.brief else "timed out", record)
+        self.note_failure("retried" if self.request.will_retry else "timed out", record)
         was_paused = state.paused_until > state.clock.monotonic() - waited
         pause = state.describe_pause() if was_paused else ""
         wall, log = state.clock.wall(), state.waiting.register(self.key, ticket.id).delays

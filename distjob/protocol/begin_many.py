@@ -127,7 +127,7 @@ def _begin_next(
     release_at = min(keep_until.values(), default=deadline)
     if max(release_at, runner.state.clock.monotonic()) < deadline:
         try:
-            return (yield from begin_by(release_at, replace(request, brief=True)))
+            return (yield from begin_by(release_at, replace(request, will_retry=True)))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
             pass  # the caller's deadline has not passed: the request below waits until then
         yield from _release(held, keep_until)

@@ -36,7 +36,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     """The ticket's extension data, which contains the labels."""
     hold: float = inf
     """Seconds after the grant at which the job is lost even though its session is alive."""
-    brief: bool = False
+    will_retry: bool = False
     """The call's deadline is later than this request's, so a timeout is not its outcome."""
     confirms: bool = True
     """Let the job outlive its owner, if it asks for that, as soon as it is granted."""

@@ -113,7 +113,7 @@ def _closing_edit(state: ClientState, session: Session, unfinished: dict[str, bo
 
     def free_slots(record: Record) -> Record:
         for ticket_id, detaches in unfinished.items():
-            if record.lasting(ticket_id):
+            if record.async_holder(ticket_id):
                 record, _ = removal_edit(state, ticket_id, detaches=detaches)(record)
         return record.evict((session.id,), wall=state.clock.wall())
 

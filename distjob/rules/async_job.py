@@ -121,7 +121,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
 
 
 def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:
-    return record.with_lasting(running, msgspec.structs.replace(running, **changes))
+    return record.with_async_holder(running, msgspec.structs.replace(running, **changes))
 
 
 class _Adopted(msgspec.Struct):

@@ -166,7 +166,7 @@ def parse(  # noqa: PLR0917
 def _decode_format_1(body: bytes, version: int) -> JobRecord:
     record = _decoder_1.decode(body).at(version)
     if (running := record.async_) and running.ticket.stays:
-        return record.with_lasting(running, msgspec.structs.replace(running, outlives=True))
+        return record.with_async_holder(running, msgspec.structs.replace(running, outlives=True))
     return record
 
 

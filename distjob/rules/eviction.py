@@ -58,7 +58,7 @@ def clear(record: Record, ticket_id: str, *, wall: float) -> Record:
     """Remove whatever remains of this ticket: its job, queue entry, eviction notice or orphan."""
     if eviction_of(record, ticket_id):
         return acknowledge_eviction(record, ticket_id)
-    new, holder = record.drop(ticket_id, wall=wall), record.lasting(ticket_id)
+    new, holder = record.drop(ticket_id, wall=wall), record.async_holder(ticket_id)
     if new is record and holder and holder.owner_gone:
         return record.remove((ticket_id,), wall=wall)
     return new

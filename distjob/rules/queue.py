@@ -83,7 +83,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Remove the holders whose ticket matches ``free``, and the waiters that match ``drop``."""
         raise NotImplementedError
 
-    def with_lasting(self, old: AsyncHolder, new: AsyncHolder) -> Self:
+    def with_async_holder(self, old: AsyncHolder, new: AsyncHolder) -> Self:
         """Return this record with the holder ``new`` in place of ``old``."""
         raise NotImplementedError
 
@@ -101,7 +101,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     def has_holder(self, holder: AsyncHolder) -> bool:
         """Return whether this holder of an earlier record is still there."""
-        return self.lasting(holder.ticket.id) is not None
+        return self.async_holder(holder.ticket.id) is not None
 
     def fitting(self) -> Sequence[Ticket]:
         """Return the waiters that can start without any holder leaving, in one or more commits."""
@@ -125,7 +125,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return the holder that this ticket owns (of its first slot), or None."""
         return next((holder for holder in self.owners() if holder.ticket.id == ticket_id), None)
 
-    def lasting(self, ticket_id: str) -> AsyncHolder | None:
+    def async_holder(self, ticket_id: str) -> AsyncHolder | None:
         """Return the holder that can outlast its owner, if this is its current or last ticket."""
         for _, holder in self.holders():
             if holder.ticket.id == ticket_id and isinstance(holder, AsyncHolder):
@@ -133,8 +133,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return None
 
     def owned(self, ticket_id: str) -> AsyncHolder | None:
-        """Like `lasting`, but return None if the holder has no owner."""
-        holder = self.lasting(ticket_id)
+        """Like `async_holder`, but return None if the holder has no owner."""
+        holder = self.async_holder(ticket_id)
         return None if holder is None or holder.owner_gone else holder
 
     def waits(self, ticket_id: str) -> bool:
@@ -222,13 +222,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
         Repeating the call changes nothing. Return None if the holder is gone or was orphaned.
         """
-        holder = self.lasting(ticket_id)
+        holder = self.async_holder(ticket_id)
         if holder is None or holder.owner_gone is Left.ORPHANED:
             return None
         if holder.owner_gone:
             return self
         steps = self._new_steps(ticket_id)
-        detached = self.with_lasting(holder, replace(holder, owner_gone=Left.DETACHED))
+        detached = self.with_async_holder(holder, replace(holder, owner_gone=Left.DETACHED))
         return detached.without(
             lambda ticket: ticket.id in steps, lambda ticket: ticket.parent == ticket_id
         ).promote(wall)
@@ -262,7 +262,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             if holder.ticket.session not in ended:
                 continue
             if isinstance(holder, AsyncHolder) and holder.outlives:
-                rest = rest.with_lasting(holder, replace(holder, owner_gone=Left.ORPHANED))
+                rest = rest.with_async_holder(holder, replace(holder, owner_gone=Left.ORPHANED))
             else:
                 freed.add(holder.ticket.id)
         return rest.without(

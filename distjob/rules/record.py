@@ -200,7 +200,7 @@ class JobRecord(
             queue=tuple(filterfalse(drop, self.queue)),
         )
 
-    def with_lasting(self, old: AsyncHolder, new: AsyncHolder) -> Self:  # noqa: ARG002
+    def with_async_holder(self, old: AsyncHolder, new: AsyncHolder) -> Self:  # noqa: ARG002
         return replace(self, async_=new)
 
     def at(self, version: int) -> Self:

@@ -81,7 +81,7 @@ def wrapped_entry_for(old: Record, new: Record, author: str) -> bytes | None:
     before = {ticket.id for ticket in old.tickets_of(author)}
     after = {ticket.id: ticket for ticket in new.tickets_of(author)}
     for ticket in after.values():
-        holder = new.lasting(ticket.id)
+        holder = new.async_holder(ticket.id)
         if ticket.id not in before and not (holder and holder.outlives):  # not an adoption
             return _encode_entry(_Entry(joins=ticket, leave=(ticket.id,)))
     leaving = tuple(t.id for t in old.queue if t.session == author and t.id not in after)
