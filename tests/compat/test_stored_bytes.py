@@ -54,7 +54,7 @@ def test_history_is_encoded_to_the_same_bytes_except_for_its_stamp():
     packed = history_codec._unpack(vm, value)
     assert body(history_codec._frame(packed)).replace(b',"stamp":null', b"") == body(value)
     for stored in packed.batches:
-        batch = history_codec._decompress(stored)
+        [batch] = history_codec._decompress([stored])
         entries = history_codec._from_columns(batch.columns)
         history = history_codec.StoredHistory(1, inf, entries, batch.gaps, batch.removed_until)
         assert uncompressed(history_codec._compress(history)) == uncompressed(stored)

@@ -106,13 +106,13 @@ def test_permits_of_a_job_without_owner_stay_and_pass_to_its_adopter(a, b, how):
 
 @pytest.mark.parametrize("how", ["discard", "evict orphan", "evict", "close", "hold"])
 def test_every_way_to_end_a_job_grants_the_next_waiter(clients, a, b, pool, how):
+    if how == "hold":
+        a._state.ttl = 1.0  # the job ends a tenth of the TTL after its limit
     job = a.begin_async("vm", OUT, limits=LIMITS, hold=0.5 if how == "hold" else None)
     ticket = job._held.ticket.id
     waiter = clients("c", ttl=TTL)
     waiting = pool.submit(waiter.begin, "vm2", "modify", limits=LIMITS, wait=EVENT_TIMEOUT)
-    if how == "hold":
-        a._state.ttl = 1.0  # the job ends a tenth of the TTL after its limit
-    else:
+    if how != "hold":
         until(lambda: b.resource("a/out").waiters)
     if how in ("discard", "evict orphan"):
         job.detach()

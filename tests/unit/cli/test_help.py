@@ -30,7 +30,7 @@ from support.leases import keep
         (("adopt",), "detached again"),
         (("discard",), "it still has an owner"),
         (("evict",), "stop it first if you can"),
-        (("guard",), "on the host that makes it"),
+        (("guard",), "on the host that makes the change"),
         (("guard", "admit"), "Make your change only after exit code 0"),
         (("guard", "forget"), "The next fence is then accepted"),
         (("config", "check"), "78"),

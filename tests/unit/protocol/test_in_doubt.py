@@ -48,7 +48,7 @@ from distjob.rules.codec import encode
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Verdict
-from distjob.store import Committed, Gone, Settled, Stale, Versioned
+from distjob.store import ABSENT, Committed, Gone, Settled, Stale, Versioned
 from support.state import KEY, client_state, new_ticket, vm_key
 
 UNANSWERED = BackendUnavailable("no answer", unanswered=True)
@@ -351,6 +351,7 @@ def test_unanswered_commit_of_a_lost_session_raises_outcome_unknown(
     state.sessions.current = session
     # Use the VM "other": the unfinished update above still holds the client's lock for "vm".
     evicting = Stepper(evict(state, "other", [record.sync.ticket.id]))  # type: ignore[union-attr]
+    evicting.answer(Versioned(ABSENT, None))  # no request of the VM waits for a permit
     assert evicting.answer(Versioned(4, encode(record))) is not None
     evicting.answer(UNANSWERED)
     evicting.answer(None)

@@ -269,5 +269,5 @@ def test_extension_fields_of_a_newer_version_are_preserved():
     assert record.queue == (third,)
     record = round_trip(record.detach(async_job.id, wall=0.0), 8)
     record = round_trip(adopt(record, ticket(5, job=Job.ASYNC, kind=AsyncJob.SAVE))[1], 9)
-    assert record.async_.more == more(b"job")
+    assert msgspec.json.decode(record.async_.more)["newer"] == "job"  # beside the earlier tickets
     assert record.more == more(b"vm")

@@ -13,7 +13,7 @@ from distjob.rules.delays import MAX_DELAYS, DelayLog
 from distjob.rules.messages import delays_text
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket
-from distjob.store import Committed, Stale
+from distjob.store import Committed, Stale, Versioned
 from support.state import client_state
 
 
@@ -81,10 +81,11 @@ def test_timeout_names_the_job_that_used_most_of_the_wait():
     state.start_session("mine", 0.0)
     op = begin(state, "vm", JobRequest("x", job=Job.MODIFY), 8.0)
     next(op)
-    joined = op.send(Stale(1, encode(queue_of("resize", "attach"))))
-    op.send(Committed(2))
+    stored = encode(queue_of("resize", "attach"))
+    joined = stored + b"\n1 " + op.send(Stale(1, stored)).line
+    op.send(Versioned(2, joined))
     assert isinstance(op.send({"attach": 60.0}), Receive)
-    handed_over = encode(decode("vm", 2, joined.value).end("resize", wall=7.0))
+    handed_over = encode(decode("vm", 2, joined).end("resize", wall=7.0))
     clock.now = 8.0
     op.send([])
     assert isinstance(op.send({"resize": 60.0}), Commit)
