@@ -23,11 +23,10 @@ from distjob_redis.subscription import Channel
 FULL_WAIT_FRACTION = 0.9
 """If at least this fraction of the timeout remains, rely on the socket timeout instead of polling.
 """
-CONNECT_FRACTION, CONNECT_SECONDS = 0.5, 0.75
-"""To open a connection, this fraction of the timeout or this many seconds must remain.
+CONNECT_FRACTION = 0.5
+"""The fraction of the timeout that must remain to open a connection.
 
-redis-py ignores the caller's deadline while it connects. But some calls have only one second,
-whatever the timeout is, and they must be able to connect too.
+redis-py ignores the caller's deadline while it connects.
 """
 POLL_INTERVAL = 0.01
 """Seconds between polls of a subscription whose socket redis-py does not expose."""
@@ -186,6 +185,6 @@ class BlockingServer(Server):
         return None
 
     async def _open_in_time(self) -> Any:
-        if left(self.timeout) < min(self.timeout * CONNECT_FRACTION, CONNECT_SECONDS):
+        if left(self.timeout) < self.timeout * CONNECT_FRACTION:
             raise self.to_fault(ConnectionError("too little time is left to open a new connection"))
         return await self.open_connection()

@@ -13,15 +13,13 @@ from typing import Any
 import pytest
 import redis
 
-import distjob
 from distjob.config import load
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob_redis.layout import Layout
 from support.aio import EVENT_TIMEOUT
-from support.backends.redis import Connect, commit_and_wake, connection_of, open_store, run_command
+from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer
 from support.servers import RedisSentinel, RedisServer, free_port, wait_for
 
@@ -248,29 +246,3 @@ def test_replaced_sentinel_password_is_used_by_new_connections(
     finally:
         for node in redis_sentinel.watchers:
             run_command(node, "ACL", "DELUSER", "rotated")
-
-
-def test_call_without_a_wait_opens_a_connection_although_the_timeout_is_long(
-    redis_server: RedisServer, fresh_namespace: str
-) -> None:
-    section = {"url": redis_server.url, "timeout": 10}
-    settings = {"redis": section, "namespace": fresh_namespace, "session": {"ttl": LONG_TTL}}
-    with distjob.connect(settings) as jobs:
-        connection_of(jobs._router.route("vm").store).router.drop_connections()
-        with jobs.begin("vm", "modify", wait=0):
-            pass
-
-
-def test_close_opens_a_connection_to_end_a_lost_session(
-    redis_server: RedisServer, admin: redis.Redis, fresh_namespace: str
-) -> None:
-    settings = {"redis": {"url": redis_server.url}, "namespace": fresh_namespace}
-    with distjob.connect(settings | {"session": {"ttl": LONG_TTL}}) as jobs:
-        connection = jobs._router.route("vm")
-        state, key = connection.state, Layout(fresh_namespace).session(connection.state.session.id)
-        with connection.runner.lock:  # no new session opens between the loss and the close
-            state.close()
-            state.lose_session(state.session, "its renewals got no reply")
-        connection_of(connection.store).router.drop_connections()
-        assert admin.exists(key)
-    assert not admin.exists(key)
