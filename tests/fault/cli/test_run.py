@@ -143,9 +143,11 @@ def test_run_on_several_vms_holds_all_or_none(
 
 
 def test_losing_one_of_several_leases_stops_the_command(harness: RunHarness) -> None:
-    run = harness.run("sleep", "60", options=("other", "--job", "modify"))
+    started = harness.folder / "started"
+    command = "sh", "-c", 'touch "$0"; exec sleep 60', str(started)
+    run = harness.run(*command, options=("other", "--job", "modify"))
     with harness.client() as client:
-        harness.until(lambda: client.status("vm").holders)
+        harness.until(started.exists)  # an earlier eviction would fail the begin instead
         client.evict("vm", [client.status("vm").holders[0].ticket])
         code, _, err = wait_for_exit(run)
         assert code == 70
