@@ -4,6 +4,7 @@ COUNT ?= 1000
 DEPTH ?= 1
 SECONDS ?= 600
 OPERATIONS ?= 200
+ROUNDS ?= 10
 SEED ?= 1
 TTL ?= 3
 FOLDER ?= build/campaigns
@@ -23,7 +24,7 @@ lint:  ## run ruff and import-linter
 types:  ## run mypy --strict
 	$(BIN)/mypy
 
-fast:  ## run the unit tests (about a minute, no server)
+fast:  ## run the unit tests (a minute or two, no server)
 	$(BIN)/python -m pytest --tier all tests/unit -m "not long"
 
 test:  ## run the first tier: unit tests, simulation, and one real server of each store
@@ -31,6 +32,9 @@ test:  ## run the first tier: unit tests, simulation, and one real server of eac
 
 test-all:  ## run both tiers: adds clusters, campaigns, browser, libvirt, linters and the slow cases
 	$(BIN)/python -m pytest --tier all
+
+paused:  ## run the unit and simulation tests, stopped for 0.6 s after every second
+	$(BIN)/python tests/paused.py tests/unit tests/sim
 
 docs:  ## build the docs in build/site; warnings are errors
 	$(BIN)/python -m sphinx -W --keep-going -n -q -b html docs build/site
@@ -58,9 +62,33 @@ limits-campaign:  ## the same with limits, shared locks and the history
 	DISTJOB_CAMPAIGN="SECONDS=$(SECONDS) SEED=$(SEED) TTL=$(TTL) FOLDER=$(FOLDER)" \
 	$(BIN)/python -m pytest -n 0 -q -s "tests/fault/test_campaign.py::test_limits_hold_under_faults[$(or $(STORE),$(error STORE is required, as in make limits-campaign STORE=redis))]"
 
-libvirt-campaign:  ## run OPERATIONS starts, stops and migrations with faults on two libvirt daemons (needs root)
+leader-campaign:  ## kill, unplug, restart and pause the leader ROUNDS times on STORE (etcd or zookeeper; default: both)
+	DISTJOB_LEADER_CAMPAIGN="ROUNDS=$(ROUNDS)" \
+	$(BIN)/python -m pytest -n 0 -q -s tests/fault/test_leader_campaign.py $(if $(STORE),-k $(STORE))
+
+libvirt-campaign:  ## run OPERATIONS starts, stops and migrations with faults on libvirt daemons (needs root); K=lock_driver selects tests
 	DISTJOB_LIBVIRT_CAMPAIGN="OPERATIONS=$(OPERATIONS) SEED=$(SEED) STORE=$(or $(STORE),redis)" \
-	$(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_campaign.py
+	$(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_campaign.py -k '$(K)'
+
+libvirt-newest:  ## run the lock driver's tests on the libvirt of Debian unstable (needs root)
+	root=$$(mktemp -d) && trap 'rm -rf "$$root"' EXIT && chmod 755 "$$root" && \
+	SUITE=unstable deploy/debian/unpack.sh "$$root" libvirt-daemon libvirt-daemon-driver-qemu && \
+	DISTJOB_TEST_LIBVIRT_ROOT=$$root $(BIN)/python -m pytest -n 0 -q tests/fault/libvirt/test_lock_driver.py
+
+host-install:  ## install the wheel on two containers with systemd and libvirt; SUITE=unstable for the newest
+	tests/scripts/install_hosts.sh $(BIN)/python
+
+resume-cost:  ## measure what the lock driver adds to a resume on STORE (needs root)
+	DISTJOB_RESUME_COST=$(or $(STORE),redis) $(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_resume_cost.py
+
+stale-call-campaign:  ## stall controllers in 20 rounds with and without libvirt's keep-alive, and make calls of a minute
+	DISTJOB_STALE_CALLS="ROUNDS=20 SEED=$(SEED) CALL_SECONDS=60" \
+	$(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_stale_calls.py
+
+programs:  ## install the programs of other projects that the libvirt tests run, in build/programs
+	$(BIN)/python -m venv build/programs
+	build/programs/bin/pip install -q --no-compile -e '.[libvirt]' -r tests/programs.txt
+	$(BIN)/pip --python /usr/bin/python3 install -q --no-compile --upgrade --target build/programs/debian .
 
 matrix:  ## test the oldest and newest client libraries on the installed Pythons
 	$(PYTHON) .ci/matrix.py
@@ -77,4 +105,4 @@ package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test test-all docs links bench worlds limits-worlds explore campaign limits-campaign libvirt-campaign matrix newest package
+.PHONY: help venv lint types fast test test-all paused docs links bench worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest host-install resume-cost stale-call-campaign programs matrix newest package

@@ -42,6 +42,8 @@ token, fence
 owner, orphan
     The owner of an async job is the client that holds it. The job can stay without one: the owner
     *detaches* it, or it is orphaned when the owner's session ends. Another client can *adopt* it.
+accepted job, worker
+    An accepted job is an async job that is stored for a worker to carry out (`distjob.worker`).
 hold limit
     The longest time for which a job may be held, from the argument ``hold``. It is unrelated to a
     *manual hold*, the async job without an owner that ``distjob hold`` creates.
@@ -74,12 +76,14 @@ from distjob.errors import (
     DistjobError,
     JobCancelled,
     JobEvicted,
+    JobFailed,
     JobTimeout,
     LeaseLost,
     NotOwner,
     OutcomeUnknown,
     QueueFull,
     RecordError,
+    StaleDefinition,
     StaleToken,
     WrongHost,
     WrongJob,
@@ -97,6 +101,7 @@ if TYPE_CHECKING:
     from distjob.rules.delays import Delay
     from distjob.rules.fence import Fence
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
+    from distjob.rules.ownerless import Acceptance
     from distjob.rules.status import JobStatus, VMStatus
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
 
@@ -119,6 +124,7 @@ _LAZY_NAMES = {
     "PermitWaiter": "distjob.limits.announcements",
     "ResourceStatus": "distjob.limits.status",
     "VMStatus": "distjob.rules.status",
+    "Acceptance": "distjob.rules.ownerless",
     "Delay": "distjob.rules.delays",
     "Fence": "distjob.rules.fence",
     "History": "distjob.history.rules",
@@ -141,10 +147,11 @@ _LAZY_NAMES = {
     "Ticket": "distjob.rules.ticket",
 }
 """The module that defines each public name that is imported on first use."""
-_LAZY_MODULES = {"aio", "client", "lease", "sharded", "testing"}
+_LAZY_MODULES = {"aio", "client", "lease", "sharded", "testing", "worker"}
 
 __all__ = [
     "AbortRequest",
+    "Acceptance",
     "AgentJob",
     "AsyncJob",
     "AsyncJobLease",
@@ -165,6 +172,7 @@ __all__ = [
     "Job",
     "JobCancelled",
     "JobEvicted",
+    "JobFailed",
     "JobStatus",
     "JobTimeout",
     "Lease",
@@ -186,6 +194,7 @@ __all__ = [
     "ResourceLease",
     "ResourceStatus",
     "Slot",
+    "StaleDefinition",
     "StaleToken",
     "Ticket",
     "VMStatus",
@@ -201,8 +210,7 @@ if not TYPE_CHECKING:  # type checkers see the imports above
     def __getattr__(name: str) -> object:
         """Import a public name on first use.
 
-        This keeps startup fast. Errors, guards and ``distjob --help`` need few modules, and a
-        blocking program never imports asyncio.
+        This keeps startup fast: errors, guards and ``distjob --help`` need few modules.
         """
         if name == "__version__":
             from importlib.metadata import version

@@ -29,6 +29,7 @@ from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.labels import decode_labels
+from distjob.rules.ownerless import Acceptance, acceptance_of
 from distjob.rules.status import VMStatus
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.store import Guarantees
@@ -333,6 +334,11 @@ class BaseAsyncJobLease(BaseLease):
     def progress(self) -> Progress | None:
         """The latest progress set by this owner or an earlier one, or None."""
         return self._held.progress
+
+    @property
+    def accepted(self) -> Acceptance | None:
+        """For a job of `distjob.worker.accept`, its first ticket and its attempts; else None."""
+        return acceptance_of(self._held.more)
 
     @property
     def abort_requested(self) -> AbortRequest | None:

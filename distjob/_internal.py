@@ -34,6 +34,22 @@ def run_on_shard_of(client: Client, vm: str, operation: Callable[[ClientState], 
     return connection.runner.run(operation(connection.state))
 
 
+async def run_on_shard_of_async(
+    client: AsyncClient, vm: str, operation: Callable[[ClientState], Op[T]]
+) -> T:
+    """Do the same as `run_on_shard_of`, for an asyncio client."""
+    connection = await client._router.route(check_vm(vm))
+    return await connection.runner.run(operation(connection.state))
+
+
+async def run_on_all_shards_async(
+    client: AsyncClient, operation: Callable[[ClientState], Op[T]]
+) -> list[T]:
+    """Return the result of ``operation`` for each shard of an asyncio client."""
+    shards = await client._router.open_all()
+    return [await shard.runner.run(operation(shard.state)) for shard in shards]
+
+
 def run_with_vms_of_shard(
     client: Client, vms: Collection[str], operation: Callable[[ClientState, list[str]], Op[T]]
 ) -> list[T]:

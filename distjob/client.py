@@ -17,6 +17,7 @@ from typing import Any, Literal, Never, Self, cast
 
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob._util import clock
+from distjob._util.exhaustion import naming_limits
 from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
@@ -327,9 +328,10 @@ class Client(BaseClient):
         The jobs are begun one at a time, sorted by VM name. All clients use this order, so calls of
         this method cannot deadlock with each other. Do not hold other jobs that they may wait for.
 
-        A job that is lost during the wait for a later one is requested again. A sync job is also
-        released and requested again if, during that wait, it would block the steps of an async job
-        for more than 0.5 s.
+        A job that is lost during the wait for a later one is requested again. If it is an async job
+        that was or may have been aborted, the call raises JobEvicted or BackendUnavailable instead.
+        A sync job is also released and requested again if, during that wait, it would block the
+        steps of an async job for more than 0.5 s.
 
         If this raises, you hold none of the jobs. After OutcomeUnknown or Ctrl-C, the client
         withdraws the requests in the background.
@@ -909,20 +911,22 @@ def connect(
 
     Raises:
         ConfigError: The settings are invalid. The message names the file, key and expected value.
-        BackendUnavailable: The store is unreachable.
+        BackendUnavailable: The store is unreachable, or the process has reached its limit of
+            threads or open files.
     """
     if unknown:
         refuse_keywords(unknown)
-    settings = load(source)
-    options = client_options(settings, hooks)
-    identities = identities_of(settings)
-    if len(identities) == 1:
-        return Client(open_backend(settings), **options)
-    openers = [
-        partial(open_backend, settings, shard, identity)
-        for shard, identity in enumerate(identities)
-    ]
-    return Client._from_shards(openers, **options)
+    with naming_limits():
+        settings = load(source)
+        options = client_options(settings, hooks)
+        identities = identities_of(settings)
+        if len(identities) == 1:
+            return Client(open_backend(settings), **options)
+        openers = [
+            partial(open_backend, settings, shard, identity)
+            for shard, identity in enumerate(identities)
+        ]
+        return Client._from_shards(openers, **options)
 
 
 def client_options(settings: Settings, hooks: Iterable[Hook]) -> dict[str, Any]:

@@ -11,12 +11,14 @@ column says whether the caller holds the job after the error::
      +-- NotOwner            the job has ended, or has another owner           not held
      +-- WrongJob            the expected async job is not running             not held
      +-- WrongHost           the guest is on another host                      unchanged
+     +-- StaleDefinition     the domain's XML changed after it was read        unchanged
      +-- LeaseLost           the session ended, or the job was evicted         no longer held
      +-- OutcomeUnknown      the store did not reply to a change               may be held
      +-- StaleToken          a guard has seen a newer token                    no longer held
      +-- BackendUnavailable  the store is unreachable; nothing has changed     unchanged
      +-- ClientClosed        the client was closed, which ended its jobs       no longer held
      |                       or it belongs to another process or event loop    unchanged
+     +-- JobFailed           raised by a worker's handler, to end its job      unchanged
      +-- BadRequest          an argument is invalid (also a ValueError)
      +-- ConfigError         the settings are invalid
      +-- RecordError         the store holds data that this version cannot read
@@ -26,7 +28,7 @@ Exceptions carry their details as attributes, and can be pickled.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from distjob._util import install_check
 
@@ -41,6 +43,24 @@ install_check.warn_if_damaged()
 
 class DistjobError(Exception):
     """Base class of all distjob exceptions."""
+
+    @property
+    def http_status(self) -> int:
+        """The status with which an HTTP service should answer: 400, 409, 429, 500, 503 or 504."""
+        if getattr(self, "paused", False):
+            return 503
+        return next((_HTTP_STATUS[cls] for cls in type(self).__mro__ if cls in _HTTP_STATUS), 500)
+
+    def public(self) -> dict[str, Any]:
+        """Describe the error to a customer. Its text can name hosts and other customers' VMs.
+
+        Returns:
+            A dict for JSON with ``error``, the name of the class, and ``jobs``: the
+            `JobStatus.public` of each job that holds the VM. The holders of a resource are omitted.
+        """
+        holders = () if getattr(self, "resource", False) else getattr(self, "holders", ())
+        jobs = {job.ticket: job.public() for job in holders}  # a job can hold two slots
+        return {"error": type(self).__name__, "jobs": list(jobs.values())}
 
 
 class _AboutJob(DistjobError):
@@ -241,6 +261,20 @@ class StaleToken(DistjobError):
         self.highest = highest
 
 
+class StaleDefinition(DistjobError):
+    """`distjob.libvirt` refused a ``defineXML``: the definition has changed since it was read.
+
+    Nothing was changed. Read the XML again, and repeat the edit.
+    """
+
+    vm: str
+    """The domain's UUID."""
+
+    def __init__(self, message: str, *, vm: str = "") -> None:
+        super().__init__(message)
+        self.vm = vm
+
+
 class BackendUnavailable(DistjobError):
     """The store is unreachable or cannot serve the request. It is safe to try again."""
 
@@ -251,16 +285,27 @@ class BackendUnavailable(DistjobError):
     """
     full: bool = False
     """Whether the store refuses the write until an operator frees space, so no call retries it."""
+    refused: bool = False
+    """Whether the cause is not an outage, but a refusal by the store or a limit on resources."""
 
-    def __init__(self, message: str, *, unanswered: bool = False, full: bool = False) -> None:
+    def __init__(
+        self, message: str, *, unanswered: bool = False, full: bool = False, refused: bool = False
+    ) -> None:
         super().__init__(message)
-        self.unanswered, self.full = unanswered, full
+        self.unanswered, self.full, self.refused = unanswered, full, refused or full
 
 
 class ClientClosed(DistjobError):
     """The client is closed, or belongs to another event loop or to the parent of a forked process.
 
     Every method of the client and its leases that needs the store raises this error then.
+    """
+
+
+class JobFailed(DistjobError):
+    """A handler of `distjob.worker.run` raises this to fail its job for good, without a retry.
+
+    The first 240 characters of the text become the job's outcome, and may be shown to a customer.
     """
 
 
@@ -284,3 +329,13 @@ class RecordError(DistjobError):
     def __init__(self, message: str, *, too_large: bool = False) -> None:
         super().__init__(message)
         self.too_large = too_large
+
+
+_HTTP_STATUS: dict[type, int] = {
+    BadRequest: 400,
+    **dict.fromkeys((JobTimeout, JobEvicted, StaleToken, WrongJob, NotOwner, WrongHost), 409),
+    StaleDefinition: 409,
+    QueueFull: 429,
+    **dict.fromkeys((BackendUnavailable, ClientClosed, JobCancelled), 503),
+    **dict.fromkeys((OutcomeUnknown, LeaseLost), 504),
+}

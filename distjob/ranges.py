@@ -74,7 +74,9 @@ class Ranges(Protocol):
         """
 
     def list_range(self, range_: str, cursor: str, limit: int) -> Page:
-        """Return one page of the range. The cost follows the size of the page.
+        """Return one page of the range. The reply's size follows ``limit``.
+
+        The server's work can grow with the range: etcd counts all keys after the cursor.
 
         From an empty cursor to the last page, a listing has every name that had a value all that
         time, with a value and version that it had during the call. A name may appear more than
@@ -117,7 +119,11 @@ class Ranges(Protocol):
 
 
 class AsyncRanges(Protocol):
-    """The asyncio form of `Ranges`, for an `AsyncStore` and for a backend's connection."""
+    """The asyncio form of `Ranges`, for an `AsyncStore` and for a backend's connection.
+
+    A subclass inherits the three methods for stages. Override them if a release of the backend has
+    ever run without `Guarantees.ranges`, because its placements and histories must be migrated.
+    """
 
     async def read_range(self, range_: str, name: str) -> Versioned: ...
 
@@ -127,8 +133,11 @@ class AsyncRanges(Protocol):
 
     async def list_range(self, range_: str, cursor: str, limit: int) -> Page: ...
 
-    async def read_stage(self) -> Stage: ...
+    async def read_stage(self) -> Stage:
+        return Stage.RANGES
 
-    async def older_controllers(self) -> Collection[str]: ...
+    async def older_controllers(self) -> Collection[str]:
+        return ()
 
-    async def advance_stage(self, stage: Stage) -> Collection[str]: ...
+    async def advance_stage(self, stage: Stage) -> Collection[str]:  # noqa: ARG002
+        return ()

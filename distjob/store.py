@@ -68,7 +68,10 @@ Entry = tuple[str, Versioned | Unreadable]
 class Committed(msgspec.Struct, frozen=True):
     """Commit reply: success. ``version`` is larger than all earlier versions in the store.
 
-    Concurrent commits of different VMs may get the same version.
+    Concurrent commits of different VMs may get the same version. Fencing tokens are versions, so
+    the versions of one VM must rise in the order in which its commits take effect. Draw a version
+    only after locking the VM, even if it has no value. Versions must also exceed those of writes
+    that a fail-over has lost, so a replicated counter alone is not enough.
     """
 
     version: int
@@ -103,7 +106,8 @@ class Paused(msgspec.Struct, frozen=True):
     """Commit reply: the store may have lost writes and refuses exclusive `Marked` values for now.
 
     Nothing was changed. The pause lasts until every session that may rely on a lost write has
-    expired or been notified.
+    expired or been notified: for the longest TTL of any client, counted from the loss. Values that
+    are not exclusive, and deletions, are committed as usual.
     """
 
     seconds: float
@@ -184,7 +188,8 @@ class Void(msgspec.Struct, frozen=True):
 class Recovered(msgspec.Struct, frozen=True):
     """Renewal result: success, but the store may have lost writes since the session was opened.
 
-    The object is truthy. All renewals return the same ``epoch`` until the next possible loss.
+    The object is truthy. Such a session never gets a plain True again. All its renewals return the
+    same ``epoch`` until the next possible loss.
     """
 
     epoch: int
@@ -417,6 +422,6 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> object:
         if name.startswith("_") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from distjob._compat.toolkit import forward_renamed
+        from distjob._compat.toolkit import renamed
 
-        return forward_renamed(__name__)(name)
+        return renamed(__name__, name)

@@ -39,6 +39,7 @@ myst_enable_extensions = ["deflist", "colon_fence"]
 default_role = "py:obj"  # `name` in a docstring refers to a Python object
 napoleon_numpy_docstring = False  # docstrings have Google-style sections
 napoleon_use_ivar = True  # an Attributes section must not describe a field a second time
+autodoc_mock_imports = ["libvirt", "libvirt_qemu"]  # building them needs libvirt's headers
 autodoc_class_signature = "separated"
 autodoc_default_options = {
     "members": True,

@@ -12,6 +12,7 @@ unless it is restored with ``etcdutl snapshot restore --bump-revision``.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -43,7 +44,7 @@ backend = Backend(
     settings=EtcdSettings,
     check=check_timeout,
     source=lazy_import("distjob_etcd.connecting:connected"),
-    extra="etcd",
+    extra="etcd-slim" if "t" in sys.abiflags else "etcd",  # free-threaded Python compiles grpcio
     promises={"single": SINGLE, "cluster": CLUSTER},
     examine=lazy_import("distjob_etcd.doctor:examine"),
     urls={"etcd": _parse_url},

@@ -91,7 +91,7 @@ async def connected(
             guarantees.shortest_ttl,
             ttl,
         )
-    return EtcdStoreConnection(cluster, layout, guarantees, identity, proxied=voters == 0)
+    return EtcdStoreConnection(cluster, layout, guarantees, identity, ttl=ttl, proxied=voters == 0)
 
 
 async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> None:

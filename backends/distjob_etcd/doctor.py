@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from distjob.backend._elections import check_election
 from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
@@ -24,10 +25,15 @@ _DEFAULT_QUOTA = 2 * 1024**3
 _DEFAULT_MIN_TTL = 2.0
 """The shortest TTL in seconds that etcd grants with its default election timeout."""
 _AS_ROOT = "run doctor once with an etcd.user that has the role root"
+_PAUSED_LEADER = ok(  # not a warning: no upgrade or setting would let ``doctor --strict`` pass
+    "a leader that resumes after a pause of several seconds may end live sessions (etcd issue "
+    "15247); until a holder notices, two leases can be valid",
+    "do not suspend or swap out members, restart one that was frozen, and use fencing",
+)
 
 
 def examine(store: Any) -> Iterator[Finding]:
-    """Yield findings about the members, alarms, access control and shortest TTL of the cluster."""
+    """Yield findings about the members, alarms, access control and timing of the cluster."""
     store_connection: EtcdStoreConnection = store.operations.connection
     cluster = store_connection.cluster
     yield from _check_members(cluster)
@@ -41,6 +47,20 @@ def examine(store: Any) -> Iterator[Finding]:
             "election timeout",
             "set session.ttl to at least this value, or lower etcd's --election-timeout",
         )
+    # A proxy hides the members, which may be several.
+    if store_connection.guarantees.failover == "quorum" or store_connection.proxied:
+        yield _check_election(shortest, cluster.timeout, store_connection.ttl)
+        yield _PAUSED_LEADER
+
+
+def _check_election(shortest_ttl: float, timeout: float, ttl: float) -> Finding:
+    """Check the TTL against the election timeout, which etcd reveals only by its shortest TTL.
+
+    That TTL is 1.5 election timeouts, rounded up. A follower waits up to two before it stands.
+    """
+    election_timeout = shortest_ttl / 1.5 if shortest_ttl > _DEFAULT_MIN_TTL else 1.0
+    basis = f"--election-timeout of about {1000 * election_timeout:.0f} ms"
+    return check_election(2 * election_timeout, basis, "shorten these timeouts", timeout, ttl)
 
 
 # -- Checks of each member ------------------------------------------------------------------------
@@ -95,8 +115,8 @@ _KNOWN_BUGS = (
     ),
     _KnownBug(
         (((), (3, 4, 31)), ((3, 5), (3, 5, 13))),
-        ": an old leader may end live sessions (etcd issue 15247), and watches may lose "
-        "events to compaction (etcd pull request 17612)",
+        ": it has no check against an old leader that ends live sessions (etcd issue 15247), and "
+        "watches may lose events to compaction (etcd pull request 17612)",
     ),
     _KnownBug(
         (((), (3, 4, 42)), ((3, 5), (3, 5, 28)), ((3, 6), (3, 6, 9))),

@@ -282,6 +282,10 @@ class EtcdError(StoreError):
     ) -> None:
         super().__init__(text, advice, applied=applied, permanent=permanent)
         self.failure, self.full = failure, failure.quota_exceeded
+        # A cluster without a leader is down, although a member replies. DATA_LOSS: a CORRUPT alarm.
+        self.refused = failure.code is Code.DATA_LOSS or (
+            failure.rejected and failure.text != _NO_LEADER
+        )
 
 
 CANCELLED = Failure(Code.CANCELLED, "the client cancelled the call or closed its channel")

@@ -101,7 +101,8 @@ _PAGE_SIZE = 500
 class EtcdStoreConnection:
     """The store operations of one client. `let_go` closes ``cluster``.
 
-    ``proxied`` says whether the endpoints are instances of ``etcd grpc-proxy``.
+    ``ttl`` is the configured session TTL. ``proxied`` says whether the endpoints are instances of
+    ``etcd grpc-proxy``.
     """
 
     def __init__(
@@ -111,9 +112,11 @@ class EtcdStoreConnection:
         guarantees: Guarantees,
         identity: Identity,
         *,
+        ttl: float,
         proxied: bool = False,
     ) -> None:
-        self._proxied = proxied
+        self.ttl = ttl
+        self.proxied = proxied
         self._identity = identity
         self.cluster = cluster
         self.guarantees = guarantees
@@ -140,7 +143,7 @@ class EtcdStoreConnection:
         # If either response is lost, the lease is never renewed and expires.
         lease = new_lease()
         # etcd rounds down the remaining time, so `_lasts_full_ttl` needs one more second.
-        seconds = max(1, math.ceil(ttl)) + (1 if self._proxied else 0)
+        seconds = max(1, math.ceil(ttl)) + (1 if self.proxied else 0)
         grant = rpc.LeaseGrantRequest(ID=lease, TTL=seconds)
         await self.cluster.request(GRANT, grant, change=True)
         session = session_id(self._client_id, lease, ttl)
@@ -176,6 +179,11 @@ class EtcdStoreConnection:
         Returns False if the session has ended, or `Void` if it is invalid after etcd lost writes.
         """
         if not (lease := lease_of(session)):  # the id contains no lease
+            return False
+        # A leader that resumes after a pause can revoke live leases (etcd issue 15247). The next
+        # holder is then one commit away, so the end must be reported without another request.
+        if self._subscription.saw_end_of(session) and session not in self._lost_sessions:
+            self._forget(session)
             return False
         deadline = self.cluster.deadline()
         for _ in range(_RENEW_ATTEMPTS):
@@ -363,7 +371,7 @@ class EtcdStoreConnection:
         Without a proxy it always has. A proxy may answer a keep-alive with etcd's delayed response
         to an earlier one, and the client would then rely on the lease longer than etcd keeps it.
         """
-        if not self._proxied:
+        if not self.proxied:
             return True
         request = rpc.LeaseTimeToLiveRequest(ID=lease_of(session))
         response = await self.cluster.request(TIME_TO_LIVE, request, deadline=deadline)

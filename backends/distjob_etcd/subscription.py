@@ -67,6 +67,11 @@ class EtcdSubscription(Subscription):
         with self._lock:
             self._watches.unwatch(sessions)
 
+    def saw_end_of(self, session: str) -> bool:
+        """Return whether the stream has shown that ``session``, one of this client's, has ended."""
+        with self._lock:
+            return session in self._watches.own_ends
+
     # -- The `Subscription` interface, called by the receiver
     # --------------------------------------------
 

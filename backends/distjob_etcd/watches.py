@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import itertools
 import secrets
+from collections import deque
 from collections.abc import Collection, Sequence
 from typing import TypeAlias
 
@@ -70,6 +71,8 @@ class Watches:
         self._watches = (self._session_ends, self._wakeups)
         self._watched: set[str] = set()
         self._events: list[tuple[str, Event]] = []
+        self.own_ends: deque[str] = deque(maxlen=8)
+        """The latest sessions of this client whose key was deleted. Unlike `Ended`, it is proof."""
 
     # -- Events ---------------------------------------------------------------------------------
 
@@ -176,7 +179,10 @@ class Watches:
         if watch is self._wakeups:
             if (woken := self._layout.decode_wakeup(event.kv)) is not None:
                 self._events.append((session, woken))
-        elif session in self._watched:
+            return
+        if session.startswith(self._client):
+            self.own_ends.append(session)
+        if session in self._watched:
             self._watched.discard(session)
             self._events.append((EVERYBODY, Ended(session)))
         elif session.startswith(self._client):

@@ -222,8 +222,14 @@ async def _test_commands(router: Router, layout: Layout, name: str, stage: Stage
     for command, reply in zip(commands, replies, strict=True):
         # A full server refuses the SET, but only after it has checked the permission.
         if isinstance(reply, StoreError) and reply.why is not FaultKind.FULL:
-            text = f"{reply.text} (while testing {command[0]})"
-            raise StoreError(text, reply.advice, why=reply.why, permanent=reply.permanent)
+            fault = StoreError(
+                f"{reply.text} (while testing {command[0]})",
+                reply.advice,
+                why=reply.why,
+                permanent=reply.permanent,
+            )
+            fault.refused = reply.refused
+            raise fault
 
 
 def check_server(info: Mapping[str, Any], name: str, *, cluster: bool = False) -> None:

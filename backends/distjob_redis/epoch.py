@@ -135,7 +135,7 @@ class Epoch:
                     raise StoreError(
                         f"{behind} of {len(required)} replicas of {server.name} lag behind"
                     )
-                await self._runtime.answered(lambda _: None, POLL_INTERVAL)  # a plain sleep
+                await self._runtime.sleep(POLL_INTERVAL)
             first = False
             # WAIT covers only the writes of its own connection, hence the empty APPEND.
             wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)

@@ -65,6 +65,8 @@ class _ErrorRule(NamedTuple):
     advice: str
     why: FaultKind | None = None
     permanent: bool = False
+    refused: bool = True
+    """False if the reply says that the store is down; see `StoreError.refused`."""
 
 
 _MAX_CLIENTS_ADVICE = "raise the server's maxclients, or close other clients"
@@ -102,12 +104,15 @@ _ERROR_RULES = (
         permanent=True,
     ),
     _ErrorRule(
-        "BusyLoadingError|LOADING", "the server is loading its data: retry later", FaultKind.LOST
+        "BusyLoadingError|LOADING",
+        "the server is loading its data: retry later",
+        FaultKind.LOST,
+        refused=False,
     ),
     _ErrorRule("NOREPLICAS", "too few replicas are connected (min-replicas-to-write)"),
     _ErrorRule("MISCONF", "the server cannot write to its disk and refuses writes: see its log"),
     _ErrorRule("TryAgainError|TRYAGAIN", "the slot is being migrated: retry later"),
-    _ErrorRule("ClusterDownError|CLUSTERDOWN", "see CLUSTER INFO", FaultKind.LOST),
+    _ErrorRule("ClusterDownError|CLUSTERDOWN", "see CLUSTER INFO", FaultKind.LOST, refused=False),
     _ErrorRule("WRONGTYPE|DAMAGED", "one of distjob's keys holds other data", FaultKind.DAMAGED),
     _ErrorRule(
         "cluster support disabled",
@@ -210,17 +215,21 @@ def to_fault(
     for rule in _ERROR_RULES:
         if re.search(rule.pattern, searched):
             fault = StoreError(text, rule.advice, why=rule.why, permanent=rule.permanent)
-            fault.full = rule.why is FaultKind.FULL
+            fault.full, fault.refused = rule.why is FaultKind.FULL, rule.refused
             return fault
     applied: Literal["no", "unknown"] = "unknown" if is_write else "no"
     if is_error_reply:
         # A proxy may send it for a command that it has forwarded, and a script after a write.
-        return StoreError(text, "the server rejected a command", applied=applied)
+        fault = StoreError(text, "the server rejected a command", applied=applied)
+        fault.refused = True
+        return fault
     if cause := TLS.explain(_socket_error(error)):
         text, advice, permanent = f"Redis at {name}: {cause.text}", cause.advice, cause.permanent
     else:
         advice, permanent = _explain_connection_error(error, tls=tls)
-    return StoreError(text, advice, why=FaultKind.LOST, applied=applied, permanent=permanent)
+    fault = StoreError(text, advice, why=FaultKind.LOST, applied=applied, permanent=permanent)
+    fault.refused = advice == _MAX_CLIENTS_ADVICE
+    return fault
 
 
 def as_redirect(error: Exception) -> AskError | None:

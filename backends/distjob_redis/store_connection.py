@@ -30,7 +30,6 @@ from distjob.store import (
     Entry,
     Gone,
     Guarantees,
-    Paused,
     Recovered,
     Renewal,
     Reply,
@@ -234,11 +233,7 @@ class RedisStoreConnection:
         if isinstance(script_reply, int):
             return Committed(script_reply)
         script_reply = await self._finish_write(vm, author, COMMIT, args, script_reply)
-        reply = parse_commit_reply(script_reply, vm, sessions)
-        if isinstance(reply, Paused):
-            left, text = reply.seconds, "%s: refused a grant; grants are paused for another %.1f s"
-            log.debug(text, self.router.name, left, extra={"paused_for": left})
-        return reply
+        return parse_commit_reply(script_reply, vm, sessions)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         args = self._layout.append_args(vm, line, author, self._settle_numbers.of(author))

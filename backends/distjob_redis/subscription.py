@@ -7,10 +7,12 @@ was closed.
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from distjob._util.deadline import left
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.runtime import Runtime
 from distjob.store import Event
@@ -19,6 +21,8 @@ from distjob_redis.faults import FaultKind
 if TYPE_CHECKING:
     from distjob_redis.client.server import Command, Router, Server
     from distjob_redis.layout import MessageParser
+
+log = logging.getLogger("distjob.redis")
 
 SUBSCRIBE_TIMEOUT = 2.0
 """Seconds to wait for the server to confirm a subscription, after connecting."""
@@ -34,6 +38,7 @@ class Subscriber:
         self.server = server
         self._router = router
         self._parser = parser
+        self._refused = False
 
     def check(self) -> None:
         """Raise `StoreError` if the subscription's server is no longer the shard's primary."""
@@ -42,14 +47,19 @@ class Subscriber:
 
     def opened(self) -> None:
         """Handle the confirmation of the subscription."""
+        self._refused = False
 
     def handle_messages(self, messages: Sequence[bytes]) -> Sequence[tuple[str, Event]]:
         """Return the session and the event of each valid message."""
         return [event for event in map(self._parser.parse, messages) if event is not None]
 
-    def failed(self, fault: StoreError) -> None:  # noqa: ARG002
+    def failed(self, fault: StoreError) -> None:
         """Handle a subscription that could not be opened or was disconnected."""
-        self._router.invalidate(self.server)
+        if not fault.full:
+            self._router.invalidate(self.server)
+        elif not self._refused:
+            self._refused = True
+            log.warning("%s; until then, this client polls instead of subscribing", fault)
 
 
 class Channel(Subscription):
@@ -72,7 +82,7 @@ class Channel(Subscription):
         self._reset_count = self._server.reset_count
         try:
             await self._connect()
-            deadline = self._runtime.monotonic() + SUBSCRIBE_TIMEOUT
+            deadline = self._runtime.monotonic() + left(SUBSCRIBE_TIMEOUT)
             while not any(
                 _reply_type(reply) in (b"subscribe", b"ssubscribe") for reply in self._receive()
             ):

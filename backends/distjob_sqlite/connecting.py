@@ -17,7 +17,6 @@ from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
-from distjob_sqlite.faults import descriptor_fault
 from distjob_sqlite.paths import create_default_directory, resolve_path
 from distjob_sqlite.settings import SqliteSettings
 from distjob_sqlite.store_connection import SqliteStoreConnection
@@ -49,7 +48,7 @@ async def open_connection(
         local_clock = clock_name()
     except OSError as error:
         msg = "the SQLite backend needs Linux: the boot id of this host cannot be read"
-        raise descriptor_fault(settings.path, error) or ConfigError(msg) from error
+        raise ConfigError(msg) from error
     identity = identity or Identity(namespace, ttl)
     path, timeout = resolve_path(settings.path), min(settings.busy_timeout, ttl)
     databases: list[Database] = []

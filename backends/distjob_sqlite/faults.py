@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import pwd
 import stat
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from distjob._util.sqlitefile import permissions
@@ -14,8 +13,6 @@ from distjob._util.sqlitefile.faults import FileFault
 from distjob.backend.connection import StoreError
 from distjob.errors import RecordError
 
-_DESCRIPTORS_TO_CONNECT = 8
-"""More file descriptors than a connect needs. A failed attempt has closed its own again."""
 _ADVICE = {
     FileFault.BUSY: "look for a backup tool or a shell with an open transaction",
     FileFault.DISK: "check the disk, its free space and the file's owner",
@@ -30,6 +27,12 @@ _ADVICE = {
 """Advice for each fault of a connected store. Any other fault means that the file is corrupt."""
 
 
+class _Refusal(StoreError):
+    """A fault of the file. Only a file that another process has locked is like a silent server."""
+
+    refused = True
+
+
 def translate_fault(
     path: Path, fault: FileFault, detail: str, *, connecting: bool, unanswered: bool
 ) -> StoreError | RecordError:
@@ -42,10 +45,8 @@ def translate_fault(
         connecting: Whether the file is being opened for the first time.
         unanswered: Whether the problem hit a commit that may have been applied.
     """
-    if connecting and fault is FileFault.UNUSABLE and (shortage := _lack_of_descriptors(path)):
-        return shortage
     if connecting and fault is FileFault.UNUSABLE and _is_out_of_inodes(path.parent):
-        return StoreError(f"{path}: {detail}", "the disk has no free inodes; delete some files")
+        return _Refusal(f"{path}: {detail}", "the disk has no free inodes; delete some files")
     if connecting and fault in (FileFault.UNUSABLE, FileFault.NOT_SQLITE):
         return StoreError(f"sqlite.path {path}: {detail}", _advice_for_path(path), permanent=True)
     if connecting and fault is FileFault.DENIED:
@@ -53,18 +54,9 @@ def translate_fault(
     if connecting and fault is FileFault.FOREIGN:
         return StoreError(f"{path}: {detail}", "set sqlite.path to a separate file", permanent=True)
     if fault in _ADVICE:
-        return StoreError(
-            f"{path}: {detail}", _ADVICE[fault], applied="unknown" if unanswered else "no"
-        )
+        kind = StoreError if fault is FileFault.BUSY else _Refusal
+        return kind(f"{path}: {detail}", _ADVICE[fault], applied="unknown" if unanswered else "no")
     return corruption_error(path, detail)
-
-
-def descriptor_fault(path: Path | str, error: OSError) -> StoreError | None:
-    """Return a temporary fault if ``error`` says that no file descriptor is left."""
-    if error.errno not in (errno.EMFILE, errno.ENFILE):
-        return None
-    advice = "close some, or raise the limit (ulimit -n; with systemd: LimitNOFILE)"
-    return StoreError(f"{path}: too many open files", advice)
 
 
 def corruption_error(path: Path, detail: str) -> RecordError:
@@ -102,17 +94,6 @@ def _advice_for_path(path: Path) -> str:
             if owner != os.geteuid():
                 return f"this user cannot write to {target}: run as the owner, {_user_name(owner)}"
     return "it must be a writable SQLite file in a writable directory, or not exist yet"
-
-
-def _lack_of_descriptors(path: Path) -> StoreError | None:
-    """Return a fault if too few files can be opened. SQLite's error does not include the errno."""
-    try:
-        with ExitStack() as opened:
-            for _ in range(_DESCRIPTORS_TO_CONNECT):
-                opened.callback(os.close, os.open("/", os.O_PATH))
-    except OSError as error:
-        return descriptor_fault(path, error)
-    return None
 
 
 def _is_out_of_inodes(folder: Path) -> bool:

@@ -29,6 +29,7 @@ from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.probes import list_servers
 from distjob_zookeeper.client.requests import (
     MultiFailure,
+    barrier,
     create,
     exists,
     get_acls,
@@ -100,7 +101,7 @@ async def ensure_identity(
     If ``urgent``, the first read bypasses the limit on requests in flight.
     """
     read = get_data(layout.identity)
-    _, fetched = await connection.request(sync(layout.root), read, urgent=urgent)
+    _, fetched = await connection.request(barrier(layout.root), read, urgent=urgent)
     if proposal := identity.proposal().encode():
         if isinstance(fetched, NoNodeError):
             await _create_missing_nodes(connection, layout)

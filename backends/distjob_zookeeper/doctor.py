@@ -1,17 +1,19 @@
 """The checks of ``distjob doctor`` for ZooKeeper. They change nothing.
 
-Each address of ``hosts`` is queried with the four-letter command ``srvr``. Problems that affect
-every client are already detected at connect.
+Each address of ``hosts`` is queried with the four-letter commands ``srvr`` and ``conf``. Problems
+that affect every client are already detected at connect.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from kazoo.exceptions import NoNodeError
 
+from distjob.backend._elections import check_election
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
 from distjob_zookeeper.client.probes import Server, list_servers, query
@@ -24,6 +26,10 @@ if TYPE_CHECKING:
     from distjob_zookeeper.store_connection import ZookeeperStoreConnection
 
 MIN_VERSION = (3, 5)
+_SAMPLE_LIMITS = (2000, 5)
+"""tickTime in milliseconds and syncLimit in ticks, as in ZooKeeper's zoo_sample.cfg."""
+_VOTING_TIME = 1.0
+"""Seconds from the moment at which the followers give up a leader until a new one serves."""
 
 
 def examine(store: Any) -> Iterator[Finding]:
@@ -35,6 +41,8 @@ def examine(store: Any) -> Iterator[Finding]:
     for server in servers:
         yield from _check_server(client, server, store_connection.settings.timeout, modes)
     yield from _check_topology(modes, len(client.hosts), len(servers))
+    if store_connection.guarantees.failover == "quorum":
+        yield _check_election(client, list(modes), store_connection)
     remote = not store_connection.connection.is_local
     if remote and not store_connection.settings.tls:
         message = "no TLS: traffic can be read and changed on the network"
@@ -69,7 +77,7 @@ def _check_server(
         yield warning(f"{where} closed the connection without a response", CLOSED_BY_SERVER_ADVICE)
     elif version is None:
         message = f"{where} does not report its status: {response.strip()[:80]!r}"
-        yield warning(message, "allow the command: 4lw.commands.whitelist=srvr,mntr")
+        yield warning(message, "allow the command: 4lw.commands.whitelist=srvr,conf")
     elif mode is None:
         yield danger(f"{where} is not serving", "check its log, and that a majority is running")
     else:
@@ -82,6 +90,31 @@ def _check_server(
             )
     if version is not None and (int(version[1]), int(version[2])) < MIN_VERSION:
         yield danger(f"{where} is {version[0]}", "use 3.5 or later, preferably 3.8")
+
+
+def _check_election(
+    client: KazooClient, servers: list[Server], store_connection: ZookeeperStoreConnection
+) -> Finding:
+    """Check the TTL against the server that waits longest for a silent leader."""
+    timeout = store_connection.settings.timeout
+    reported = [limits for server in servers if (limits := _read_limits(client, server, timeout))]
+    tick_ms, ticks = max(reported or [_SAMPLE_LIMITS], key=lambda limits: limits[0] * limits[1])
+    basis = f"tickTime={tick_ms}, syncLimit={ticks}"
+    remedy = "shorten it: tickTime=500, syncLimit=4, initLimit=20 and maxSessionTimeout=60000"
+    if not reported:
+        basis = f"assuming {basis}, because no server answers the command conf"
+        remedy += "; add conf to 4lw.commands.whitelist, so that doctor can read these settings"
+    seconds = tick_ms * ticks / 1000 + _VOTING_TIME
+    return check_election(seconds, basis, remedy, timeout, store_connection.ttl)
+
+
+def _read_limits(client: KazooClient, server: Server, timeout: float) -> tuple[int, int] | None:
+    """Return the server's tickTime and syncLimit, or None if it does not report them."""
+    with suppress(OSError, KeyError):
+        response = query(client, server, timeout, b"conf")
+        values = dict(re.findall(r"(?m)^(\w+)=(\d+)$", response))
+        return int(values["tickTime"]), int(values["syncLimit"])
+    return None
 
 
 def can_stall(version: tuple[int, ...]) -> bool:

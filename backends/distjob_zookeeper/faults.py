@@ -35,19 +35,18 @@ EXPECTED_ERRORS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
 ERRORS = (KazooException, KazooTimeoutError, RuntimeError, struct.error)
 """All errors that a kazoo request can raise. The last two come from a malformed response."""
 _DENIED = (NoAuthError, AuthFailedError, InvalidACLError, SessionClosedRequireSaslError)
-_UNCHANGED = (
-    # Errors after which the request was certainly not applied.
+_REFUSED = (
     *_DENIED,
     *EXPECTED_ERRORS,
     BadArgumentsError,
     NotReadOnlyCallError,
     QuotaExceededError,
     RolledBackError,
-    SessionExpiredError,
-    SessionMovedError,
     ThrottledOpError,
     UnimplementedError,
 )
+_UNCHANGED = (*_REFUSED, SessionExpiredError, SessionMovedError)
+"""The errors after which the request was certainly not applied."""
 CLOSED_BY_SERVER_ADVICE = (
     "this host may have more connections to the server than maxClientCnxns allows (default: 60); "
     "raise that limit or close some. A server without a majority also closes connections, and so "
@@ -104,4 +103,6 @@ def to_fault(
     # After ConnectionClosedError, kazoo may still send a request that it had queued.
     unchanged = isinstance(error, _UNCHANGED) and not isinstance(error, ConnectionClosedError)
     applied: Literal["no", "unknown"] = "unknown" if change and not unchanged else "no"
-    return StoreError(message, advice, applied=applied, permanent=isinstance(error, _DENIED))
+    fault = StoreError(message, advice, applied=applied, permanent=isinstance(error, _DENIED))
+    fault.refused = isinstance(error, _REFUSED)
+    return fault

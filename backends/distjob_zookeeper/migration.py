@@ -38,12 +38,12 @@ from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
     MultiFailure,
+    barrier,
     exists,
     get_children,
     get_children_and_stat,
     get_data,
     multi,
-    sync,
 )
 from distjob_zookeeper.layout import (
     LAYOUT_1,
@@ -131,7 +131,7 @@ def _migrating(layout: Layout) -> str:
 
 async def _read_state(connection: Connection, layout: Layout) -> _State:
     _, stored, epoch, migrating = await connection.request(
-        sync(layout.root),
+        barrier(layout.root),
         get_data(layout.format),
         exists(_epoch(layout)),
         exists(_migrating(layout)),

@@ -42,7 +42,7 @@ from distjob.backend.connection import StoreError
 from distjob.backend.identity import Identity
 from distjob.store import Void
 from distjob_zookeeper.client.connection import Connection
-from distjob_zookeeper.client.requests import MultiFailure, Request, get_data, multi, sync
+from distjob_zookeeper.client.requests import MultiFailure, Request, barrier, get_data, multi
 from distjob_zookeeper.connecting import (
     check_format,
     check_identity,
@@ -166,7 +166,7 @@ class Sessions:
         if confirmed:
             requests = (get_data(self.layout.heartbeat(session)) for session in confirmed)
             _, *results = await self.connection.request(
-                sync(self.layout.heartbeats), *requests, urgent=urgent
+                barrier(self.layout.root), *requests, urgent=urgent
             )
             if any(map(_is_older, results, confirmed.values())):
                 self._on_rollback()

@@ -27,11 +27,11 @@ from distjob.ranges import Stage
 from distjob_zookeeper.client.requests import (
     MultiFailure,
     Request,
+    barrier,
     exists,
     get_children_and_stat,
     get_data,
     multi,
-    sync,
 )
 from distjob_zookeeper.connecting import read_format
 from distjob_zookeeper.expiry import BATCH_SIZE, chunks
@@ -110,7 +110,7 @@ class Stages:
         """Return the current results of ``reads``, after recreating nodes that were deleted."""
         await self._sessions.verify_connection()
         for _ in range(2):
-            _, *results = await self._connection.request(sync(self._layout.root), *reads)
+            _, *results = await self._connection.request(barrier(self._layout.root), *reads)
             if not any(isinstance(result, NoNodeError) for result in results):
                 return results
             await self._sessions.prepare()

@@ -34,13 +34,13 @@ from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
     MultiFailure,
     Request,
+    barrier,
     create,
     exists,
     get_children,
     get_children_and_stat,
     get_data,
     multi,
-    sync,
 )
 from distjob_zookeeper.commit import COMPACT_EVERY, Commit, compaction_multi, trim_multi
 from distjob_zookeeper.connecting import check_request_size, check_same_data, is_ensemble
@@ -113,6 +113,7 @@ class ZookeeperStoreConnection:
         ttl: float,
     ) -> None:
         self.settings = settings
+        self.ttl = ttl
         self.connection = connection
         self.guarantees = PROMISES["single"]
         """`connected` replaces these if the server is part of an ensemble."""
@@ -173,10 +174,10 @@ class ZookeeperStoreConnection:
     async def _request_each(
         self, request: Callable[[str], Request], paths: Sequence[str]
     ) -> list[Any]:
-        """Send one read for each path, after making the server catch up with the leader."""
+        """Send one read for each path, with results that a quorum has confirmed as current."""
         if not paths:
             return []
-        _, *results = await self._sessions.read(sync(self.layout.root), *map(request, paths))
+        _, *results = await self._sessions.read(barrier(self.layout.root), *map(request, paths))
         return results
 
     async def commit(
@@ -211,7 +212,7 @@ class ZookeeperStoreConnection:
             return await self._author_failure(author)
         if results.op_index >= commit.first_wakeup_index:
             return await self._wakeup_failure(commit, results)
-        # A read sees all earlier writes of the same connection, so no sync is needed.
+        # The failed multi has passed a quorum, so these reads need no barrier.
         read_data, read_children = get_data(commit.path), get_children_and_stat(commit.path)
         if isinstance(expected, Version) and not expected.entry_nodes:
             current = await self._load_record(path, *await self.connection.request(read_data))

@@ -101,3 +101,39 @@ tests:
             exp_annotations:
               summary: distjob libvirt sync has not finished on host-a for ten minutes
               what_to_do: Read the log with journalctl -u distjob-libvirt-sync on that host.
+  - name: the target of a migration dies, and its claim is released later
+    interval: 1m
+    input_series:
+      - series: 'distjob_placement_leftover_claims{instance="host-a"}'
+        values: 0 1x5 0x5
+    alert_rule_test:
+      - {eval_time: 2m, alertname: DistjobLeftoverClaim, exp_alerts: []}
+      - eval_time: 5m
+        alertname: DistjobLeftoverClaim
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: host-a}
+            exp_annotations:
+              summary: "a guest of host-a cannot migrate: another host has kept its claim"
+              what_to_do: distjob ls names the host. Run distjob libvirt sync there, or power it off and run distjob placement release.
+      - {eval_time: 8m, alertname: DistjobLeftoverClaim, exp_alerts: []}
+  - name: backups wait behind a running one, and migrations have no worker for 15 minutes
+    interval: 1m
+    input_series:
+      - series: 'distjob_serve_accepted{state="waiting", type="async backup"}'
+        values: 3x20
+      - series: 'distjob_serve_accepted{state="running", type="async backup"}'
+        values: 1x20
+      - series: 'distjob_serve_accepted{state="waiting", type="async migration out"}'
+        values: 5x20
+      - series: 'distjob_serve_accepted{state="running", type="async migration out"}'
+        values: _x15 2x5
+    alert_rule_test:
+      - {eval_time: 9m, alertname: DistjobNoWorker, exp_alerts: []}
+      - eval_time: 11m
+        alertname: DistjobNoWorker
+        exp_alerts:
+          - exp_labels: {severity: warning, type: async migration out}
+            exp_annotations:
+              summary: accepted async migration out jobs are waiting, and no worker runs one
+              what_to_do: Check that a worker has a handler for this type, and read its log.
+      - {eval_time: 16m, alertname: DistjobNoWorker, exp_alerts: []}

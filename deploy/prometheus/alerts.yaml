@@ -69,6 +69,15 @@ groups:
         annotations:
           summary: "{{ $value }} async jobs have no owner"
           what_to_do: List them with distjob ls --orphans, then adopt or discard them.
+      - alert: DistjobNoWorker
+        expr: >-
+          max by (type) (distjob_serve_accepted{state="waiting"})
+          unless max by (type) (distjob_serve_accepted{state="running"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "accepted {{ $labels.type }} jobs are waiting, and no worker runs one"
+          what_to_do: Check that a worker has a handler for this type, and read its log.
       - alert: DistjobLeaseLost
         expr: sum by (type, instance) (increase(distjob_lost_total{how="session"}[10m])) > 0
         labels: {severity: critical}
@@ -86,7 +95,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.type }} jobs have lost their owner"
-          what_to_do: List them with distjob ls --orphans, then adopt or discard them.
+          what_to_do: Workers continue accepted jobs. List the others with distjob ls --orphans, then adopt or discard them.
       - alert: DistjobRenewalsLate
         expr: >-
           histogram_quantile(0.99, sum by (le, instance)
@@ -110,6 +119,13 @@ groups:
         annotations:
           summary: "a guest of {{ $labels.instance }} is also on another host"
           what_to_do: Find it with distjob placement ls. Destroy all copies but one, and check its disks.
+      - alert: DistjobLeftoverClaim
+        expr: distjob_placement_leftover_claims > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "a guest of {{ $labels.instance }} cannot migrate: another host has kept its claim"
+          what_to_do: distjob ls names the host. Run distjob libvirt sync there, or power it off and run distjob placement release.
       - alert: DistjobSyncFails
         expr: time() - distjob_placement_sync_timestamp_seconds > 600
         labels: {severity: warning}

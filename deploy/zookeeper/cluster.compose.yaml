@@ -13,13 +13,14 @@ x-node: &node
   command: ["zkServer.sh", "start-foreground"]
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
   environment: &cluster
-    ZOO_TICK_TIME: "${DISTJOB_ZOOKEEPER_TICK_MS:-2000}"
-    ZOO_INIT_LIMIT: "${DISTJOB_ZOOKEEPER_INIT_LIMIT:-5}"
-    ZOO_SYNC_LIMIT: "${DISTJOB_ZOOKEEPER_SYNC_LIMIT:-2}"
+    ZOO_TICK_TIME: "${DISTJOB_ZOOKEEPER_TICK_MS:-500}"
+    ZOO_INIT_LIMIT: "${DISTJOB_ZOOKEEPER_INIT_LIMIT:-20}"
+    # Followers wait this long for a silent leader. More than 2 s can cost every lease of 10 s.
+    ZOO_SYNC_LIMIT: "${DISTJOB_ZOOKEEPER_SYNC_LIMIT:-4}"
     ZOO_MAX_CLIENT_CNXNS: "0"
     ZOO_ADMINSERVER_ENABLED: "false"
     ZOO_STANDALONE_ENABLED: "false"
-    ZOO_4LW_COMMANDS_WHITELIST: "${DISTJOB_ZOOKEEPER_4LW:-srvr}"
+    ZOO_4LW_COMMANDS_WHITELIST: "${DISTJOB_ZOOKEEPER_4LW:-srvr,conf}"
     # Every renewal is logged. Without the hourly purge, old logs and snapshots fill the disk.
     ZOO_CFG_EXTRA: "maxSessionTimeout=60000 autopurge.purgeInterval=1 autopurge.snapRetainCount=3 \
       ${DISTJOB_ZOOKEEPER_CONFIG:-}"

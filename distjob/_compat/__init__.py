@@ -12,7 +12,6 @@ program that uses none never loads it.
     handover.py     ``open_store`` and the store classes, with redis.py, etcd.py and zookeeper.py
     bench.py        ``python -m distjob.testing.bench``
     campaign.py     ``Ground`` and ``Blow``
-    renamed.py      other former names in campaigns; `distjob.testing.campaign` always imports it
     permits.py      ``distjob.PlaceStatus``
     guard.py        ``Guard.admit(vm, slot, token)``
     settings.py     a session TTL below the store's minimum

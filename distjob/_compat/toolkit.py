@@ -49,6 +49,9 @@ _RENAMED = {
 
 def renamed(module: str, name: str) -> Any:
     """Warn, and return what the attribute ``name`` of ``module`` was in 0.3.0."""
+    if name == "__all__":  # "import *" gets the current and the old names
+        names = [*vars(import_module(_MOVED.get(module, module))), *_RENAMED.get(module, ())]
+        return [public for public in names if not public.startswith("_")]
     new = _RENAMED.get(module, {}).get(name, name if module in _MOVED else None)
     if new is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
@@ -59,25 +62,6 @@ def renamed(module: str, name: str) -> Any:
     if module == "distjob.testing.memory":
         return getattr(import_module("distjob._compat.memory"), name)
     return _WRAPPERS.get(name, value)
-
-
-def all_names(module: str) -> list[str]:
-    """Return the current and the old names of ``module``."""
-    names = [*vars(import_module(_MOVED.get(module, module))), *_RENAMED.get(module, ())]
-    return [name for name in names if not name.startswith("_")]
-
-
-def forward_renamed(module: str) -> Callable[[str], Any]:
-    """Return the ``__getattr__`` for the stub of a module that has moved."""
-
-    def get_attribute(name: str) -> Any:
-        if name == "__all__":  # for "import *"
-            return all_names(module)
-        if name.startswith("_"):
-            raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        return renamed(module, name)
-
-    return get_attribute
 
 
 class Bell(Protocol):

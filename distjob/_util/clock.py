@@ -8,18 +8,16 @@ expired as soon as the host resumes.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from functools import partial
 
 _DEADLINE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-
-def monotonic() -> float:
-    """Return the seconds since the host booted. All processes on the host share this clock."""
-    return time.clock_gettime(_DEADLINE_CLOCK)
-
-
-def wall() -> float:
-    """Return the seconds since the Unix epoch. For display only: safety never depends on it."""
-    return time.time()  # noqa: TID251  the only allowed use
+# Both clocks are bound directly, because one begin and end reads them about 20 times.
+monotonic: Callable[[], float] = partial(time.clock_gettime, _DEADLINE_CLOCK)
+"""Return the seconds since the host booted. All processes on the host share this clock."""
+wall: Callable[[], float] = time.time  # noqa: TID251  the only allowed use
+"""Return the seconds since the Unix epoch. For display only: safety never depends on it."""
 
 
 def boot_id() -> str:

@@ -14,6 +14,7 @@ import msgspec
 
 from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
+from distjob.rules.ownerless import Acceptance
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
@@ -50,6 +51,12 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
         float | None, msgspec.Meta(description="Time since the progress last changed.")
     ] = None
     on_hold: Annotated[bool, msgspec.Meta(description="Whether this is a manual hold.")] = False
+    accepted: Annotated[
+        Acceptance | None, msgspec.Meta(description="Set for a job that workers carry out.")
+    ] = None
+    awaits_worker: Annotated[
+        bool, msgspec.Meta(description="Whether a worker will start or continue the job.")
+    ] = False
     abort: AbortRequest | None
     on_owner_loss: OnOwnerLoss | None
     # "detached": the owner gave the job up. "orphaned": the owner's session ended.
@@ -131,11 +138,13 @@ def resource_data(status: ResourceStatus) -> ResourceData:
 def _fields(job: JobStatus, place: int | None) -> dict[str, Any]:
     fields = msgspec.structs.asdict(job)
     fields.pop("resource_ticket", None)
+    del fields["adopted"]
     fields.update(
         token=job.token or None,
         seconds=round(job.seconds, 3),
         progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),
         on_hold=job.on_hold,
+        awaits_worker=job.awaits_worker,
         phase=job.phase or None,
         place=fields.pop("position", place),
         labels=dict(job.labels),

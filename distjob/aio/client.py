@@ -16,6 +16,7 @@ from typing import Any, Literal, Never, Self, cast
 from distjob import client as blocking
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob._util import clock
+from distjob._util.exhaustion import naming_limits
 from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
 from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.aio.opening import copy_doc, returns_opening
@@ -495,19 +496,20 @@ async def connect(
     """Connect to a store and return a client."""
     if unknown:
         refuse_keywords(unknown)
-    settings = load(source)
-    options = blocking.client_options(settings, hooks)
-    identities = identities_of(settings)
-    if len(identities) > 1:
-        openers = [
-            partial(open_backend_async, settings, shard, identity)
-            for shard, identity in enumerate(identities)
-        ]
-        return await AsyncClient._from_shards(openers, **options)
-    store = await open_backend_async(settings)
-    try:
-        client = AsyncClient(store, **options)
-    except BaseException:
-        await store.close()
-        raise
-    return await client
+    with naming_limits():
+        settings = load(source)
+        options = blocking.client_options(settings, hooks)
+        identities = identities_of(settings)
+        if len(identities) > 1:
+            openers = [
+                partial(open_backend_async, settings, shard, identity)
+                for shard, identity in enumerate(identities)
+            ]
+            return await AsyncClient._from_shards(openers, **options)
+        store = await open_backend_async(settings)
+        try:
+            client = AsyncClient(store, **options)
+        except BaseException:
+            await store.close()
+            raise
+        return await client

@@ -281,6 +281,9 @@ class Leases(BaseLeases[Lease]):
 class LeaseLike(Protocol):
     """The methods of `Lease` and `Leases` that `CancelIfLost` needs."""
 
+    @property
+    def lost(self) -> bool: ...
+
     def check(self) -> None: ...
 
     def on_lost(self, callback: Callable[[], None]) -> None: ...
@@ -323,6 +326,8 @@ class CancelIfLost(Generic[L]):
     ) -> None:
         self._in_block = False
         if not self._cancelled:
+            if error is None and self._lease.lost:  # the block ended before `on_lost` was called
+                self._lease.check()
             return
         pending: asyncio.CancelledError | None = None
         if not isinstance(error, asyncio.CancelledError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
@@ -9,6 +10,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 _USAGE = "use '{name} = await {call}(...)' or 'async with {call}(...) as {name}:'"
+_BLOCKING_ONLY = re.compile(r"^( +)(?:cancel|stop|JobCancelled): .*\n(?:\1 .*\n)*", re.MULTILINE)
+"""The entries of a docstring for the events by which a thread is interrupted."""
 P = ParamSpec("P")
 C = TypeVar("C", bound=AbstractAsyncContextManager[Any])
 F = TypeVar("F", bound=Callable[..., Any])
@@ -97,11 +100,12 @@ def returns_opening(method: Callable[P, Coroutine[Any, Any, C]]) -> Callable[P, 
 def copy_doc(blocking: Callable[..., Any]) -> Callable[[F], F]:
     """Decorate an asyncio method so that it gets the docstring of its blocking counterpart.
 
+    The copy omits the arguments ``cancel`` and ``stop``, because a task is cancelled directly.
     The method should repeat the first paragraph in its source, for editors that do not run code.
     """
 
     def decorate(method: F) -> F:
-        method.__doc__ = blocking.__doc__
+        method.__doc__ = blocking.__doc__ and _BLOCKING_ONLY.sub("", blocking.__doc__)
         return method
 
     return decorate

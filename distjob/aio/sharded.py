@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -38,6 +39,9 @@ class AsyncSingleRouter:
 
     async def open_all(self) -> list[AsyncConnection]:
         return [self.first]
+
+    def connectors(self) -> list[Callable[[], Awaitable[AsyncConnection]]]:
+        return [partial(self.route, "")]
 
     def opened(self) -> list[AsyncConnection]:
         return [self.first]
@@ -105,6 +109,10 @@ class AsyncShardRouter:
     async def open_all(self) -> list[AsyncConnection]:
         """Return the connections of all shards, opening them if necessary."""
         return [await self._connection(shard) for shard in range(len(self._openers))]
+
+    def connectors(self) -> list[Callable[[], Awaitable[AsyncConnection]]]:
+        """Return a function for each shard that returns its connection, opening it if necessary."""
+        return [partial(self._connection, shard) for shard in range(len(self._openers))]
 
     def opened(self) -> list[AsyncConnection]:
         """Return the connections that have been opened so far."""

@@ -7,8 +7,8 @@ What a backend implements or uses:
 
 - ``definition``: `Backend`, to which a backend's entry point refers.
 - ``connection``: the interfaces `StoreConnection` and `Subscription`, and the error `StoreError`.
-- ``runtime``: the I/O runtime, which lets one implementation serve threads and asyncio.
-- ``sections``, ``transport``: validation of settings, hosts, URLs and TLS files.
+- ``runtime``: the I/O runtime, which lets one implementation serve threads and asyncio; deadlines.
+- ``sections``, ``transport``: validation of settings, hosts, URLs and TLS files; hidden secrets.
 - ``tls``: the cause of a failed TLS connection.
 - ``credentials``: passwords that are read from their files again for each login.
 - ``settling``: rejection of commits that arrive too late.
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from distjob.backend.findings import Finding, danger, ok, warning
     from distjob.backend.identity import Identity, WrongStore
     from distjob.backend.migration import PendingMigration
-    from distjob.backend.runtime import Lock, Runtime, WakeupEvent, run_sync
+    from distjob.backend.runtime import Lock, Runtime, WakeupEvent, run_sync, time_left
     from distjob.backend.sections import (
         InvalidSetting,
         UrlParts,
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
         CaFile,
         CertFile,
         KeyFile,
+        Private,
         Timeout,
         check_tls_keys,
         tls_context,
@@ -74,6 +75,7 @@ __all__ = [
     "Numbers",
     "OpenStore",
     "PendingMigration",
+    "Private",
     "Runtime",
     "Settling",
     "StoreConnection",
@@ -94,6 +96,7 @@ __all__ = [
     "lazy_import",
     "ok",
     "run_sync",
+    "time_left",
     "tls_context",
     "url_parts",
     "warning",
@@ -107,7 +110,7 @@ _MODULES = {
     "findings": ("Finding", "danger", "ok", "warning"),
     "identity": ("Identity", "WrongStore"),
     "migration": ("PendingMigration",),
-    "runtime": ("Lock", "Runtime", "WakeupEvent", "run_sync"),
+    "runtime": ("Lock", "Runtime", "WakeupEvent", "run_sync", "time_left"),
     "sections": (
         "InvalidSetting",
         "UrlParts",
@@ -119,7 +122,15 @@ _MODULES = {
     "settling": ("Numbers", "Settling"),
     "tasks": ("Tasks",),
     "threads": ("Threads",),
-    "transport": ("CaFile", "CertFile", "KeyFile", "Timeout", "check_tls_keys", "tls_context"),
+    "transport": (
+        "CaFile",
+        "CertFile",
+        "KeyFile",
+        "Private",
+        "Timeout",
+        "check_tls_keys",
+        "tls_context",
+    ),
     "wrappers": ("Blocking", "OpenStore"),
 }
 

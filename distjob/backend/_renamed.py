@@ -1,4 +1,4 @@
-"""Deprecated aliases for the members of classes. `distjob._compat.toolkit` has the other old names.
+"""Helpers for deprecated names. `distjob._compat.toolkit` lists the old names in modules.
 
 They are not in `distjob._compat`, because a program that uses no old name never imports that.
 """
@@ -7,14 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def _warn(old: str, new: str) -> None:
+    from distjob._compat import warn_deprecated
+
+    warn_deprecated(old, f"use {new}")
 
 
 def warn_renamed(owner: object, old: str, new: str) -> None:
     """Warn that the member or keyword ``old`` of ``owner`` is now called ``new``."""
-    from distjob._compat import warn_deprecated
-
-    warn_deprecated(f"{type(owner).__name__}.{old}", f"use {new}")
+    _warn(f"{type(owner).__name__}.{old}", new)
 
 
 def old_attribute(old: str, new: str) -> Any:
@@ -43,15 +49,38 @@ def old_method(old: str, method: Callable[..., Any]) -> Any:
     return call
 
 
+def old_function(old: str, function: F) -> F:
+    """Return a function ``old`` that warns and calls ``function``."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        _warn(old, f"{function.__module__}.{function.__name__}")
+        return function(*args, **kwargs)
+
+    return cast("F", call)
+
+
+def old_keywords(**new_names: str) -> Callable[[F], F]:
+    """Return a decorator that accepts each former keyword in ``new_names``, with a warning."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            former = {old: kwargs.pop(old) for old in new_names if old in kwargs}
+            for old in former:
+                _warn(f"{old}=", f"{new_names[old]}=")
+            return function(*args, **kwargs, **{new_names[old]: former[old] for old in former})
+
+        return cast("F", call)
+
+    return decorate
+
+
 def old_names(module: str) -> Callable[[str], Any]:
     """Return a module ``__getattr__`` for the deprecated names of ``module``."""
 
     def get_attribute(name: str) -> Any:
-        if name == "__all__":  # for "import *"
-            from distjob._compat.toolkit import all_names
-
-            return all_names(module)
-        if name.startswith("_"):  # the import system asks for such names
+        if name.startswith("_") and name != "__all__":  # the import system asks for such names
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         from distjob._compat.toolkit import renamed
 

@@ -4,17 +4,22 @@ A connection contains only what is specific to its server: requests, replies, su
 authentication. `distjob.backend.wrappers` adds the rest, and builds both the blocking and the
 asyncio store (see `distjob.store`) from it.
 
-These rules apply to every operation of a source:
+These rules apply to every operation of a connection:
 
 - It sends a request **once**. Only the caller can retry safely.
 - It is a coroutine that waits only through its `Runtime`. The same code then runs
   in threads, in asyncio tasks and in simulated time.
-- It can be called concurrently, from any thread or task.
+- It limits every wait with `distjob.backend.runtime.time_left`.
+- It can be called concurrently, from any thread or task. A thousand concurrent calls share a
+  bounded number of connections, and do not make a renewal fail.
 - It is atomic and linearizable for one VM. The connection declares its limits in ``guarantees``.
 - It raises `StoreError` if the server or the network fails, and `RecordError` if the stored data is
   corrupt. While connecting, it raises `ConfigError` for problems that an operator must fix. By
   convention, the backend's ``faults.py`` translates all errors of the client library to
   `StoreError`.
+- Its errors name the server as "host:port". The `RecordError` for a value that is too large has the
+  ``repr`` of the VM's name. The `ConfigError` for data of an unknown format says "format N" twice:
+  first with the stored number, then with the supported one.
 - It knows nothing about jobs: values are opaque bytes. VM names are already validated.
 """
 
@@ -40,6 +45,8 @@ class StoreError(Exception):
 
     full = False
     """Whether the store is full; see `distjob.errors.BackendUnavailable.full`."""
+    refused = False
+    """Whether the store is up and has refused the request. ``full`` and ``permanent`` imply it."""
 
     def __init__(
         self,
@@ -82,7 +89,7 @@ class StoreConnection(Operations, Protocol):
 
     A connection also implements ``settle``, ``read``, ``commit``, ``append``, ``remaining`` and
     ``scan``, which `distjob.store.Store` documents. `distjob.backend.appending` defines the format
-    of appended entries. With `Guarantees.ranges`, it implements `distjob.ranges.AsyncRanges` too.
+    of appended entries. With `Guarantees.ranges`, it subclasses `distjob.ranges.AsyncRanges` too.
     """
 
     async def open(self, ttl: float, owner: str) -> str:
@@ -101,6 +108,10 @@ class StoreConnection(Operations, Protocol):
 
     async def renew(self, session: str) -> Renewal:
         """Renew ``session`` for its full TTL. A session that has ended is never revived.
+
+        That includes a renewal that is in flight while another request reports the end. In a
+        database, such a report must lock or delete the session's row: a plain read of the deadline
+        does not see a renewal that has yet to commit.
 
         Returns:
             True if the session was renewed, and False if it has ended. `Void` if the connection

@@ -31,7 +31,11 @@ class Backend(msgspec.Struct, frozen=True):
     """The keys, types and limits of the backend's section.
 
     All keys are optional, unless the Struct's docstring says otherwise. Its ``__post_init__``
-    raises `distjob.backend.sections.InvalidSetting` for an invalid combination of values.
+    raises `distjob.backend.sections.InvalidSetting` for an invalid combination of values. If it can
+    contain a password, derive it from `distjob.backend.Private`.
+
+    In a field's ``msgspec.Meta(extra=...)``, "right" describes the valid values for error messages,
+    and "also" lists likely wrong names for the key, separated by spaces.
     """
     source: Callable[..., Coroutine[Any, Any, StoreConnection]] = _no_source
     """Connects to the store: ``(settings, namespace, ttl, runtime, shard) -> StoreConnection``.
@@ -43,7 +47,7 @@ class Backend(msgspec.Struct, frozen=True):
     shards: Callable[[Any], int] = lambda _: 1
     """Returns the number of shards: ``(settings) -> int``. Each shard has its own connection."""
     extra: str = ""
-    """The extra with the client library, as in ``pip install distjob-vm[extra]``; empty if none."""
+    """The extra of the backend's own distribution that has the client library; empty if none."""
     promises: Mapping[str, Guarantees] = {}
     """The best possible guarantees for each topology, such as "single" or "cluster"."""
     where: Callable[[Any], tuple[str, str]] | None = None
@@ -69,7 +73,10 @@ class Backend(msgspec.Struct, frozen=True):
     identifies: bool = False
     """Whether a namespace has an identity, which the setting ``store_id`` can pin.
 
-    If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``.
+    If so, ``source`` gets a `distjob.backend.identity.Identity` as the keyword ``identity``. It
+    stores ``identity.proposal()``, unless that is empty, if the namespace has no identity or
+    ``identity.overwrites`` is true. It reads the stored value and passes it to ``identity.check``
+    for every new connection and every new session.
     """
     pending_migration: Callable[..., Coroutine[Any, Any, PendingMigration | None]] | None = None
     """Reports what ``source`` would migrate, without changing anything.

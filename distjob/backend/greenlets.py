@@ -18,6 +18,12 @@ _PATCH_CHECKS = {
 """For each library: the module, function and argument that tell whether threads are patched."""
 
 
+def patched_by(hub: str) -> bool:
+    """Return whether "eventlet" or "gevent" has patched the threads of this process."""
+    module, function, argument = _PATCH_CHECKS[hub]
+    return module in sys.modules and bool(getattr(sys.modules[module], function)(argument))
+
+
 def refuse(store: str, *hubs: str) -> None:
     """Refuse to use a store in a process with monkey-patched threads.
 
@@ -29,8 +35,7 @@ def refuse(store: str, *hubs: str) -> None:
         ConfigError: One of these libraries has patched the threads of this process.
     """
     for hub in hubs:
-        module, function, argument = _PATCH_CHECKS[hub]
-        if module in sys.modules and getattr(sys.modules[module], function)(argument):
+        if patched_by(hub):
             msg = (
                 f"{store} cannot be used in a process whose threads are greenlets ({hub}): its "
                 "client library would hang; use Redis or SQLite, or a separate process"

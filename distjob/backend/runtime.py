@@ -14,7 +14,18 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine
 from typing import Any, Literal, Protocol, Self, TypeVar
 
+from distjob._util import deadline
+
 T = TypeVar("T")
+
+
+def time_left(timeout: float) -> float:
+    """Limit the ``timeout`` of a request to the seconds until the deadline of the client's call.
+
+    Pass every timeout through this function, including the wait for a pooled connection. If the
+    result is not positive, send nothing, and raise `distjob.backend.connection.StoreError`.
+    """
+    return deadline.left(timeout)
 
 
 def run_sync(steps: Coroutine[Any, Any, T]) -> T:
@@ -91,6 +102,21 @@ class Runtime(Protocol):
 
     def lock(self) -> Lock:
         """Create a mutex for this runtime."""
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for ``seconds``."""
+
+    async def wait_for_socket(self, fd: int, seconds: float, *, write: bool = False) -> bool:
+        """Wait until a non-blocking socket is readable. A socket can have one waiter at a time.
+
+        Args:
+            fd: The socket's file descriptor. Do not close it during the wait.
+            seconds: The maximum time to wait. If it is not positive, the socket is checked once.
+            write: Wait until the socket is writable instead.
+
+        Returns:
+            Whether the socket became ready in time. A socket with an error is ready.
+        """
 
     async def run_blocking(self, call: Callable[[], T], lane: str = "") -> T:
         """Run a blocking function without blocking the event loop, and return its result.

@@ -14,6 +14,9 @@ A subscription that fails is closed. It is reopened at once if it had delivered 
 otherwise after the backoff delay. If it was vital, the connection is first asked for its current
 subscriptions.
 
+A full store may refuse a subscription. That is no error, because wake-ups are only hints: each
+refusal queues `Missed`, so the client polls at the pace of the retries.
+
 There is no background thread or task: the caller of `Listening.receive` does all this work.
 """
 
@@ -218,7 +221,7 @@ class Listening:
         await entry.subscription.close()
 
     async def _reconnect(self) -> bool:
-        """Open the closed subscriptions that are due, and return whether any was opened.
+        """Open the closed subscriptions that are due, and return whether `Missed` may be queued.
 
         Raise `StoreError` if a vital subscription fails to open and no other vital subscription is
         open. During the backoff delay that follows, the fault is not raised again.
@@ -235,7 +238,11 @@ class Listening:
             try:
                 await self._open(entry)
             except StoreError as error:
-                fault = error if entry.subscription.vital else fault
+                if entry.subscription.vital and error.full:
+                    self._inbox.miss()
+                    opened = True
+                elif entry.subscription.vital:
+                    fault = error
             else:
                 opened = True
         if fault is not None and not any(

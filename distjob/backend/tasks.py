@@ -12,7 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from distjob._util import clock
+from distjob._util.exhaustion import NO_NEW_THREAD, NO_THREADS
 from distjob.backend._renamed import old_attribute, old_method, old_names
+from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Lock, WakeupEvent
 from distjob.errors import BackendUnavailable
 
@@ -49,6 +51,19 @@ class Tasks:
     def lock(self) -> Lock:
         return TaskLock()
 
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def wait_for_socket(self, fd: int, seconds: float, *, write: bool = False) -> bool:
+        loop = self._loop
+        ready: asyncio.Future[None] = loop.create_future()
+        (loop.add_writer if write else loop.add_reader)(fd, _resolve, ready)
+        try:
+            await asyncio.wait((ready,), timeout=max(0.0, seconds))
+        finally:
+            (loop.remove_writer if write else loop.remove_reader)(fd)
+        return ready.done()
+
     async def run_blocking(self, call: Callable[[], T], lane: str = "") -> T:
         """Run ``call`` in the thread of ``lane``, or without a lane in a temporary thread."""
         in_context = partial(copy_context().run, call)
@@ -56,7 +71,15 @@ class Tasks:
             return await asyncio.wrap_future(_start_thread(in_context), loop=self._loop)
         if lane not in self._executors:
             self._executors[lane] = ThreadPoolExecutor(1, f"distjob-{lane}")
-        return await self._loop.run_in_executor(self._executors[lane], in_context)
+        try:
+            future = self._loop.run_in_executor(self._executors[lane], in_context)
+        except RuntimeError as error:
+            if NO_NEW_THREAD not in str(error):
+                raise
+            # The call is queued, and would run as soon as a later one could start the thread.
+            self._executors.pop(lane).shutdown(wait=False, cancel_futures=True)
+            raise StoreError(str(error), NO_THREADS) from error
+        return await future
 
     async def answered(self, start: Callable[[Callable[[], None]], object], seconds: float) -> bool:
         future: asyncio.Future[None] = self._loop.create_future()
@@ -139,7 +162,10 @@ def _start_thread(call: Callable[[], T]) -> Future[T]:
 
     # On eventlet's asyncio hub, an executor has real threads, whereas `Thread.start` fails.
     executor = ThreadPoolExecutor(1, "distjob-blocking")
-    executor.submit(run)
+    try:
+        executor.submit(run)
+    except RuntimeError:  # too many threads, or the interpreter is exiting; cleanup must still run
+        run()
     executor.shutdown(wait=False)
     return future
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 
 from distjob._util import clock
 from distjob.backend._renamed import old_attribute, old_method, old_names
+from distjob.backend.connection import StoreError
 from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.runtime import Lock, WakeupEvent
 
@@ -37,6 +38,14 @@ class Threads:
 
     def lock(self) -> Lock:
         return ThreadLock()
+
+    async def sleep(self, seconds: float) -> None:
+        ThreadEvent().wait(seconds)
+
+    async def wait_for_socket(self, fd: int, seconds: float, *, write: bool = False) -> bool:
+        with selectors.DefaultSelector() as selector:
+            selector.register(fd, selectors.EVENT_WRITE if write else selectors.EVENT_READ)
+            return bool(selector.select(seconds))
 
     async def run_blocking(self, call: Callable[[], T], lane: str = "") -> T:  # noqa: ARG002
         return call()
@@ -155,8 +164,13 @@ class ThreadWakeupEvent:
                 selector.unregister(key.fileobj)
 
     def _create_selector(self) -> selectors.BaseSelector:
-        selector = selectors.DefaultSelector()
-        reader, writer = socket.socketpair()
+        with contextlib.ExitStack() as stack:
+            try:
+                selector = stack.enter_context(selectors.DefaultSelector())
+                reader, writer = socket.socketpair()
+            except OSError as error:  # too many open files
+                raise StoreError(f"cannot wait for the store's messages: {error}") from error
+            stack.pop_all()
         for sock in (writer, reader):
             sock.settimeout(0)
         selector.register(reader, selectors.EVENT_READ, self)

@@ -50,7 +50,12 @@ READABLE = "%s is reached without TLS: the password can be read on the way; %s"
 
 
 class Private(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A base class for settings whose repr hides secrets and omits default values."""
+    """A base class for settings whose repr hides secrets and omits default values.
+
+    A field is secret if its name contains "pass", "pwd", "secret", "token", "credential" or
+    "private", or if it has ``msgspec.Meta(extra={"secret": True})``. A password in a URL is hidden
+    too.
+    """
 
     def __rich_repr__(self) -> Any:
         """Yield the non-default fields with secrets hidden. Used by rich and by `__repr__`."""

@@ -1,5 +1,5 @@
 """Deprecated: use distjob.backend.runtime."""
 
-from distjob._compat.toolkit import forward_renamed
+from distjob.backend._renamed import old_names
 
-__getattr__ = forward_renamed(__name__)
+__getattr__ = old_names(__name__)

@@ -6,6 +6,7 @@ subscriptions, and the translation of `StoreError` to distjob's public errors.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -33,6 +34,7 @@ from distjob.store import (
     Event,
     Gone,
     Guarantees,
+    Paused,
     Renewal,
     Reply,
     Settled,
@@ -41,6 +43,7 @@ from distjob.store import (
 )
 
 T = TypeVar("T")
+log = logging.getLogger("distjob.store")
 
 
 async def opened(
@@ -140,9 +143,13 @@ class OpenStore:
     ) -> Reply:
         self._lifecycle.check()
         try:  # the same as `translate_errors`, without a further coroutine on the ordinary path
-            return await self.connection.commit(vm, expected, value, author, wake)
+            reply = await self.connection.commit(vm, expected, value, author, wake)
         except StoreError as fault:
             raise _unavailable(fault) from fault.__cause__
+        if type(reply) is Paused:  # the journal of a campaign reads ``paused_for``
+            text = "refused a grant: grants are paused for another %.1f s because %s"
+            log.debug(text, reply.seconds, reply.why, extra={"paused_for": reply.seconds})
+        return reply
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         self._lifecycle.check()
@@ -295,4 +302,9 @@ async def translate_errors(steps: Coroutine[Any, Any, T], *, connecting: bool = 
 
 
 def _unavailable(fault: StoreError) -> BackendUnavailable:
-    return BackendUnavailable(str(fault), unanswered=fault.applied == "unknown", full=fault.full)
+    return BackendUnavailable(
+        str(fault),
+        unanswered=fault.applied == "unknown",
+        full=fault.full,
+        refused=fault.refused or fault.permanent,
+    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -13,26 +13,49 @@ from rich.table import Table
 from distjob.bench.comparison import BASELINE_RATIO
 from distjob.bench.results import JSON_NAMES, Report, ResultRow, Spread
 
+_COLUMN_MARGIN = 3
+"""The characters that a table adds for each column: two of padding, and one border."""
 _MAX_PANELS = 4
 """The maximum number of panels in one plot. Each panel shows one metric."""
 _NOT_PLOTTED = ("evacuation",)
 """The measures whose cases differ in more than their size."""
 
 
-def terminal_table(rows: Sequence[ResultRow], title: str) -> Table:
-    """Return a terminal table for one measure. A failed subject gets a dash, not its error."""
-    names = _metric_names(rows)
+def terminal_tables(rows: Sequence[ResultRow], title: str, width: int) -> Iterator[Table]:
+    """Yield the tables for one measure. Metrics that exceed ``width`` go into a further table.
+
+    Cells wrap only between words, so no number or name is cut.
+    """
+    labels = [text for row in rows for text in (row.case, f"  {row.who}")]
+    first = max(_longest_word(labels) + 2, min(max(map(len, labels)), width // 4))
+    available = width - first - _COLUMN_MARGIN - 1
+    columns: dict[str, int] = {}
+    for name in _metric_names(rows):
+        needed = _longest_word([name, *(_format_spread(row.figures.get(name)) for row in rows)])
+        if columns and sum(n + _COLUMN_MARGIN for n in (*columns.values(), needed)) > available:
+            yield _table(rows, title, first, columns)
+            columns = {}
+        columns[name] = needed
+    yield _table(rows, title, first, columns)
+
+
+def _table(rows: Sequence[ResultRow], title: str, first: int, columns: Mapping[str, int]) -> Table:
+    """Return a table with the given column widths. A failed subject gets a dash, not its error."""
     table = Table(title=escape(title), title_justify="left", title_style="bold")
-    table.add_column()
-    for name in names:
-        table.add_column(name, justify="right")
+    table.add_column(width=first, overflow="fold")
+    for name, width in columns.items():
+        table.add_column(name, justify="right", width=width, overflow="fold")
     for case, group in groupby(rows, lambda row: row.case):
         table.add_section()
         table.add_row(f"[bold]{escape(case)}")
         for row in group:
-            cells = [_format_spread(row.figures.get(name)) for name in names]
+            cells = [_format_spread(row.figures.get(name)) for name in columns]
             table.add_row(escape(f"  {row.who}"), *(["-"] if row.reason else cells))
     return table
+
+
+def _longest_word(texts: Iterable[str]) -> int:
+    return max((len(word) for text in texts for word in text.split()), default=1)
 
 
 def markdown(report: Report, titles: dict[str, str]) -> Iterator[str]:

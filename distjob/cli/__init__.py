@@ -27,7 +27,7 @@ def main() -> None:
 
 def _run() -> None:
     if sys.argv[1:3] == ["libvirt", "hook"]:  # a guest's start waits for this, so skip click
-        from distjob.cli.libvirt_hook import main as run_hook
+        from distjob.hypervisor.hook import main as run_hook
 
         run_hook(sys.argv[3:])
 

@@ -6,7 +6,12 @@ import click
 
 from distjob.cli.names import resolve
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
-from distjob.cli.output import exit_on_signals, mute_controller_warnings, mute_evictions, printable
+from distjob.cli.output import (
+    exit_on_signals,
+    mute_controller_warnings,
+    mute_evictions,
+    print_result,
+)
 from distjob.client import connect
 from distjob.limits.announcements import PermitWaiter
 from distjob.rules.messages import owner_name
@@ -47,7 +52,7 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
             job = abort_waiting(
                 client, vm, ticket=ticket, reason=reason, api="distjob abort", wait=wait
             )
-    click.echo(printable(f"VM {vm!r}: {_describe_result(job)}"))
+    print_result(f"VM {vm!r}: {_describe_result(job)}")
 
 
 def _describe_result(job: JobStatus) -> str:

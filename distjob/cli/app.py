@@ -27,7 +27,7 @@ _COMMANDS = {
         ("evict", "evict", "Remove jobs by force."),
         ("sweep", "sweep", "Remove the jobs of dead controllers."),
         ("placement", "placement", "Show on which host each guest runs."),
-        ("libvirt", "libvirt", "Keep the store in step with a libvirt host."),
+        ("libvirt", "libvirt", "Put libvirt programs and hosts under distjob."),
         ("guard", "guard", "Check fencing tokens at the resource."),
         ("config", "config", "Check the settings, or show which are used."),
         ("init", "init", "Create or restore the identity of a namespace."),

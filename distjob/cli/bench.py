@@ -17,7 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from distjob._compat.cli import print_deprecated
 from distjob._util.extras import missing_extra
 from distjob.bench.locks.registry import DISTJOB_LOCKS
-from distjob.bench.output import markdown, plot, terminal_table
+from distjob.bench.output import markdown, plot, terminal_tables
 from distjob.bench.results import FORMAT, JSON_NAMES, OLD_NAMES, Report, ResultRow
 from distjob.bench.run import DEFAULT_MEASURES, MEASURES, Observer, run
 from distjob.cli.options import Source, store_options
@@ -152,7 +152,8 @@ def _console_observer() -> Iterator[Observer]:
             )
 
         def on_results(rows: Sequence[ResultRow]) -> None:
-            out.print(terminal_table(rows, f"{rows[0].measure}: {_TITLES[rows[0].measure]}"))
+            title = f"{rows[0].measure}: {_TITLES[rows[0].measure]}"
+            out.print(*terminal_tables(rows, title, out.width))
             for row in rows:
                 if row.reason:
                     click.echo(printable(f"{row.case}: {row.who}: {row.reason}"))

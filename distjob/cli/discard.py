@@ -6,7 +6,12 @@ import click
 
 from distjob.cli.names import resolve
 from distjob.cli.options import Source, store_options, ticket_option, vm_argument
-from distjob.cli.output import exit_on_signals, mute_controller_warnings, mute_evictions, printable
+from distjob.cli.output import (
+    exit_on_signals,
+    mute_controller_warnings,
+    mute_evictions,
+    print_result,
+)
 from distjob.cli.output.rows import describe_job
 from distjob.client import Client, connect
 from distjob.rules.labels import TWIN, as_label
@@ -47,4 +52,4 @@ def _discard_twin(client: Client, twin: str, vm: str) -> None:
 
 
 def _report_discarded(vm: str, job: JobStatus) -> None:
-    click.echo(printable(f"VM {vm!r}: discarded: {describe_job(job)}"))
+    print_result(f"VM {vm!r}: discarded: {describe_job(job)}")

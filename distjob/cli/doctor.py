@@ -20,7 +20,7 @@ import click
 from distjob._util import clock
 from distjob._util.keys import HISTORIES, PLACEMENTS, RESOURCES
 from distjob.backend.findings import Finding
-from distjob.cli.options import Source, store_options
+from distjob.cli.options import Source, source_origin, store_options
 from distjob.cli.output import (
     EX_CONFIG,
     EX_TEMPFAIL,
@@ -49,7 +49,8 @@ _LEVEL_LABELS = {"ok": "ok     ", "warning": "WARNING", "danger": "DANGER "}
 @store_options
 @click.option("--json", "as_json", is_flag=True, help='Print JSON (see "distjob schema doctor").')
 @click.option("--strict", is_flag=True, help="Exit with 1 on warnings, too.")
-def doctor(source: Source, as_json: bool, strict: bool) -> None:
+@click.option("--host", is_flag=True, help="Check this libvirt host's hook and its store.")
+def doctor(source: Source, as_json: bool, strict: bool, host: bool) -> None:
     """Check the store for safety and latency problems, and suggest fixes.
 
     Connects, measures the round-trip time, checks the server's configuration, reads all records,
@@ -60,10 +61,10 @@ def doctor(source: Source, as_json: bool, strict: bool) -> None:
     """
     mute_controller_warnings()
     with exit_on_signals():
-        settings = load(source)
+        checks = _run_host_checks(source) if host else _run_checks(load(source))
         findings, code = list[Finding](), 0
         try:
-            for finding in _run_checks(settings):
+            for finding in checks:
                 findings.append(finding)
                 if not as_json:
                     _print_finding(finding)
@@ -83,6 +84,16 @@ def _print_finding(finding: Finding) -> None:
     click.echo(f"{_LEVEL_LABELS[finding.level]} {printable(finding.what)}")
     if finding.advice:
         click.echo(f"        -> {printable(finding.advice)}")
+
+
+def _run_host_checks(source: Source) -> Iterator[Finding]:
+    from distjob.hypervisor import doctor as host
+
+    is_option = source_origin(click.get_current_context()) != "DISTJOB_CONFIG"
+    settings, store = host.host_store(source if is_option else None)
+    yield from host.check_installation(settings)
+    yield from host.check_claims(settings, store)
+    yield from _run_checks(store)
 
 
 def _run_checks(settings: Settings) -> Iterator[Finding]:

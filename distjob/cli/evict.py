@@ -18,6 +18,7 @@ from distjob.cli.output import (
     mute_controller_warnings,
     mute_evictions,
     print_message,
+    print_result,
     printable,
 )
 from distjob.cli.output.rows import Status, describe_job, describe_subject
@@ -160,7 +161,7 @@ def _describe_no_match(status: Status, slot: str | None, ticket: str | None) -> 
 
 def _confirm(subject: str, selected: list[JobStatus]) -> None:
     """List the jobs and ask for confirmation. Exit if the user declines or there is no terminal."""
-    click.echo(f"on {printable(subject)}:")
+    print_result(f"on {subject}:")
     for job in selected:
         click.echo(f"  {printable(describe_job(job))}")
     if not sys.stdin.isatty():

@@ -8,19 +8,21 @@ looking for. The same applies to resources.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Any, TypeVar
 
 import click
 
-from distjob._internal import overview
+from distjob._internal import overview, run_with_vms_of_shard
 from distjob._util.text import suggestion
-from distjob.cli.names import resolve
+from distjob.cli.names import note_names, resolve
 from distjob.cli.options import Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
 from distjob.errors import RecordError
 from distjob.limits.status import ResourceStatus
+from distjob.placement.conflicts import Conflict, conflict_of, find_conflicts
 from distjob.protocol.status import unreadable_status
 from distjob.rules.status import VMStatus
 from distjob.store import ABSENT
@@ -106,7 +108,21 @@ def read_statuses(
     else:
         vms = [_read_status(client, resolve(client, name)) for name in names]
         resources = [_read_resource(client, name) for name in names if both]
+    note_names(client, vms)
     return [*vms, *(status for status in resources if both and not status.idle)]
+
+
+def read_conflicts(client: Client, statuses: Sequence[Status] | None) -> list[Conflict]:
+    """Return the conflicting claims of the VMs in ``statuses``, or with None those of all VMs."""
+    if statuses is None:
+        shards = run_with_vms_of_shard(client, (), lambda state, _: find_conflicts(state))
+        return sorted((one for shard in shards for one in shard), key=lambda one: one.name)
+    found = []
+    for status in statuses:
+        if isinstance(status, VMStatus):
+            with suppress(RecordError):  # "distjob placement" reports it
+                found.append(conflict_of(client.placement(status.vm)))
+    return [*filter(None, found)]
 
 
 def _read_resource(client: Client, name: str) -> ResourceStatus:

@@ -43,7 +43,7 @@ def guard() -> None:
         distjob guard admit /var/lib/vms/marks.db || exit
 
     FILE stores the marks: the highest tokens seen for each VM. It must be on a local disk, and is
-    created on first use.
+    created on first use. The guard does not read the store, so give a guest's UUID, not its name.
     """
 
 

@@ -7,7 +7,6 @@ claims: entries in the store that say that this host runs a guest.
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -18,10 +17,12 @@ from urllib.parse import urlsplit
 import click
 
 from distjob._util import clock
-from distjob.cli import libvirt_hook
+from distjob.cli.libvirt_agent import agent, hook_settings_option, host_option
+from distjob.cli.libvirt_exec import exec_
+from distjob.cli.libvirt_setup import setup
+from distjob.cli.names import guest_name
 from distjob.cli.options import Source, group_options, store_options
 from distjob.cli.output import (
-    EX_CONFIG,
     EX_DATAERR,
     EX_IOERR,
     EX_TEMPFAIL,
@@ -33,28 +34,24 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.client import connect
+from distjob.hypervisor.daemons import name_of_uri
+from distjob.hypervisor.hook import main as run_hook
+from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
+from distjob.placement.conflicts import conflict_of
 from distjob.placement.host import Host
 from distjob.store import Guarantees
 
 if TYPE_CHECKING:
     from distjob.libvirt.placement import SyncReport
 
-HOOK_SETTINGS = Path("/etc/libvirt/hooks/distjob.conf")
-# As in the hook: -a exports every variable that the file sets, and -e stops at a line that fails.
-_READ_SETTINGS = r"""
-read_settings() {
-    lines=$(sed 's/^\xef\xbb\xbf//; s/\r$//' "$0")
-    eval "$lines
-    true"
-}
-read_settings >&2
-exec env -0
-"""
 EX_DUPLICATED = 3
 METRICS = """\
 # HELP distjob_placement_duplicated_guests Guests of this host that another host also claims.
 # TYPE distjob_placement_duplicated_guests gauge
 distjob_placement_duplicated_guests {duplicated}
+# HELP distjob_placement_leftover_claims Guests of this host with a claim that a migration has left.
+# TYPE distjob_placement_leftover_claims gauge
+distjob_placement_leftover_claims {leftover}
 # HELP distjob_placement_sync_timestamp_seconds When distjob libvirt sync last finished.
 # TYPE distjob_placement_sync_timestamp_seconds gauge
 distjob_placement_sync_timestamp_seconds {now:.0f}
@@ -64,15 +61,20 @@ distjob_placement_sync_timestamp_seconds {now:.0f}
 @click.group()
 @group_options
 def libvirt() -> None:
-    """Keep the store in step with a libvirt host."""
+    """Put libvirt programs and hosts under distjob."""
+
+
+libvirt.add_command(agent)
+libvirt.add_command(setup)
+libvirt.add_command(exec_)
 
 
 @libvirt.command(hidden=True, context_settings={"allow_interspersed_args": False})
 @click.argument("arguments", nargs=-1)
 @store_options
 def hook(arguments: tuple[str, ...], source: Source) -> None:
-    """Run libvirt's hook. Only deploy/libvirt/distjob-hook calls this."""
-    libvirt_hook.main(arguments, source)
+    """Run libvirt's hook. Only its launcher calls this."""
+    run_hook(arguments, source)
 
 
 @libvirt.command()
@@ -84,13 +86,8 @@ def hook(arguments: tuple[str, ...], source: Source) -> None:
     metavar="URI",
     help="The host's libvirt daemon.",
 )
-@click.option("--host", metavar="NAME", help="The host's name. Default: that of its hook.")
-@click.option(
-    "--hook-settings",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help=f"The hook's settings. Default: {HOOK_SETTINGS}.",
-)
+@host_option
+@hook_settings_option
 @click.option(
     "--metrics-file",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -111,54 +108,39 @@ def sync(
     Run it after installing the hook, at boot, and then periodically. It is safe beside starts and
     migrations, and never stops a guest.
 
-    Also ends the orphaned jobs whose work libvirt has finished. For the others, it updates the
-    progress and forwards an abort request to libvirt.
+    Also ends the orphaned jobs whose work libvirt has finished, unless a worker will continue them.
+    For the others, it updates the progress and forwards an abort request to libvirt.
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
-    Exit codes: 0 on success; 3 if a guest of this host is also on another host; 65 if the placement
-    of a guest is unreadable; 75 if the store or libvirt is unreachable.
+    Exit codes: 0 on success; 3 if another host also claims a guest of this host; 65 if the
+    placement of a guest is unreadable; 75 if the store or libvirt is unreachable.
     """
     if host is None and urlsplit(uri).hostname:
         raise click.UsageError("--connect names a remote host, so --host is needed")
     mute_controller_warnings()
     mute_evictions()
-    settings = _read_hook_settings(hook_settings or HOOK_SETTINGS)
-    host = libvirt_hook.host_name(settings) if host is None else host
-    source = source or settings.get("DISTJOB_CONFIG") or None
-    with exit_on_signals(), _open_libvirt(uri) as conn, connect(source) as client:
+    settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
+    host = settings.host_name() if host is None else host
+    store = settings.store(source)
+    with exit_on_signals(), _open_libvirt(uri) as conn, connect(store) as client:
         from distjob.libvirt import Domains, placement
 
         _warn_about_store(client.guarantees)
-        if settings.get("DISTJOB_HOOK_PLACEMENT") == "no":  # no hook would release the claims
+        if not settings.placement:  # no hook would release the claims
             report = placement.SyncReport()
         else:
-            report = placement.sync(Host(client, host), conn)
+            report = placement.sync(Host(client, host, name_of_uri(conn.getURI())), conn)
         _print_report(report)
         if metrics_file is not None:
             _write_metrics(metrics_file, report)
         for orphan in Domains(client).reconcile(conn):
             verb = "ended" if orphan.ended else "kept"
-            name = orphan.job.labels.get("name", "")
+            name = orphan.job.labels.get("name") or guest_name(client, orphan.vm)
             text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"
             click.echo(printable(text))
-    sys.exit(EX_DUPLICATED if report.duplicated else EX_DATAERR if report.unreadable else 0)
-
-
-def _read_hook_settings(file: Path) -> dict[str, str]:
-    """Return the environment after a shell has read ``file``, as the hook does."""
-    if not file.exists():
-        return dict(os.environ)
-    shell = subprocess.run(  # noqa: S603  the file is the administrator's
-        ["/bin/sh", "-aeuc", _READ_SETTINGS, file.absolute()],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        check=False,
-    )
-    if shell.returncode:
-        fail(f"cannot read the hook's settings: {os.fsdecode(shell.stderr).strip()}", EX_CONFIG)
-    pairs = (line.partition("=") for line in os.fsdecode(shell.stdout).split("\0"))
-    return {name: value for name, _, value in pairs}
+    has_conflict = report.duplicated or report.leftover
+    sys.exit(EX_DUPLICATED if has_conflict else EX_DATAERR if report.unreadable else 0)
 
 
 @contextmanager
@@ -219,18 +201,27 @@ def _print_report(report: SyncReport) -> None:
     for placement in report.unreadable:
         print_message(placement.unreadable)
     for placement in report.duplicated:
+        if not placement.duplicated:
+            print_message(
+                f"guest {placement.name!r} ({placement.vm}) is also claimed by another libvirt"
+                " daemon of this host. Destroy one copy, or run distjob libvirt sync for it"
+            )
+            continue
         print_message(
             f"guest {placement.name!r} ({placement.vm}) is on the hosts"
             f" {' and '.join(map(repr, placement.hosts))}. Destroy all copies but one, or run"
             " distjob libvirt sync on a host that no longer runs it"
         )
+    for conflict in filter(None, map(conflict_of, report.leftover)):
+        print_message(conflict.message)
 
 
 def _write_metrics(file: Path, report: SyncReport) -> None:
     """Replace ``file`` atomically, so that a scrape never reads a part of it."""
     temporary = file.with_name(f"{file.name}.{os.getpid()}")
     try:
-        temporary.write_text(METRICS.format(duplicated=len(report.duplicated), now=clock.wall()))
+        counts = {"duplicated": len(report.duplicated), "leftover": len(report.leftover)}
+        temporary.write_text(METRICS.format(**counts, now=clock.wall()))
         temporary.replace(file)
     except OSError as error:
         fail(f"cannot write the metrics to {file}: {error.strerror}", EX_IOERR)

@@ -10,11 +10,17 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
-from distjob.cli.filters import column_options, filter_and_sort, filter_options, read_statuses
+from distjob.cli.filters import (
+    column_options,
+    filter_and_sort,
+    filter_options,
+    read_conflicts,
+    read_statuses,
+)
 from distjob.cli.options import (
     Seconds,
     Source,
@@ -37,11 +43,19 @@ from distjob.cli.output.rows import Status, job_rows
 from distjob.cli.run.execute import open_client
 from distjob.config import load
 from distjob.errors import BackendUnavailable, DistjobError
+from distjob.placement.conflicts import Conflict
 from distjob.rules.status import VMStatus
 
 _MIN_INTERVAL, _MAX_INTERVAL = 0.1, 86_400.0
-Display = Callable[[Sequence[Status] | DistjobError], None]
-"""Shows the result of one poll: the statuses, or the error if the store was unavailable."""
+
+
+class _Listing(NamedTuple):
+    statuses: Sequence[Status]
+    conflicts: Sequence[Conflict]
+
+
+Display = Callable[[_Listing | DistjobError], None]
+"""Shows the result of one poll: the listing, or the error if the store was unavailable."""
 
 
 @click.command()
@@ -87,8 +101,11 @@ def ls(
             f" got {watch:g}"
         )
 
-    def print_list(result: Sequence[Status]) -> bool:
-        return print_jobs(result, columns, header=not no_header, brief=True)
+    def print_list(result: _Listing) -> None:
+        if not print_jobs(result.statuses, columns, header=not no_header, brief=True):
+            print_note(empty_message)
+        for conflict in result.conflicts:
+            print_message(conflict.message)
 
     if filters["sort"] == "vm" and not json_ and shows_table(columns, header=not no_header):
         filters["sort"] = "name"  # The table shows the domain's name in place of the VM.
@@ -101,19 +118,21 @@ def ls(
         # store exceptions.
         client = cache(lambda: stack.enter_context(open_client(settings)))
 
-        def poll() -> Sequence[Status]:
+        def poll() -> _Listing:
             result = read_statuses(client(), vms, resource=resource, columns=columns)
+            conflicts = [] if resource else read_conflicts(client(), result if vms else None)
             if filters["orphans"] and not resource:  # scripts adopt or discard each name
                 result = [status for status in result if isinstance(status, VMStatus)]
-            return filter_and_sort([vm for vm in result if not vm.idle], **filters)
+            busy = [vm for vm in result if not vm.idle]
+            return _Listing(filter_and_sort(busy, **filters), conflicts)
 
         if watch is None:
             result = poll()
             if json_:
-                click.echo(status_json(result))
-            elif not print_list(result):
-                print_note(empty_message)
-            exit_if_unreadable(result)
+                click.echo(status_json(*result))
+            else:
+                print_list(result)
+            exit_if_unreadable(result.statuses)
             return
         with (
             nullcontext(_print_json_line)
@@ -132,7 +151,7 @@ def _empty_message(*, resource: bool, orphans: bool, sort: str, **other_filters:
     return f"all {'resources' if resource else 'VMs'} are idle"
 
 
-def _watch(poll: Callable[[], Sequence[Status]], interval: float, display: Display) -> None:
+def _watch(poll: Callable[[], _Listing], interval: float, display: Display) -> None:
     """Poll and display the result every ``interval`` seconds until Ctrl-C."""
     pause = threading.Event()
     try:
@@ -146,26 +165,23 @@ def _watch(poll: Callable[[], Sequence[Status]], interval: float, display: Displ
         return
 
 
-def _print_json_line(result: Sequence[Status] | DistjobError) -> None:
+def _print_json_line(result: _Listing | DistjobError) -> None:
     if isinstance(result, DistjobError):
         print_message(str(result))
     else:
-        click.echo(status_json(result, indent=None))
+        click.echo(status_json(*result, indent=None))
 
 
 @contextmanager
-def _watch_display(
-    empty_message: str, print_list: Callable[[Sequence[Status]], bool]
-) -> Iterator[Display]:
+def _watch_display(empty_message: str, print_list: Callable[[_Listing], None]) -> Iterator[Display]:
     """Yield a `Display` that redraws in place on a terminal, and otherwise appends each table."""
     if not sys.stdout.isatty():
 
-        def append_table(result: Sequence[Status] | DistjobError) -> None:
+        def append_table(result: _Listing | DistjobError) -> None:
             if isinstance(result, DistjobError):
                 print_message(str(result))
             else:
-                if not print_list(result):
-                    print_note(empty_message)
+                print_list(result)
                 click.echo()
 
         yield append_table
@@ -177,10 +193,14 @@ def _watch_display(
     screen = WatchScreen()
     with Live(screen, screen=True, auto_refresh=False) as live:
 
-        def redraw(result: Sequence[Status] | DistjobError) -> None:
-            screen.error = printable(str(result)) if isinstance(result, DistjobError) else ""
-            if not isinstance(result, DistjobError):
-                screen.rows, screen.empty_message = job_rows(result), empty_message
+        def redraw(result: _Listing | DistjobError) -> None:
+            if isinstance(result, DistjobError):
+                screen.error = printable(str(result))
+            else:
+                screen.rows, screen.empty_message = job_rows(result.statuses), empty_message
+                screen.error = "".join(printable(one.message) for one in result.conflicts[:1])
+                if len(result.conflicts) > 1:
+                    screen.error += f"\n{len(result.conflicts) - 1} more guests: see distjob ls"
             live.refresh()
 
         yield redraw

@@ -6,6 +6,7 @@ import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from shlex import quote
 
 import click
 
@@ -26,14 +27,14 @@ _PROGRESS_INTERVAL = 5.0
 """Seconds between two lines of progress, if stderr is not a terminal."""
 
 
-@click.command()
+@click.command(context_settings={"allow_extra_args": True})
 @store_options
 @click.option("--dry-run", is_flag=True, help="Report what would be migrated; change nothing.")
 def migrate(source: Source, dry_run: bool) -> None:
     """Convert a namespace of an earlier release to the current layout.
 
     This moves placements and histories away from the busy VMs, so that listings and name lookups no
-    longer read them all. It also converts the records of 0.1.0.
+    longer read them all. It also converts the records of 0.1.0. It moves no guest.
 
     First upgrade all controllers and the hooks of all hosts to 0.4.0: afterwards, older releases
     are refused, and the migration cannot be undone. On SQLite, they are refused in all namespaces
@@ -43,6 +44,11 @@ def migrate(source: Source, dry_run: bool) -> None:
     Exit codes: 0 on success; 65 if a stored value is unreadable; 75 if an older release still has
     a session, or if the store is unreachable; 78 if the settings are invalid.
     """
+    if extra := click.get_current_context().args:
+        raise click.UsageError(
+            "this command upgrades the store, and does not move guests. To migrate one under a job,"
+            f" use: distjob run {quote(extra[0])} --async migration-out -- virsh migrate ..."
+        )
     mute_controller_warnings()
     with exit_on_signals():
         settings = load(source)

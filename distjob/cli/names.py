@@ -1,20 +1,34 @@
-"""Resolve guest names with `distjob.placement.twins`, unless ``--literal`` is given."""
+"""Resolve guests' names to UUIDs, unless ``--literal`` is given, and find the names of UUIDs."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 
 import click
 
+from distjob._internal import run_on_shard_of
 from distjob.cli.options import LITERAL
-from distjob.cli.output import print_message
+from distjob.cli.output import known_names, print_message
 from distjob.client import Client
+from distjob.errors import BackendUnavailable
 from distjob.placement import twins
+from distjob.placement.names import is_uuid, name_in_labels, placed_names
+from distjob.rules.status import VMStatus
+
+MAX_LOOKUPS = 1_000
+"""The number of placements that one listing reads for the names of its VMs."""
 
 
 def resolve(client: Client, name: str) -> str:
-    """Return the VM whose existing jobs a command shows or changes."""
-    return name if _is_literal() else twins.resolve(client, name, print_message)
+    """Return the VM whose existing jobs a command shows or changes, and note its guest's name."""
+    vm = name if _is_literal() else twins.resolve(client, name, print_message)
+    if vm != name and not is_uuid(name):
+        known_names()[vm] = name
+    else:
+        _look_up(client, [vm])
+    return vm
 
 
 def resolve_for_begin(
@@ -23,7 +37,29 @@ def resolve_for_begin(
     """Return the VMs on which a command begins jobs, each with the labels for its job."""
     if _is_literal():
         return {name: {} for name in names}
-    return twins.resolve_for_begin(client, names, print_message if report_unknown else None)
+    vms = twins.resolve_for_begin(client, names, print_message if report_unknown else None)
+    known_names().update({vm: labels["name"] for vm, labels in vms.items() if "name" in labels})
+    return vms
+
+
+def note_names(client: Client, statuses: Iterable[object]) -> None:
+    """Add the guests' names of the VMs among ``statuses`` to `known_names`."""
+    vms = {one.vm: name_in_labels(one) for one in statuses if isinstance(one, VMStatus)}
+    known_names().update({vm: name for vm, name in vms.items() if name})
+    _look_up(client, vms)
+
+
+def guest_name(client: Client, vm: str) -> str:
+    """Return the name in the placement of ``vm``, or "" if it has none."""
+    _look_up(client, [vm])
+    return known_names().get(vm, "")
+
+
+def _look_up(client: Client, vms: Iterable[str]) -> None:
+    names = known_names()
+    with suppress(BackendUnavailable):  # the command's own requests report an outage
+        for vm in [vm for vm in vms if vm not in names and is_uuid(vm)][:MAX_LOOKUPS]:
+            names[vm] = run_on_shard_of(client, vm, partial(placed_names, vms=[vm])).get(vm, "")
 
 
 def _is_literal() -> bool:

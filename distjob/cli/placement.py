@@ -14,15 +14,18 @@ from distjob.cli.output import (
     EX_DATAERR,
     exit_on_signals,
     fail,
+    known_names,
     mute_controller_warnings,
     print_message,
     print_note,
+    print_result,
     printable,
 )
 from distjob.client import connect
 from distjob.config import load
+from distjob.placement.conflicts import conflict_of
 from distjob.placement.host import format_time
-from distjob.placement.rules import Placement
+from distjob.placement.rules import Claim, Placement
 
 _COLUMNS = ("vm", "name", "host", "since", "state")
 _json_option = click.option("--json", "json_", is_flag=True, help="Print a JSON array.")
@@ -47,8 +50,9 @@ def ls(host: str | None, json_: bool, source: Source) -> None:
     """List the claims of all guests.
 
     The column "vm" is the guest's UUID, and "name" is its name in libvirt. The state is "active",
-    "migrating", "duplicated" (on several hosts outside a migration), or "unreadable" (the guest's
-    record in the store cannot be decoded). If stdout is not a terminal, the output is
+    "migrating", "leftover" (the migration is over), "duplicated" (on several hosts outside a
+    migration), "outdated" (the lock driver does not let this copy run again), or "unreadable" (the
+    guest's record in the store cannot be decoded). If stdout is not a terminal, the output is
     tab-separated.
 
     Exit codes: 0 on success; 65 if a record is unreadable.
@@ -92,9 +96,13 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
     Other hosts can then start the guests. Fence the host first: if it is only unreachable, its
     guests still write to their disks. On a host that is up, use "distjob libvirt sync" instead.
 
+    This also removes the host's token of the lock driver, so that a paused copy on another host
+    can be resumed. That copy does not know what the guest has since written to its disks.
+
     VM is the guest's UUID or its name in libvirt.
 
-    Exit codes: 0 on success, also if --all finds no claim; 1 if the host has no claim on VM.
+    Exit codes: 0 on success, also if --all finds no claim; 1 if the host has neither a claim on VM
+    nor its token.
     """
     if all_ == (vm is not None):
         raise click.UsageError("give either VM or --all")
@@ -105,14 +113,16 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
         if vm is None:
-            released = [one.vm for one in client.release_claims(host, powered_off=True)]
+            former = client.release_claims(host, powered_off=True)
+            known_names().update({one.vm: one.name for one in former})
+            released = [one.vm for one in former]
         else:
             vm = resolve(client, vm)
             if not client.release_claim(vm, host, powered_off=True):
                 fail(f"host {host!r} has no claim on VM {vm!r}; see distjob placement ls", 1)
             released = [vm]
     for name in released:
-        click.echo(printable(f"VM {name!r}: released the claim of host {host!r}"))
+        print_result(f"VM {name!r}: released the claim of host {host!r}")
     if not released:
         print_note(f"host {host!r} has no claims")
 
@@ -149,12 +159,15 @@ def _json_fields(one: Placement) -> dict[str, object]:
 def _rows(one: Placement) -> list[tuple[str, ...]]:
     if one.unreadable:
         return [(printable(one.vm), "-", "-", "-", "unreadable")]
-    state = "duplicated" if one.duplicated else "active"
     return [
-        (
-            *map(printable, (one.vm, one.name, claim.host)),
-            format_time(claim.since),
-            "migrating" if claim.migrating else state,
-        )
-        for claim in one.claims
+        (*map(printable, (one.vm, one.name, each.host)), format_time(each.since), _state(one, each))
+        for each in one.claims
     ]
+
+
+def _state(one: Placement, claim: Claim) -> str:
+    if claim.host in one.outdated:
+        return "outdated"
+    if claim.migrating:
+        return "leftover" if conflict_of(one) else "migrating"
+    return "duplicated" if one.duplicated else "active"

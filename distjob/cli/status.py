@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from distjob.cli.filters import column_options, read_statuses
+from distjob.cli.filters import column_options, read_conflicts, read_statuses
 from distjob.cli.options import (
     Source,
     complete_vms,
@@ -15,7 +15,7 @@ from distjob.cli.options import (
     resource_option,
     store_options,
 )
-from distjob.cli.output import mute_controller_warnings, print_note
+from distjob.cli.output import mute_controller_warnings, print_message, print_note
 from distjob.cli.output.jobs import exit_if_unreadable, print_jobs
 from distjob.cli.output.rows import describe_subject, name_of
 from distjob.client import connect
@@ -46,6 +46,8 @@ def status(
     nothing, and the next request removes it. "detached" and "orphaned" mean that an async job has
     no owner: it remains until it is adopted or discarded.
 
+    A guest that two hosts claim outside a migration is reported on stderr, with the remedy.
+
     To filter, sort or watch the jobs of many VMs, use "distjob ls".
 
     If stdout is not a terminal, the output is tab-separated, for scripts.
@@ -57,10 +59,11 @@ def status(
     settings = load(source)
     with connect(settings) as client:
         statuses = read_statuses(client, vms, resource=resource, columns=columns)
+        conflicts = [] if resource else read_conflicts(client, statuses if vms else None)
     if json_:
         from distjob.cli.output.json_format import status_json
 
-        click.echo(status_json(statuses))
+        click.echo(status_json(statuses, conflicts))
     else:
         location = location_suffix(source, settings)
         if not print_jobs(statuses, columns, header=not no_header) and not vms:
@@ -69,4 +72,6 @@ def status(
         for each in statuses:
             if name_of(each) not in busy:
                 print_note(f"{describe_subject(each)} is idle{location}")
+        for conflict in conflicts:
+            print_message(conflict.message)
     exit_if_unreadable(statuses)

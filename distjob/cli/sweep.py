@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import click
 
+from distjob.cli.names import note_names
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (
     exit_on_signals,
     mute_controller_warnings,
     mute_evictions,
     print_note,
-    printable,
+    print_result,
 )
 from distjob.cli.output.rows import describe_job
 from distjob.client import connect
@@ -38,6 +39,7 @@ def sweep(source: Source) -> None:
     events: list[Event] = []  # `Client.sweep` reports resources only to the hooks
     with exit_on_signals(), connect(source, hooks=[events.append]) as client:
         swept = client.sweep()
+        note_names(client, swept)
     lines = [
         f"VM {vm.vm!r}: removed: {describe_job(job)}"
         for vm in swept
@@ -50,6 +52,6 @@ def sweep(source: Source) -> None:
         if isinstance(event, Evicted) and event.resource and event.how != "orphaned"
     ]
     for line in lines:
-        click.echo(printable(line))
+        print_result(line)
     if not lines:
         print_note("nothing to remove")

@@ -201,15 +201,18 @@ class _Verbatim(str):
 
 
 def has_key(source: str | os.PathLike[str], key: str) -> bool:
-    """Return whether the settings file sets the top-level ``key``, directly or as ``key_file``.
+    """Return whether the settings file sets ``key``, directly or as ``key_file``.
+
+    A key in a section is written as in ``redis.url``.
 
     Raises:
         ConfigError: The file cannot be read or parsed.
     """
-    _, root = _read(source)
-    return isinstance(root.value, dict) and not root.value.keys().isdisjoint(
-        (key, key + FILE_SUFFIX)
-    )
+    found = _read(source)[1].value
+    *sections, key = key.split(".")
+    for name in sections:
+        found = found[name].value if isinstance(found, dict) and name in found else None
+    return isinstance(found, dict) and not found.keys().isdisjoint((key, key + FILE_SUFFIX))
 
 
 def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = None) -> Settings:

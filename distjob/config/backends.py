@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from distjob._util.exhaustion import naming_limits
 from distjob._util.extras import missing_extra
 from distjob._util.text import suggestion
 from distjob.backend import Backend
@@ -215,7 +216,7 @@ def connect(
     """
     backend, identity = _find_and_check(name, section, ttl), identity or Identity(namespace, ttl)
     kwargs = {"identity": identity} if backend.identifies else {}
-    with _explain_missing_library(name, backend):
+    with naming_limits(), _explain_missing_library(name, backend):
         if backend.connect is not None:
             from distjob._compat.backend import complete_store
 
@@ -237,7 +238,7 @@ async def connect_async(
     """Open a connection like `connect`, but for the running event loop."""
     backend, identity = _find_and_check(name, section, ttl), identity or Identity(namespace, ttl)
     kwargs = {"identity": identity} if backend.identifies else {}
-    with _explain_missing_library(name, backend):
+    with naming_limits(), _explain_missing_library(name, backend):
         if backend.connect is not None:
             from distjob._compat import backend as deprecated
 
@@ -296,7 +297,17 @@ def _explain_missing_library(name: str, backend: Backend) -> Iterator[None]:
         missing = (error.name or "").partition(".")[0]
         if not backend.extra or missing in ("", backend_package, "distjob"):
             raise
-        raise ConfigError(missing_extra(f"backend {name!r}", backend.extra)) from error
+        raise ConfigError(_missing_library_message(name, backend.extra, missing)) from error
+
+
+def _missing_library_message(name: str, extra: str, module: str) -> str:
+    """Name the ``extra`` of the distribution that has the backend, or else the missing module."""
+    dists = (getattr(point, "dist", None) for point in entry_points() if point.name == name)
+    if (dist := next(dists, None)) is None:
+        return f"backend {name!r} needs the module {module!r}: install its extra {extra!r}"
+    if dist.name == "distjob-vm":
+        return missing_extra(f"backend {name!r}", extra)
+    return f'backend {name!r} needs the module {module!r}: pip install "{dist.name}[{extra}]"'
 
 
 def unknown_backend_message(name: str, known: Collection[str]) -> str:

@@ -36,7 +36,7 @@ from distjob.protocol.effects import Op, Signal
 from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss, mask_of
-from distjob.rules.labels import encode_labels
+from distjob.rules.labels import callers_labels, encode_labels
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import NO_EXTENSION, Owner, Progress
 from distjob.store import Guarantees
@@ -300,8 +300,6 @@ def parse_labels(vm: str, labels: object, noun: str = "VM") -> msgspec.Raw:
         raise BadRequest(
             f"{noun} {vm!r}: labels must be a dict of str, got {type(labels).__name__}"
         )
-    if len(labels) > MAX_LABELS:
-        raise BadRequest(f"{noun} {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
     for key, value in labels.items():
         if not (isinstance(key, str) and 0 < len(key) <= MAX_LABEL_KEY and is_label(key)):
             raise BadRequest(
@@ -310,6 +308,9 @@ def parse_labels(vm: str, labels: object, noun: str = "VM") -> msgspec.Raw:
             )
         if not (isinstance(value, str) and is_label(value)):  # build the message only if needed
             check_label(f"{noun} {vm!r}: the label {key!r}", value)
+    # distjob's own labels do not count, nor does the domain's name, which the wrapper adds.
+    if len(labels) > MAX_LABELS and len(callers_labels(labels).keys() - {"name"}) > MAX_LABELS:
+        raise BadRequest(f"{noun} {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
     return encode_labels({str(key): str(value) for key, value in labels.items()})
 
 

@@ -17,11 +17,13 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from math import inf
 from types import FrameType
 from typing import Any, TypeVar
 
 from distjob._util import clock, deadline
+from distjob._util.exhaustion import naming_limits
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.drivers import arguments
 from distjob.drivers.common import (
@@ -39,7 +41,7 @@ from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCanc
 from distjob.hooks import Hook
 from distjob.protocol import shutdown
 from distjob.protocol.begin_many import Item, Plan
-from distjob.protocol.effects import DriverIO, Effect, Op, Receive, Wait
+from distjob.protocol.effects import Call, DriverIO, Effect, Interrupt, Op, Receive, Wait
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.requests import Request
@@ -233,7 +235,8 @@ class Runner:
                         return result
                 reply = error = None
                 try:
-                    if self.state.outbox.events:
+                    # A hook or a log handler can block, so the report of a loss goes first.
+                    if self.state.outbox.events and not isinstance(effect, Interrupt | Call):
                         self.flush_events()
                     io = self._io
                     reply = cancellation.perform(effect, io) if cancellation else effect.perform(io)
@@ -350,8 +353,14 @@ class Connection:
             threading.Thread(target=self._run_loop, args=(name,), name=name, daemon=True)
             for name in background_loops(self.state)
         ]
-        for thread in self.threads:
-            start_thread(thread)
+        try:
+            with naming_limits():
+                for thread in self.threads:
+                    start_thread(thread)
+        except BaseException:
+            with suppress(DistjobError):  # the session then expires
+                self.close()
+            raise
         register_for_exit(self.state, self._close_at_exit)
 
     def check_open(self) -> None:
@@ -439,7 +448,7 @@ class Connection:
         try:
             self._interrupt_receive()
             for thread in self.threads:
-                if thread is not threading.current_thread():
+                if thread.is_alive() and thread is not threading.current_thread():
                     thread.join()
             self.runner.run(shutdown.close(self.state))
         finally:

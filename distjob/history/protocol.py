@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -28,9 +29,11 @@ from distjob.history.rules import (
     HistoryGap,
     HistorySettings,
     Outcome,
+    accepted_entry,
     blocker_of,
     crash_gaps,
     entry_in_record,
+    error_fields,
     merge,
     select,
 )
@@ -59,6 +62,7 @@ from distjob.rules import codec
 from distjob.rules.eviction import eviction_of
 from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RangeKey, RangeKind
+from distjob.rules.ownerless import acceptance_of
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 from distjob.rules.vm import SWEEPER, VM
@@ -90,6 +94,7 @@ class HistoryExtension(Extension):
     def jobs_removed(self, key: Key, jobs: Sequence[Holder], how: Removal, reason: str) -> Op[None]:
         if _has_history(key) and how != "expired":
             yield from self.report(key.name, jobs, Outcome(how), reason)
+            yield from _report_accepted(self.state, key.name, jobs, Outcome(how), reason)
 
     def report(self, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str) -> Op[None]:
         """Record that this client has evicted or discarded ``jobs``."""
@@ -285,6 +290,50 @@ def _rewrite(
     return ranges.change(state, session, Key(HISTORY, vm), lambda at: rewrite(session, at, edit))
 
 
+def write_now(
+    state: ClientState, session: Session, vm: str, entries: Sequence[HistoryEntry]
+) -> Op[bool]:
+    """Add ``entries`` to the history of ``vm`` without the buffer. Return whether it has them.
+
+    A client without the setting adds them only to a history that exists, within its limits. Raises
+    `RecordError`, `ConfigError` and the errors of `rewrite`.
+    """
+    buffer = buffer_of(state)
+
+    def edit(stored: Versioned) -> bytes | None:
+        if buffer is not None:
+            new = StoredHistory(buffer.settings.keep, buffer.settings.max_age)
+        elif stored.value is not None:
+            old = history_codec.decode(vm, stored.value)
+            new = StoredHistory(old.keep, old.max_age)
+        else:
+            return None
+        new = new.add(entries, ())
+        return history_codec.extend(vm, stored.value, new, _now(state), state.max_record_size)
+
+    state.set_deadline(state.clock.monotonic() + GRACE)
+    return (yield from _rewrite(state, session, vm, edit))
+
+
+def _report_accepted(
+    state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str
+) -> Op[None]:
+    """Write the outcome of a removed job that was accepted, for which a caller may be waiting."""
+    for job in jobs:
+        if (accepted := acceptance_of(job.more)) and state.session is not None:
+            fields: dict[str, Any] = {"by": state.owner, "reason": reason or None}
+            if accepted.given_up:
+                outcome, fields = Outcome.FAILED, error_fields(accepted.error)
+            elif isinstance(job, AsyncHolder) and job.abort and not reason:
+                fields = {"by": job.abort.by, "reason": job.abort.reason or None}
+            wall = round(state.clock.wall(), 3)
+            entry = accepted_entry(
+                job.ticket, accepted.ticket, job.since, outcome, ended=wall, **fields
+            )
+            with suppress(RecordError, ConfigError, *_STORE_ERRORS):
+                yield from write_now(state, state.session, vm, [entry])
+
+
 def _report_removal(
     state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str
 ) -> Op[None]:
@@ -297,17 +346,8 @@ def _report_removal(
     wall = round(state.clock.wall(), 3)
     fields = {"ended": wall, "by": state.owner, "reason": reason or None}
     entries = [entry_in_record(job, outcome, **fields) for job in jobs]
-
-    def edit(stored: Versioned) -> bytes | None:
-        if stored.value is None:
-            return None
-        old = history_codec.decode(vm, stored.value)
-        new = StoredHistory(old.keep, old.max_age).add(entries, ())
-        return history_codec.extend(vm, stored.value, new, _now(state), state.max_record_size)
-
-    state.set_deadline(state.clock.monotonic() + GRACE)
     with suppress(RecordError, ConfigError, *_STORE_ERRORS):
-        yield from _rewrite(state, session, vm, edit)
+        yield from write_now(state, session, vm, entries)
 
 
 def _sweep_next_page(state: ClientState) -> Op[None]:
@@ -394,6 +434,15 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
         return select(history, since, until)
 
     return (yield from with_retries(state, attempt))
+
+
+def read_entries(state: ClientState, vm: str) -> Op[Sequence[HistoryEntry] | None]:
+    """Return the stored and the unwritten entries of ``vm``, or None if it can have none."""
+    buffer = buffer_of(state)
+    unwritten = buffer.entries(vm) if buffer else []
+    if (stored := (yield from _read_stored(state, vm))) is None:
+        return merge(unwritten) if buffer else None
+    return merge((*stored.entries, *unwritten))
 
 
 def _read_stored(state: ClientState, vm: str) -> Op[StoredHistory | None]:

@@ -222,6 +222,20 @@ def entry_in_record(job: Holder | Ticket, outcome: Outcome, **fields: Any) -> Hi
     return entry_of(job.ticket, outcome, **fields)
 
 
+def accepted_entry(
+    owner: Ticket, ticket: str, since: float, outcome: Outcome, **fields: Any
+) -> HistoryEntry:
+    """Return the entry of an accepted job as a whole, which exists beside those of its owners."""
+    entry, since = entry_of(owner, outcome, **fields), round(since, 3)
+    return msgspec.structs.replace(entry, ticket=ticket, requested=since, granted=since)
+
+
+def error_fields(text: str) -> dict[str, Any]:
+    """Split ``ValueError: bad size`` into the ``error`` and the ``reason`` of an entry."""
+    error, _, reason = text.partition(": ")
+    return {"error": error, "reason": reason or None}
+
+
 def blocker_of(holder: Holder) -> HistoryBlocker:
     """Describe a holder that blocks a request."""
     ticket = holder.ticket

@@ -8,6 +8,7 @@ This package exports the event classes and the `Hook` protocol. Three hooks are 
 """
 
 from distjob.hooks.events import (
+    AbortRequested,
     Begun,
     Blocker,
     Ended,
@@ -26,12 +27,14 @@ from distjob.hooks.events import (
     SessionEvent,
     SessionLost,
     SessionOpened,
+    Stalled,
     StoreFailed,
     TimedOut,
     Waiting,
 )
 
 __all__ = [
+    "AbortRequested",
     "Begun",
     "Blocker",
     "Ended",
@@ -50,6 +53,7 @@ __all__ = [
     "SessionEvent",
     "SessionLost",
     "SessionOpened",
+    "Stalled",
     "StoreFailed",
     "TimedOut",
     "Waiting",

@@ -166,6 +166,27 @@ class Evicted(JobEvent, frozen=True, kw_only=True):
         return True
 
 
+class AbortRequested(JobEvent, frozen=True, kw_only=True):
+    """An async job of this client was asked to abort."""
+
+    by: Owner
+    reason: str
+
+    @property
+    def grave(self) -> bool:
+        return True
+
+
+class Stalled(JobEvent, frozen=True, kw_only=True):
+    """The progress of this client's async job has not changed for a minute. Sent once per stall."""
+
+    seconds: float
+
+    @property
+    def grave(self) -> bool:
+        return True
+
+
 class SessionEvent(Event, frozen=True, kw_only=True):
     """Base class of the events about a session. A client has one session at a time per shard."""
 

@@ -1,9 +1,9 @@
 """Log events to the standard logger ``distjob``.
 
 Every client logs severe events as warnings, with or without hooks: a lost lease, the eviction of
-another client's job, a late keep-alive, the first of a series of failed keep-alives, and dropped
-history entries. `LogHook` logs all other events. Each log record also has the event's fields as
-attributes, for structured logging.
+another client's job, a late keep-alive, the first of a series of failed keep-alives, dropped
+history entries, an abort request, and stalled progress. `LogHook` logs all other events. Each log
+record also has the event's fields as attributes, for structured logging.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from distjob.hooks import (
+    AbortRequested,
     Begun,
     Blocker,
     Ended,
@@ -28,6 +29,7 @@ from distjob.hooks import (
     Renewed,
     SessionLost,
     SessionOpened,
+    Stalled,
     StoreFailed,
     TimedOut,
     Waiting,
@@ -94,7 +96,7 @@ def _message(event: Event) -> tuple[Any, ...]:
     return f"{text} (api %r, controller %r)", *arguments, event.api, event.controller
 
 
-def _job_message(event: JobEvent) -> tuple[Any, ...]:
+def _job_message(event: JobEvent) -> tuple[Any, ...]:  # noqa: C901, PLR0912  one case per event
     match event:
         case Waiting():
             text = "VM %r: %s is waiting behind %d job(s); blocked by %s"
@@ -119,6 +121,12 @@ def _job_message(event: JobEvent) -> tuple[Any, ...]:
         case Lost():
             text = "VM %r: the lease of %s is lost after %.1f s, token %d: %s"
             return text, event.vm, event.job, event.held, event.token, event.why
+        case AbortRequested():
+            reason = f": {shown(event.reason)}" if event.reason else ""
+            text = "VM %r: %s is asked to abort by %s%s"
+            return text, event.vm, event.job, owner_name(event.by), reason
+        case Stalled():
+            return "VM %r: %s has made no progress for %.0f s", event.vm, event.job, event.seconds
         case Evicted():
             holder, outcome = owner_name(event.owner), _EVICTION_OUTCOMES[event.how]
             if event.resource and event.how == "orphaned":
@@ -169,6 +177,8 @@ def _extra_fields(event: Event) -> dict[str, Any]:
     if isinstance(event, Evicted):
         del fields["owner"]
         fields |= msgspec.structs.asdict(event.owner)
+    if isinstance(event, AbortRequested):
+        fields["by"] = owner_name(event.by)
     if isinstance(event, TimedOut | Waiting):
         fields["blockers"] = [_describe_blocker(blocker) for blocker in event.blockers]
     return fields

@@ -4,8 +4,8 @@ libvirt's daemon serializes the calls that change a VM, but only on its own host
 the same across all controllers and hosts, and also for sequences of calls. They use only libvirt's
 public API, so they work with every hypervisor driver.
 
-Start with `Domains`, or with `distjob.libvirt.aio.AsyncDomains` on asyncio. The table ``calls.tsv``
-lists the job that each libvirt call needs.
+`install` does this for all calls of a process. `Domains` wraps single domains, and so does
+`distjob.libvirt.aio.AsyncDomains` on asyncio. The table ``calls.tsv`` lists the job of each call.
 
 A *block* is the body of ``with dom.job(...)``. `Held` describes the jobs that a call or a block
 holds: ``held.long`` is the lease of the async job, and ``held.watch`` is its `JobMonitor`.
@@ -27,7 +27,8 @@ except ImportError as error:
     ) from None
 
 from distjob.libvirt.blocking import Domain, Domains
+from distjob.libvirt.installed import install
 from distjob.libvirt.orphans import Orphan
 from distjob.libvirt.plan import Held
 
-__all__ = ["Domain", "Domains", "Held", "Orphan"]
+__all__ = ["Domain", "Domains", "Held", "Orphan", "install"]

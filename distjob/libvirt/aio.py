@@ -2,7 +2,7 @@
 
 A libvirt call cannot be interrupted. A task that is cancelled during a call therefore keeps holding
 the job until libvirt returns, and only then raises CancelledError. Cancellation aborts a long call,
-such as a migration.
+such as a migration, unless it detaches the call's job; see long_jobs.py.
 """
 
 from __future__ import annotations
@@ -12,16 +12,18 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from distjob._validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
+from distjob.aio.lease import AsyncJobLease
 from distjob.aio.opening import copy_doc
 from distjob.libvirt import blocking, proxy
+from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
-from distjob.libvirt.runner import CallRunner, call_connection
+from distjob.libvirt.runner import CallRunner, call_connection, open_block
 from distjob.libvirt.runtime import Condition, Step, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
@@ -44,6 +46,7 @@ class AsyncDomains:
         wait: Seconds | None = None,
         guard: GuardLike | None = None,
         unknown: JobLike | None = None,
+        keepalive: tuple[int, int] | None = None,
     ) -> None:
         """Create the wrapper factory.
 
@@ -54,11 +57,15 @@ class AsyncDomains:
                 that needs a job. It is called in a worker thread, so it may block.
             unknown: The sync job to use for calls that distjob does not know, such as those of a
                 newer libvirt. By default, such calls raise BadRequest.
+            keepalive: The ``keepalive_interval`` and ``keepalive_count`` of libvirt's daemons,
+                which then refuse the call of a process that stalled until its job expired. This
+                runs libvirt's event loop unless the program has registered one. Open the
+                connections afterwards. Default: that of `install`, or none.
 
         Raises:
-            BadRequest: An argument is invalid.
+            BadRequest: An argument is invalid, or the TTL is too short for ``keepalive``.
         """
-        self._settings = DomainSettings(_Tasks(), jobs, wait, guard, unknown)
+        self._settings = DomainSettings(_Tasks(), jobs, wait, guard, unknown, keepalive=keepalive)
 
     @copy_doc(blocking.Domains.domain)
     def domain(self, dom: Any) -> AsyncDomain:
@@ -68,7 +75,7 @@ class AsyncDomains:
     async def createXML(  # noqa: N802
         self, conn: Any, xml: str, flags: int = 0, *, limits: Limits | None = None
     ) -> AsyncDomain:
-        return await self._create(proxy.plan_with_xml(conn, "createXML", xml, flags), limits)
+        return await self._create(conn, "createXML", xml, flags, limits=limits)
 
     @copy_doc(blocking.Domains.restore)
     async def restore(
@@ -80,8 +87,7 @@ class AsyncDomains:
         *,
         limits: Limits | None = None,
     ) -> AsyncDomain:
-        planned = await self._settings.runtime.query(proxy.plan_restore, conn, file, dxml, flags)
-        return await self._create(planned, limits)
+        return await self._create(conn, *proxy.restore_call(file, dxml, flags), limits=limits)
 
     @copy_doc(blocking.Domains.createXMLWithFiles)
     async def createXMLWithFiles(  # noqa: N802
@@ -93,36 +99,31 @@ class AsyncDomains:
         *,
         limits: Limits | None = None,
     ) -> AsyncDomain:
-        planned = proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags)
-        return await self._create(planned, limits)
+        return await self._create(conn, "createXMLWithFiles", xml, files, flags, limits=limits)
 
     @copy_doc(blocking.Domains.defineXML)
     async def defineXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
-        return await self._create(proxy.plan_define(conn, xml, flags))
+        return await self._create(conn, *proxy.define_call(xml, flags))
 
     @copy_doc(blocking.Domains.restoreParams)
     async def restoreParams(  # noqa: N802
         self, conn: Any, params: Mapping[str, Any], flags: int = 0, *, limits: Limits | None = None
     ) -> AsyncDomain:
-        plan = partial(proxy.plan_restore_params, conn, params, flags)
-        return await self._create(await self._settings.runtime.query(plan), limits)
+        return await self._create(conn, "restoreParams", params, flags, limits=limits)
 
     @copy_doc(blocking.Domains.saveImageDefineXML)
     async def saveImageDefineXML(  # noqa: N802
         self, conn: Any, file: str, dxml: str, flags: int = 0
     ) -> int:
-        plan = partial(proxy.plan_with_image, conn, "saveImageDefineXML", file, dxml, flags)
-        planned = await self._settings.runtime.query(plan)
-        return int(await call_connection(self._settings, planned, int))
+        call = call_connection(self._settings, conn, "saveImageDefineXML", file, dxml, flags)
+        return int(await call)
 
     @copy_doc(blocking.Domains.reconcile)
     async def reconcile(self, *conns: Any) -> list[Orphan]:
         return await reconcile(self._settings, conns)
 
-    async def _create(
-        self, planned: proxy.ConnectionCall, limits: Limits | None = None
-    ) -> AsyncDomain:
-        raw = await call_connection(self._settings, planned, planned.domain_from, limits)
+    async def _create(self, conn: Any, *call: Any, limits: Limits | None = None) -> AsyncDomain:
+        raw = await call_connection(self._settings, conn, *call, limits=limits)
         return AsyncDomain(self._settings, raw)
 
 
@@ -130,8 +131,9 @@ class AsyncPart(Wrapper):
     """A wrapped snapshot or checkpoint, and the base class of `AsyncDomain`. Calls acquire jobs."""
 
     async def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        call = self._plan_call(name, args, kwargs)
-        result = await CallRunner(self._settings, self.vm, self._domain).call(call)
+        with as_libvirt_errors():
+            call = self._plan_call(name, args, kwargs)
+            result = await CallRunner(self._settings, self.vm, self._domain).call(call)
         return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> AsyncPart:
@@ -144,13 +146,13 @@ class AsyncDomain(AsyncPart):
 
     Each method acquires the job that libvirt would, and calls libvirt in a new thread. A task that
     is cancelled during the call keeps the job, and does not finish, until libvirt returns.
-    Cancellation aborts a long call.
+    Cancellation aborts a long call, except in a block whose job it detaches.
     """
 
     @copy_doc(blocking.Domain.job)
     def job(
         self,
-        job: JobLike | AsyncJobLike | None = None,
+        job: JobLike | AsyncJobLike | AsyncJobLease | None = None,
         *,
         agent: AgentJobLike | None = None,
         mask: Iterable[JobLike] | None = None,
@@ -158,15 +160,39 @@ class AsyncDomain(AsyncPart):
         api: str = "",
         wait: Seconds | None = None,
         limits: Limits | None = None,
+        labels: Mapping[str, str] | None = None,
+        on_error: Literal["end", "detach"] = "end",
+        hold: Seconds | None = None,
     ) -> AbstractAsyncContextManager[Held]:
-        call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
-        runner = CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        return runner.block(call._replace(limits=limits))
+        return open_block(
+            self._settings,
+            self._domain,
+            job,
+            agent,
+            mask,
+            on_owner_loss=on_owner_loss,
+            api=api,
+            wait=wait,
+            limits=limits,
+            labels=labels,
+            on_error=on_error,
+            hold=hold,
+        )
 
     @copy_doc(blocking.Domain.adopt)
     @asynccontextmanager
-    async def adopt(self, kind: AsyncJobLike, *, api: str = "") -> AsyncIterator[Held]:
-        async with CallRunner(self._settings, self.vm, self._domain).adopt(kind, api) as held:
+    async def adopt(
+        self,
+        kind: AsyncJobLike,
+        *,
+        api: str = "",
+        ticket: str | None = None,
+        on_error: Literal["end", "detach"] = "end",
+        hold: Seconds | None = None,
+    ) -> AsyncIterator[Held]:
+        options = {"ticket": ticket, "on_error": on_error, "hold": hold}
+        runner = CallRunner(self._settings, self.vm, self._domain, options=options)
+        async with runner.adopt(kind, api) as held:
             yield held
 
 

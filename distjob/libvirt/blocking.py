@@ -16,17 +16,19 @@ from contextlib import (
     contextmanager,
 )
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from distjob._validation import Limits, Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
+from distjob.lease import AsyncJobLease
 from distjob.libvirt import proxy
+from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings, GuardLike, PlannedCall, Wrapper
-from distjob.libvirt.runner import CallRunner, call_connection
+from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
+from distjob.libvirt.runner import CallRunner, call_connection, open_block
 from distjob.libvirt.runtime import Condition, Step, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
@@ -49,6 +51,7 @@ class Domains:
         wait: Seconds | None = None,
         guard: GuardLike | None = None,
         unknown: JobLike | None = None,
+        keepalive: tuple[int, int] | None = None,
     ) -> None:
         """Create the wrapper factory.
 
@@ -59,11 +62,15 @@ class Domains:
                 and again before each call that needs a job. See `distjob.fencing.Guard`.
             unknown: The sync job to use for calls that distjob does not know, such as those of a
                 newer libvirt. By default, such calls raise BadRequest.
+            keepalive: The ``keepalive_interval`` and ``keepalive_count`` of libvirt's daemons,
+                which then refuse the call of a process that stalled until its job expired. This
+                runs libvirt's event loop unless the program has registered one. Open the
+                connections afterwards. Default: that of `install`, or none.
 
         Raises:
-            BadRequest: An argument is invalid.
+            BadRequest: An argument is invalid, or the TTL is too short for ``keepalive``.
         """
-        self._settings = DomainSettings(_Threads(), jobs, wait, guard, unknown)
+        self._settings = DomainSettings(Threads(), jobs, wait, guard, unknown, keepalive=keepalive)
 
     def domain(self, dom: Any) -> Domain:
         """Wrap a libvirt domain. This does not begin a job.
@@ -101,7 +108,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to create the domain.
             DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._create(proxy.plan_with_xml(conn, "createXML", xml, flags), limits)
+        return self._create(conn, "createXML", xml, flags, limits=limits)
 
     def restore(
         self,
@@ -130,7 +137,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to read the image or to restore the domain.
             DistjobError: The job was not granted (see `Client.begin_async`), or was lost.
         """
-        return self._create(proxy.plan_restore(conn, file, dxml, flags), limits)
+        return self._create(conn, *proxy.restore_call(file, dxml, flags), limits=limits)
 
     def createXMLWithFiles(  # noqa: N802
         self,
@@ -157,9 +164,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to create the domain.
             DistjobError: Any error of `createXML`.
         """
-        return self._create(
-            proxy.plan_with_xml(conn, "createXMLWithFiles", xml, files, flags), limits
-        )
+        return self._create(conn, "createXMLWithFiles", xml, files, flags, limits=limits)
 
     def defineXML(self, conn: Any, xml: str, flags: int = 0) -> Domain:  # noqa: N802
         """Define a persistent domain, or replace its definition, under a ``modify`` job.
@@ -174,10 +179,11 @@ class Domains:
 
         Raises:
             BadRequest: ``xml`` cannot be parsed.
+            StaleDefinition: The definition has changed since the caller's ``XMLDesc``.
             libvirt.libvirtError: libvirt refused the definition.
             DistjobError: The job was not granted (see `Client.begin`), or was lost.
         """
-        return self._create(proxy.plan_define(conn, xml, flags))
+        return self._create(conn, *proxy.define_call(xml, flags))
 
     def restoreParams(  # noqa: N802
         self, conn: Any, params: Mapping[str, Any], flags: int = 0, *, limits: Limits | None = None
@@ -198,7 +204,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to read the image or to restore the domain.
             DistjobError: Any error of `restore`.
         """
-        return self._create(proxy.plan_restore_params(conn, params, flags), limits)
+        return self._create(conn, "restoreParams", params, flags, limits=limits)
 
     def saveImageDefineXML(  # noqa: N802
         self, conn: Any, file: str, dxml: str, flags: int = 0
@@ -218,8 +224,8 @@ class Domains:
             libvirt.libvirtError: libvirt failed to read or to change the image.
             DistjobError: The job was not granted (see `Client.begin`), or was lost.
         """
-        planned = proxy.plan_with_image(conn, "saveImageDefineXML", file, dxml, flags)
-        return int(run_sync(call_connection(self._settings, planned, int)))
+        call = call_connection(self._settings, conn, "saveImageDefineXML", file, dxml, flags)
+        return int(run_sync(call))
 
     def reconcile(self, *conns: Any) -> list[Orphan]:
         """End the orphans whose work libvirt has finished, and update the others.
@@ -228,8 +234,8 @@ class Domains:
         these hosts, the progress is updated and an abort request is forwarded. Call this regularly
         for every host, with one connection or with several; ``distjob libvirt sync`` does so.
 
-        Operators' holds, jobs that were detached for another controller, and jobs that do not stand
-        for libvirt's work are left alone.
+        Only jobs that the wrapper or ``distjob run`` has begun are ended, and not those that a
+        worker will continue. Operators' holds are left alone too.
 
         Args:
             *conns: The ``libvirt.virConnect`` of each host to ask.
@@ -244,8 +250,8 @@ class Domains:
         """
         return run_sync(reconcile(self._settings, conns))
 
-    def _create(self, planned: proxy.ConnectionCall, limits: Limits | None = None) -> Domain:
-        raw = run_sync(call_connection(self._settings, planned, planned.domain_from, limits))
+    def _create(self, conn: Any, *call: Any, limits: Limits | None = None) -> Domain:
+        raw = run_sync(call_connection(self._settings, conn, *call, limits=limits))
         return Domain(self._settings, raw)
 
 
@@ -253,8 +259,9 @@ class Part(Wrapper):
     """A wrapped snapshot or checkpoint, and the base class of `Domain`. Calls acquire jobs."""
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        call = self._plan_call(name, args, kwargs)
-        result = run_sync(CallRunner(self._settings, self.vm, self._domain).call(call))
+        with as_libvirt_errors():
+            call = self._plan_call(name, args, kwargs)
+            result = run_sync(CallRunner(self._settings, self.vm, self._domain).call(call))
         return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> Part:
@@ -266,8 +273,8 @@ class Domain(Part):
 
     The methods have libvirt's names, arguments, results and errors. They can also raise the errors
     of `Client.begin`, in which case libvirt was not called, and those of `Lease.end`, in which case
-    the call was made. The VM's name in distjob is the domain's UUID. Domains, snapshots and
-    checkpoints in a result are wrapped too. Thread-safe.
+    the call was made. Each of these is a ``libvirtError`` too. The VM's name in distjob is the
+    domain's UUID. Domains, snapshots and checkpoints in a result are wrapped too. Thread-safe.
 
     A method that waits for a sync or async job also takes the keyword ``limits``, as `Client.begin`
     does: ``dom.migrate3(target, params, flags, limits={"host-a/out": 2})``.
@@ -275,7 +282,7 @@ class Domain(Part):
 
     def job(
         self,
-        job: JobLike | AsyncJobLike | None = None,
+        job: JobLike | AsyncJobLike | AsyncJobLease | None = None,
         *,
         agent: AgentJobLike | None = None,
         mask: Iterable[JobLike] | None = None,
@@ -283,6 +290,10 @@ class Domain(Part):
         api: str = "",
         wait: Seconds | None = None,
         limits: Limits | None = None,
+        labels: Mapping[str, str] | None = None,
+        on_error: Literal["end", "detach"] = "end",
+        hold: Seconds | None = None,
+        cancel: threading.Event | None = None,
     ) -> AbstractContextManager[Held]:
         """Hold one job for several calls: ``with dom.job("modify") as held:``.
 
@@ -294,8 +305,16 @@ class Domain(Part):
         A task that is started in the block, or a thread with a copy of its context, shares the
         job. The block's exit waits for their calls in progress; later calls take their own jobs.
 
+        If the block's async job is detached, as after Ctrl-C, libvirt's work continues. If an
+        exception ends the job, that work is aborted first.
+
+        With the lease of an async job in place of a type, the block runs under that job, and
+        neither ends nor detaches it. Its first long call is resumed as after `adopt`. Only
+        ``limits`` and the arguments for waiting can be given then.
+
         Args:
-            job: A sync or async job type, or None to hold only an agent job.
+            job: A sync or async job type, the lease of an async job on this VM, or None to hold
+                only an agent job.
             agent: A guest agent job to hold as well.
             mask: The sync jobs that an async job allows. Default: libvirt's mask for that kind.
             on_owner_loss: What happens to an async job if its owner's session ends. See
@@ -304,6 +323,11 @@ class Domain(Part):
             api: A label that other clients see. Default: the job type.
             wait: The timeout in seconds. Default: the ``wait`` of the `Domains` object.
             limits: The resources in which the job needs a permit, as for `Client.begin`.
+            labels: Texts that describe the job, as for `Client.begin`.
+            on_error: "detach" detaches an async job if any exception leaves the block. The job is
+                then meant for `adopt`, and `Domains.reconcile` never ends it.
+            hold: The time limit of the lease, as for `Client.begin`.
+            cancel: An event that cancels the wait. Only the blocking API has this argument.
 
         Returns:
             A context manager that yields a `Held`. ``held.state`` is read after the grant.
@@ -313,19 +337,38 @@ class Domain(Part):
             DistjobError: On entry, the job was not granted. See `Client.begin`.
             libvirt.libvirtError: On entry, the domain no longer exists. The job has been ended.
         """
-        call = self._located(proxy.plan_block(self.vm, job, agent, mask, api))
-        return self._block(call._replace(limits=limits), on_owner_loss, wait)
+        block = open_block(
+            self._settings,
+            self._domain,
+            job,
+            agent,
+            mask,
+            on_owner_loss=on_owner_loss,
+            api=api,
+            wait=wait,
+            limits=limits,
+            labels=labels,
+            on_error=on_error,
+            hold=hold,
+            cancel=cancel,
+        )
+        return self._block(block)
 
     @contextmanager
-    def _block(
-        self, call: PlannedCall, on_owner_loss: OnOwnerLossLike, wait: Seconds | None
-    ) -> Iterator[Held]:
-        runner = CallRunner(self._settings, self.vm, self._domain, on_owner_loss, wait)
-        with _Blocking(runner.block(call)) as held:
+    def _block(self, block: AbstractAsyncContextManager[Held]) -> Iterator[Held]:
+        with _Blocking(block) as held:
             yield held
 
     @contextmanager
-    def adopt(self, kind: AsyncJobLike, *, api: str = "") -> Iterator[Held]:
+    def adopt(
+        self,
+        kind: AsyncJobLike,
+        *,
+        api: str = "",
+        ticket: str | None = None,
+        on_error: Literal["end", "detach"] = "end",
+        hold: Seconds | None = None,
+    ) -> Iterator[Held]:
         """Adopt a detached or orphaned async job, and hold it for a block as `job` does.
 
         Use this on the destination of a migration, or to recover after a crash. An abort request is
@@ -333,12 +376,18 @@ class Domain(Part):
         job. If libvirt may still be working after that, or after an exception or an interruption of
         the wait, the job is detached again instead of ended.
 
+        The block's first long call resumes the same call of an earlier owner. A migration follows
+        the transfer that still runs, returns if the guest has arrived, and starts again otherwise.
+
         Only the source can abort a migration. On the destination, an abort request therefore ends
         the exit's wait, and `Domains.reconcile` on the source forwards it.
 
         Args:
             kind: The expected type of the async job.
             api: A label that other clients see.
+            ticket: The expected ticket of the job, as for `Client.adopt`.
+            on_error: "detach" detaches the job if any exception leaves the block.
+            hold: The time limit of the lease, as for `Client.adopt`.
 
         Returns:
             A context manager that yields a `Held`.
@@ -347,9 +396,20 @@ class Domain(Part):
             DistjobError: On entry, the job could not be adopted. See `Client.adopt`.
             libvirt.libvirtError: On entry, the domain no longer exists. The job is unchanged.
         """
-        runner = CallRunner(self._settings, self.vm, self._domain)
+        options = {"ticket": ticket, "on_error": on_error, "hold": hold}
+        runner = CallRunner(self._settings, self.vm, self._domain, options=options)
         with _Blocking(runner.adopt(kind, api)) as held:
             yield held
+
+
+def run_outside_event_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine whose open contexts this thread's event loop must not close at shutdown."""
+    hooks = sys.get_asyncgen_hooks()
+    try:
+        sys.set_asyncgen_hooks(None, None)
+        return run_sync(coroutine)
+    finally:
+        sys.set_asyncgen_hooks(*hooks)
 
 
 class _Blocking:
@@ -359,19 +419,13 @@ class _Blocking:
         self._manager = manager
 
     def __enter__(self) -> Held:
-        # An event loop that runs in this thread must not close the block when it shuts down.
-        hooks = sys.get_asyncgen_hooks()
-        try:
-            sys.set_asyncgen_hooks(None, None)
-            return run_sync(self._manager.__aenter__())
-        finally:
-            sys.set_asyncgen_hooks(*hooks)
+        return run_outside_event_loop(self._manager.__aenter__())
 
     def __exit__(self, *raised: Any) -> None:
         run_sync(self._manager.__aexit__(*raised))
 
 
-class _Threads:
+class Threads:
     """The `Runtime` of the blocking wrappers."""
 
     client_class: type[Any] = Client
@@ -422,7 +476,8 @@ class _Threads:
             wakeup.set()
 
         # The start can be interrupted too. Cancelling the worker then prevents the call.
-        thread = threading.Thread(target=run, name="distjob-libvirt")
+        # A daemon thread, because the call of a detached job must not delay the process's exit.
+        thread = threading.Thread(target=run, name="distjob-libvirt", daemon=True)
         start = partial(self.call, start_thread, thread)
         await self.repeat_until(worker.is_done, step, lambda: worker.cancel() or stop(), start)
 

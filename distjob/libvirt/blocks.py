@@ -21,21 +21,22 @@ from distjob.libvirt.runtime import Runtime
 
 _NOTHING_HELD = Held()
 _RECHECK_INTERVAL = 1.0
-"""Seconds after which a block that waits for calls notices that its lease is lost."""
+"""Seconds after which a block that waits for calls checks them and its lease again."""
 
 
 class _Block:
     """One block, and the threads or tasks that are in a call under its jobs."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, settings: DomainSettings, held: Held) -> None:
+        self.settings = settings
         self.held = held
         self.ended = False
         self.callers: set[object] = set()
         self.wakeup: Any = None
 
-    def leave(self, caller: object) -> None:
+    def leave(self, caller: object, *, wake: bool) -> None:
         self.callers.discard(caller)
-        if self.wakeup is not None:
+        if wake and self.wakeup is not None:
             self.wakeup.set()
 
     async def end(self, runtime: Runtime, abort: Callable[[], Any]) -> None:
@@ -84,19 +85,27 @@ def held_now(settings: DomainSettings, vm: str) -> Held:
     return blocks[-1].held if blocks else _NOTHING_HELD
 
 
+def all_open(vm: str) -> Iterator[tuple[DomainSettings, Held]]:
+    """Yield the settings and jobs of the caller's innermost open block on ``vm``, by client."""
+    for (_, name), blocks in _BLOCKS.get().items():
+        if name == vm and (still_open := _enclosing(blocks[0].settings, vm)):
+            yield still_open[-1].settings, still_open[-1].held
+
+
 @contextmanager
-def calling(settings: DomainSettings, vm: str) -> Iterator[Held]:
+def calling(settings: DomainSettings, vm: str, foreign: Runtime | None = None) -> Iterator[Held]:
     """Yield the jobs of the caller's blocks, and keep those blocks from ending their jobs.
 
+    ``foreign`` is the caller's runtime if the blocks have another, whose events it must not set.
     Raises NotOwner if the caller's block relies on the jobs of a block that has ended.
     """
-    caller, inherited = settings.runtime.caller(), _enclosing(settings, vm)
+    caller, inherited = (foreign or settings.runtime).caller(), _enclosing(settings, vm)
     try:
         for block in inherited:
             block.callers.add(caller)
         blocks = _enclosing(settings, vm)
         for block in inherited[len(blocks) :]:  # it has just ended, and must not wait for the call
-            block.leave(caller)
+            block.leave(caller, wake=foreign is None)
         if any(block.ended for block in blocks[:-1]):
             raise NotOwner(
                 f"VM {vm!r}: this block was opened inside a block of another task or thread, which"
@@ -105,7 +114,7 @@ def calling(settings: DomainSettings, vm: str) -> Iterator[Held]:
         yield blocks[-1].held if blocks else _NOTHING_HELD
     finally:
         for block in inherited:
-            block.leave(caller)
+            block.leave(caller, wake=foreign is None)
 
 
 @asynccontextmanager
@@ -124,7 +133,7 @@ async def entered(
     """
     key, outer = (settings.jobs, vm), _enclosing(settings, vm)
     async with hold(outer[-1].held if outer else _NOTHING_HELD) as held:
-        block = _Block(held)
+        block = _Block(settings, held)
         _BLOCKS.set({**_BLOCKS.get(), key: (*outer, block)})
         try:
             yield held

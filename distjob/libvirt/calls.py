@@ -7,6 +7,8 @@ lines.
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Callable, Mapping
 from functools import cache
 from importlib.resources import files
@@ -64,9 +66,18 @@ class RequiredJobs(NamedTuple):
     kind: AsyncJob | None = None
     mask: Mask = ()
 
+    @property
+    def changes(self) -> bool:
+        """Whether a call with these jobs is more than a query."""
+        is_query = self.job in (None, Job.QUERY) and self.agent in (None, AgentJob.QUERY)
+        return self.kind is not None or not is_query
+
 
 class Condition(NamedTuple):
-    """A test of one argument: ``flags & NAME`` or ``source = NAME``. An empty condition is true."""
+    """A test of one argument: ``flags & NAME``, ``source = NAME`` or ``cmd is query``.
+
+    An empty condition is true.
+    """
 
     argument: str = ""
     operator: str = ""
@@ -76,8 +87,22 @@ class Condition(NamedTuple):
         """Evaluate the condition. ``value_of`` returns the value of a libvirt constant by name."""
         if not self.argument:
             return True
+        if self.operator == "is":
+            return _is_monitor_query(str(arguments[self.argument]))
         actual, expected = int(str(arguments[self.argument] or 0)), value_of(self.constant)
         return bool(actual & expected) if self.operator == "&" else actual == expected
+
+
+def _is_monitor_query(command: str) -> bool:
+    """Return whether a command for QEMU's monitor only reads, in its JSON or its text form."""
+    try:
+        request = json.loads(command)
+        if (name := request["execute"]) != "human-monitor-command":
+            return str(name).startswith(("query-", "qom-get", "qom-list"))
+        command = str(request["arguments"]["command-line"])
+    except (ValueError, LookupError, TypeError):
+        pass
+    return re.fullmatch(r"\s*info .*\s*", command) is not None
 
 
 class Call(NamedTuple):
@@ -105,6 +130,18 @@ class Call(NamedTuple):
     def depends_on_arguments(self) -> bool:
         """Whether the required jobs depend on the call's arguments."""
         return len(self.alternatives) > 1
+
+    @property
+    def may_change(self) -> bool:
+        """Whether the call is more than a query, with some arguments or on a newer daemon."""
+        return any(
+            needs.changes for _, needs in (*self.alternatives, self.newer or (0, RequiredJobs()))
+        )
+
+    @property
+    def may_need_a_job(self) -> bool:
+        """Whether the call needs any job, with some arguments."""
+        return any(needs != RequiredJobs() for _, needs in self.alternatives)
 
     @property
     def migrates(self) -> bool:
@@ -157,8 +194,8 @@ def _parse_alternative(text: str) -> tuple[Condition, RequiredJobs]:
     """Parse ``[CONDITION: ]JOB[ + JOB]``, such as ``flags & NAME: query + agent query``."""
     condition_text, colon, jobs_text = text.rpartition(": ")
     condition = Condition(*condition_text.split()) if colon else Condition()
-    if condition.operator not in ("", "&", "="):
-        raise ValueError(f"calls.tsv: the operator in {condition_text!r} must be & or =")
+    if condition.operator not in ("", "&", "=", "is"):
+        raise ValueError(f"calls.tsv: the operator in {condition_text!r} must be &, = or is")
     needs = RequiredJobs()
     for part in jobs_text.split(" + "):
         needs = _add_job(needs, part)

@@ -11,7 +11,16 @@ from collections.abc import Collection, Mapping
 from enum import StrEnum
 
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import PLACED, SOURCE, SOURCE_ID, SOURCE_STATE, TARGET, TARGET_ID
+from distjob.rules.labels import (
+    ARRIVING,
+    PLACED,
+    SOURCE,
+    SOURCE_ID,
+    SOURCE_STATE,
+    TARGET,
+    TARGET_ID,
+    own_labels,
+)
 
 
 class State(StrEnum):
@@ -30,7 +39,25 @@ class State(StrEnum):
 
 def is_migration(kind: AsyncJob, labels: Mapping[str, str]) -> bool:
     """Return whether the work of a job with these labels may involve two hosts."""
-    return kind in (AsyncJob.MIGRATION_OUT, AsyncJob.MIGRATION_IN) or TARGET in labels
+    # The label may be the caller's, which only raises the evidence that is needed.
+    has_target = TARGET in labels or TARGET in own_labels(labels)
+    return kind in (AsyncJob.MIGRATION_OUT, AsyncJob.MIGRATION_IN) or has_target
+
+
+def has_arrived(
+    labels: Mapping[str, str], host: str, state: State, placed: Collection[str]
+) -> bool:
+    """Return whether a peer-to-peer migration has certainly moved the guest to its target.
+
+    ``state`` is the domain's state on the daemon with the identity ``host``.
+    """
+    if placed and ARRIVING in labels and labels[ARRIVING] not in placed:
+        return False
+    if host != labels.get(SOURCE_ID):
+        return state is State.ACTIVE
+    if state is State.STOPPED:  # a source that has undefined the domain has no record of the reason
+        return bool(placed) and PLACED in labels and labels[PLACED] not in placed
+    return state is State.MIGRATED
 
 
 def unfinished(
@@ -41,6 +68,7 @@ def unfinished(
     ``seen`` has the domain's state by the identity of each daemon, and ``placed`` the hosts in the
     placement record. All of it must have been read after the job lost its owner, the source first.
     """
+    labels = {**labels, **own_labels(labels)}
     if State.BUSY in seen.values():
         return "libvirt is still working"
     if not is_migration(kind, labels):

@@ -10,6 +10,7 @@ from xml.etree import ElementTree
 import libvirt
 
 from distjob.libvirt.evidence import State
+from distjob.libvirt.native import raw_of
 from distjob.libvirt.proxy import has_error_code
 from distjob.rules.labels import as_label
 
@@ -40,11 +41,11 @@ _hosts: WeakKeyDictionary[Any, Host] = WeakKeyDictionary()
 
 def host_of(conn: Any) -> Host:
     """Return the host of a ``virConnect``. The daemon is asked once for each connection."""
-    if (host := _hosts.get(conn)) is None:
+    if (host := _hosts.get(raw_of(conn))) is None:
         capabilities = ElementTree.fromstring(conn.getCapabilities())  # noqa: S314  from libvirt
         name, uuid = conn.getHostname(), capabilities.findtext("host/uuid")
         driver = conn.getType() + urlsplit(conn.getURI()).path  # such as QEMU/system
-        host = _hosts[conn] = Host(as_label(name), as_label(f"{uuid} {driver} {name}"))
+        host = _hosts[raw_of(conn)] = Host(as_label(name), as_label(f"{uuid} {driver} {name}"))
     return host
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
@@ -22,6 +22,7 @@ from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import state_of
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
+from distjob.rules.jobs import AsyncJob
 
 log = logging.getLogger("distjob")
 
@@ -31,6 +32,26 @@ ABORT_INTERVAL = 0.1
 """Seconds between ``abortJob`` calls while an abort is pending."""
 WAKE_DELAYS = (1.0, 2.0, 4.0, 8.0, 16.0)
 """Seconds between the extra calls that `_waking` makes while a poll has not returned."""
+_OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {
+    AsyncJob.MIGRATION_OUT: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
+    AsyncJob.MIGRATION_IN: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
+    AsyncJob.SAVE: (libvirt.VIR_DOMAIN_JOB_OPERATION_SAVE, ("virDomainSave", "virDomainManaged")),
+    AsyncJob.DUMP: (libvirt.VIR_DOMAIN_JOB_OPERATION_DUMP, "virDomainCoreDump"),
+    AsyncJob.SNAPSHOT: (libvirt.VIR_DOMAIN_JOB_OPERATION_SNAPSHOT, "virDomainSnapshotCreate"),
+    AsyncJob.BACKUP: (libvirt.VIR_DOMAIN_JOB_OPERATION_BACKUP, "virDomainBackup"),
+}
+"""For each job type that libvirt can abort: its operation on the source, and its calls' prefix."""
+
+
+def operation_for(kind: AsyncJob, call: str) -> int | None:
+    """Return the operation that ``call``, or else a job of type ``kind``, begins on its source.
+
+    The result is None for work that libvirt cannot abort.
+    """
+    for operation, prefix in _OPERATIONS.values():
+        if call.startswith(prefix):
+            return operation
+    return _OPERATIONS[kind][0] if kind in _OPERATIONS else None
 
 
 class Progress(NamedTuple):
@@ -97,6 +118,18 @@ class JobMonitor:
         """Whether libvirt may still be working although the latest long call has failed."""
         self.in_block = False
         """Whether the async job belongs to a block, and not to a single call."""
+        self.survives_stop = False
+        """Whether an interruption of the owner detaches the job, so that its work continues."""
+        self.taken_over = False
+        """Whether the job was adopted or passed to the block, so that its calls may be resumed."""
+        self.has_called = False
+        """Whether a long call was made or resumed since the job was taken over."""
+        self.wait = 0.0
+        """Seconds for which such a call waits for a libvirt job that is not its own."""
+        self.leaving = False
+        """Whether the job is about to be detached, so that no call waits for its work any more."""
+        self.abort_interrupted: Callable[[], Awaitable[None]] | None = None
+        """Aborts the work of a call that was interrupted and has left it running, if any."""
         self.last_call = ""
         """The name of the latest call that was published as the job's phase."""
         self.target_named = False
@@ -112,10 +145,20 @@ class JobMonitor:
         self.stopping = True
         self.wakeup.set()
 
+    def leave(self) -> None:
+        """End the waits for libvirt's job, and let that job continue."""
+        self.leaving = True
+        self.wakeup.set()
+
+    @property
+    def may_leave(self) -> bool:
+        """Whether an interruption leaves libvirt's job running, instead of aborting it."""
+        return self.survives_stop and not (self.stopping or self._held.long.abort_requested)
+
     def poll(self) -> Progress | None:
         """Abort libvirt's job if `stop` was called. Otherwise return its progress, if available."""
         # The domain is None while it is being created.
-        if self.domain is None or not self._still_held():
+        if self.domain is None or not self.still_held():
             return None
         with _waking(self.conn):
             if self.stopping:
@@ -123,7 +166,8 @@ class JobMonitor:
                 return None
             return self._progress()
 
-    def _still_held(self) -> bool:
+    def still_held(self) -> bool:
+        """Return whether the owner may still work under the job."""
         try:
             self._held.check()
         except DistjobError:
@@ -173,6 +217,7 @@ class JobMonitor:
         is interrupted.
         """
         self.domain, self.conn, self.target_named = domain, call.conn, False
+        self.has_called = True
 
         def invoke_and_note() -> Any:
             result = invoke()
@@ -191,7 +236,7 @@ class JobMonitor:
         Raises:
             libvirt.libvirtError: The connection to libvirt is lost.
         """
-        if not self._still_held():
+        if not self.still_held():
             return True
         with _waking(self.conn):
             self.in_background = state_of(self.domain) is State.BUSY

@@ -1,4 +1,8 @@
-"""Reconcile the async jobs that have no owner with the work that libvirt does for them."""
+"""Reconcile the async jobs that have no owner with the work that libvirt does for them.
+
+Only a job that the wrapper or ``distjob run`` has begun for one process is ended here. Any other
+job stands for a request that a program has accepted, and that program decides when it is done.
+"""
 
 from __future__ import annotations
 
@@ -9,30 +13,31 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import libvirt
-
 from distjob.errors import BadRequest, JobTimeout, LeaseLost, NotOwner, RecordError, WrongJob
-from distjob.libvirt import proxy
+from distjob.libvirt import native, proxy
 from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
-from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.job_monitor import JobMonitor, operation_for
 from distjob.libvirt.plan import Held
 from distjob.libvirt.runtime import result_of
-from distjob.libvirt.tracking import kind_of, placed_hosts
+from distjob.libvirt.tracking import kind_of, placed_hosts, record
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import CALL, EXCLUSIVE, OWNER, SOURCE_ID, SOURCE_STATE, as_label
+from distjob.rules.labels import (
+    CALL,
+    CONTINUED,
+    EXCLUSIVE,
+    OWNER,
+    SOURCE_ID,
+    SOURCE_STATE,
+    as_label,
+    has_call,
+    is_tracked,
+    own_labels,
+)
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Left
 
-_OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {
-    AsyncJob.MIGRATION_OUT: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
-    AsyncJob.MIGRATION_IN: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
-    AsyncJob.SAVE: (libvirt.VIR_DOMAIN_JOB_OPERATION_SAVE, ("virDomainSave", "virDomainManaged")),
-    AsyncJob.DUMP: (libvirt.VIR_DOMAIN_JOB_OPERATION_DUMP, "virDomainCoreDump"),
-    AsyncJob.SNAPSHOT: (libvirt.VIR_DOMAIN_JOB_OPERATION_SNAPSHOT, "virDomainSnapshotCreate"),
-    AsyncJob.BACKUP: (libvirt.VIR_DOMAIN_JOB_OPERATION_BACKUP, "virDomainBackup"),
-}
-"""For each job type that libvirt can abort: its operation on the source, and its calls' prefix."""
+_FOR_A_WORKER = "a worker will continue it; if there is none, run distjob discard"
 
 
 class Orphan(NamedTuple):
@@ -52,7 +57,7 @@ async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> lis
         got = ", ".join(type(conn).__name__ for conn in conns) or "none"
         raise BadRequest(f"reconcile needs one or more libvirt.virConnect arguments, got {got}")
     by_identity = {}
-    for conn in conns:
+    for conn in map(native.direct, conns):
         by_identity[(await settings.runtime.call(host_of, conn)).identity] = conn
     results = []
     for status in await result_of(settings.jobs.list()):
@@ -67,21 +72,28 @@ async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> lis
 
 def _does_the_work(domain: Any, job: JobStatus) -> bool:
     """Return whether the domain's libvirt job is of the type that ``job`` or its call began."""
-    running, call = operation_of(domain), job.labels.get(CALL, "")
-    return any(
-        running == operation and (kind is kind_of(job) or call.startswith(prefix))
-        for kind, (operation, prefix) in _OPERATIONS.items()
-    )
+    call = own_labels(job.labels).get(CALL) or job.labels.get(CALL, "")
+    expected = operation_for(kind_of(job), call)
+    return expected is not None and operation_of(domain) == expected
+
+
+def _is_continued(job: JobStatus) -> bool:
+    """Return whether a program is meant to adopt the job and to end it."""
+    # A reconciliation that adopts a job records a call, so this one was adopted by a program.
+    was_handed_over = job.adopted and not has_call(job.labels)
+    return CONTINUED in job.labels or was_handed_over or not is_tracked(job.labels)
 
 
 def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
-    """Return whether the job stands for libvirt's work, and no controller is meant to adopt it."""
+    """Return whether the job has no owner, and libvirt may be working for it."""
     try:
         if str(UUID(vm)) != vm:  # another spelling is another VM, and libvirt refuses some
             return False
     except ValueError:
         return False
-    if job.left is None or (job.left is Left.DETACHED and CALL not in job.labels):
+    if job.left is None or job.on_hold:
+        return False
+    if job.left is Left.DETACHED and not has_call(job.labels):
         return False
     if kind_of(job) is AsyncJob.MAINTENANCE:
         return EXCLUSIVE in job.labels
@@ -100,6 +112,11 @@ async def _reconcile_one(
         may_work = seen[identity] is State.BUSY and source in (identity, None) and worker is None
         if may_work and await settings.runtime.call(_does_the_work, domain, job):
             worker = domain
+    labels = own_labels(job.labels)
+    if _is_continued(job):
+        if worker is not None and (CALL in labels or job.abort):
+            await _update(settings, vm, job, labels | {CONTINUED: "yes"}, worker)
+        return Orphan(vm, job, ended=False, reason=_FOR_A_WORKER)
     try:
         placed = await placed_hosts(settings.jobs, vm)
     except RecordError as error:
@@ -109,13 +126,13 @@ async def _reconcile_one(
         # The ticket makes this fail if the job has had another owner since it was listed.
         await result_of(settings.jobs.discard(vm, ticket=job.ticket))
         return Orphan(vm, job, ended=True, reason="libvirt's work is over")
-    labels = dict(job.labels)
     if source in seen:
         labels.pop(SOURCE_STATE, None)
         if seen[source] is not State.BUSY:
             labels[SOURCE_STATE] = seen[source].value
-    if worker is not None or labels != job.labels:
-        await _update(settings, vm, job, labels, worker)
+    if worker is not None or labels != own_labels(job.labels):
+        # An adoption that is detached again must not look like a hand-over.
+        await _update(settings, vm, job, {CALL: job.api} | labels, worker)
     return Orphan(vm, job, ended=False, reason=reason)
 
 
@@ -123,14 +140,11 @@ async def _update(
     settings: proxy.DomainSettings, vm: str, job: JobStatus, labels: dict[str, str], worker: Any
 ) -> None:
     """Own the job briefly, to set its labels and progress and to forward an abort request."""
-    # An adoption that is detached again must not look like a hand-over.
-    labels.setdefault(CALL, job.api)
     if job.left is Left.ORPHANED or OWNER not in labels:
         labels[OWNER] = as_label(f"{job.controller} ({job.host}, pid {job.pid})")
     lease = await result_of(settings.jobs.adopt(vm, kind_of(job), ticket=job.ticket, api=job.api))
     try:
-        if labels != lease.labels:
-            await result_of(lease.set_labels(labels))
+        await record(lease, labels)
         held = Held(lease=lease, long=lease, newest=lease)
         admit = partial(proxy.admit, settings, vm, held)
         monitor = JobMonitor(worker, threading.Event(), held, admit)

@@ -12,16 +12,22 @@ repairs them after the hook could not, and runs concurrently with it. Two rules 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import libvirt
 
+from distjob._internal import run_with_vms_of_shard
+from distjob.placement.conflicts import conflict_of, publish
 from distjob.placement.host import Host
 from distjob.placement.rules import Placement
 
 MAX_ROUNDS = 5
 """On a host whose guests start and stop all the time, the next sync does the remaining work."""
+RELEASE_DELAYS = (0.5, 1.0, 2.0, 4.0)
+"""Seconds between the reads of a claim that may be left over. When a migration has just ended, the
+other host's hook needs a moment to release it."""
 _MIGRATIONS = (
     libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_IN,
     libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT,
@@ -43,9 +49,11 @@ class SyncReport:
     released: list[Placement] = field(default_factory=list)
     """The guests that this host had claimed without running them."""
     duplicated: list[Placement] = field(default_factory=list)
-    """The guests of this host that another host also claims, outside a migration."""
+    """The guests of this host that another host or daemon also claims, outside a migration."""
     unreadable: list[Placement] = field(default_factory=list)
     """The guests of this host whose placement cannot be read."""
+    leftover: list[Placement] = field(default_factory=list)
+    """The guests of this host on which another host has kept the claim of a past migration."""
 
 
 def sync(host: Host, conn: libvirt.virConnect) -> SyncReport:
@@ -71,6 +79,14 @@ def sync(host: Host, conn: libvirt.virConnect) -> SyncReport:
         if _run_round(host, placements, active, report):
             break
     host.repair_index(placements.values())
+    for delay in RELEASE_DELAYS:
+        if report.leftover:
+            time.sleep(delay)
+            report.leftover = [
+                seen for seen in report.leftover if host.client.placement(seen.vm) == seen
+            ]
+    conflicts = [seen.vm for seen in (*report.duplicated, *report.leftover) if conflict_of(seen)]
+    run_with_vms_of_shard(host.client, conflicts, publish)
     return report
 
 
@@ -82,24 +98,27 @@ def _run_round(
 ) -> bool:
     """Compare the placements with libvirt's active domains. Return whether they agreed."""
     agreed = True
-    report.duplicated, report.unreadable = [], []
+    report.duplicated, report.unreadable, report.leftover = [], [], []
     for vm, domain in active.items():
         if (seen := placements.get(vm)) is None:  # not claimed; the next round reads its placement
             agreed = False
             continue
         own = seen.claim_of(host.name)
+        lacks_daemon = own is not None and not own.daemon and bool(host.daemon)
         if seen.unreadable:
             report.unreadable.append(seen)
-        elif seen.hosts != (host.name,) or (own and own.migrating):
+        elif host.rival(seen) and host.daemon:
+            report.duplicated.append(seen)
+        elif seen.hosts != (host.name,) or (own and own.migrating) or lacks_daemon:
             migrating = _may_be_migrating(domain)
-            if own is None or own.migrating != migrating:
+            if own is None or own.migrating != migrating or lacks_daemon:
                 agreed = False
                 if host.confirm_if_unchanged(seen, domain.name(), migrating=migrating) and not own:
                     report.claimed.append(Placement(vm=vm, name=domain.name()))
-            elif seen.duplicated:
-                report.duplicated.append(seen)
+            elif seen.duplicated or not migrating:
+                (report.duplicated if seen.duplicated else report.leftover).append(seen)
     for vm, seen in placements.items():
-        if host.name in seen.hosts and vm not in active:
+        if host.name in seen.hosts and vm not in active and not host.rival(seen):
             agreed = False
             if host.release_if_unchanged(seen):
                 report.released.append(seen)

@@ -16,6 +16,7 @@ from distjob._validation import parse_enum
 from distjob.drivers.arguments import parse_mask
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
+from distjob.libvirt.outer import OuterJobs
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
 
@@ -50,17 +51,20 @@ class JobRequest(NamedTuple):
     def open(self, jobs: Any, vm: str, held: Held, options: Mapping[str, Any]) -> Any:
         """Request the job, and return a context manager for its lease (an async one on asyncio).
 
-        ``options`` has the keys ``api``, ``wait``, ``labels``, ``limits`` and ``on_owner_loss``.
+        ``options`` has the keyword arguments of `Client.begin_async`, except for the mask.
         """
-        sync_options = {name: options[name] for name in ("api", "wait")}
+
+        def only(*names: str) -> dict[str, Any]:
+            wanted = ("api", "wait", "hold", "cancel", *names)
+            return {name: value for name, value in options.items() if name in wanted}
+
         if self.kind is not None:
             return jobs.begin_async(vm, self.kind, mask=self.mask, **options)
         if self.job is Job.ASYNC_NESTED:
-            return held.long.nested(**sync_options)
-        sync_options["labels"] = options["labels"]
+            return held.long.nested(**only())
         if self.job is None:
-            return jobs.begin_agent(vm, self.agent, **sync_options)
-        return jobs.begin(vm, self.job, agent=self.agent, limits=options["limits"], **sync_options)
+            return jobs.begin_agent(vm, self.agent, **only("labels"))
+        return jobs.begin(vm, self.job, agent=self.agent, **only("labels", "limits"))
 
 
 class Held(NamedTuple):
@@ -82,12 +86,20 @@ class Held(NamedTuple):
     """Internal: the monitor of the libvirt job that runs under the async job."""
     moved: bool = False
     """Internal: whether the guest migrated to another host during the wait for these jobs."""
+    outer: Any = None
+    """Internal: the jobs that are held for the caller, such as that of ``distjob run``."""
 
     @property
     def fence(self) -> Fence:
         """The fence to pass to a guard: that of the newest grant, which covers all held jobs."""
         fence: Fence = self.newest.fence
         return fence
+
+    def inside(self, outer: OuterJobs) -> Held:
+        """Return a copy that also has the jobs ``outer``."""
+        return self._replace(
+            lease=None if outer.is_agent_only else outer, newest=outer, outer=outer
+        )
 
     def plus(self, begun: JobRequest, lease: Any) -> Held:
         """Return a copy that also holds ``lease``, which was granted for the request ``begun``."""
@@ -111,7 +123,7 @@ class Held(NamedTuple):
         Raises:
             DistjobError: A job is no longer held. The errors are those of `Lease.check`.
         """
-        for lease in (self.long, self.lease, self.newest):
+        for lease in (self.outer, self.long, self.lease, self.newest):
             if lease is not None and not (ended_ok and lease.ended):
                 lease._check_in_any_thread()  # noqa: SLF001
 
@@ -152,6 +164,10 @@ def plan_requests(vm: str, label: str, needs: RequiredJobs, held: Held) -> list[
     ``label`` names the call in error messages. Raises BadRequest if a held job is too weak for the
     call, or if a request could deadlock.
     """
+    if held.outer is not None:
+        needs = held.outer.remaining(label, needs, lambda own, job: job in COVERS[own])
+        if held.job is not None and not held.outer.is_agent_only:  # the block has the sync slot
+            needs = needs._replace(job=None)
     requests: list[JobRequest] = []
     if needs.kind is not None:
         requests += _plan_async(vm, label, needs, held)

@@ -10,15 +10,16 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
-from uuid import uuid4
-from xml.etree import ElementTree
 
 import libvirt
 import libvirt_qemu
 
+from distjob._util.libvirt_keepalive import KeepAlive, parse_keepalive
 from distjob._validation import Limits, Seconds, check_wait, parse_enum
 from distjob.errors import BadRequest
+from distjob.libvirt import domain_xml, green, native
 from distjob.libvirt.calls import RequiredJobs, table
+from distjob.libvirt.keepalive import await_renewal, ensure_event_loop, process_keepalive
 from distjob.libvirt.plan import Held, check_limits, jobs_for_block
 from distjob.libvirt.runtime import Runtime
 from distjob.rules.fence import Fence
@@ -28,6 +29,7 @@ NO_JOB = RequiredJobs()
 _CLEANUP_CALLS = frozenset(
     {
         "virDomainCheckpointDelete",
+        "virDomainManagedSaveRemove",
         "virDomainSetAutostart",
         "virDomainSetAutostartOnce",
         "virDomainSnapshotDelete",
@@ -53,15 +55,30 @@ class PlannedCall(NamedTuple):
     api: str = ""
     """The job's ``api`` label, which other clients see. If empty, ``label`` is used."""
     conn: Any = None
-    """The ``virConnect`` of the host that gets the call."""
+    """The connection to the host that gets the call, as a `native.Direct`."""
     name: str = ""
     """The domain's name."""
     target: Any = None
-    """The target of a migration: a ``virConnect`` or a URI."""
+    """The target of a migration: a connection, as a `native.Direct`, or a URI."""
     limits: Limits | None = None
     """The resources in which the call's job needs a permit."""
     newer: tuple[int, RequiredJobs] | None = None
     """The daemon's version from which the call needs other jobs, and those jobs."""
+    read_flags: int | None = None
+    """The flags, if the call is ``XMLDesc``."""
+    definition: str | None = None
+    """The XML, if the call is ``defineXML``."""
+
+    @property
+    def changes(self) -> bool:
+        """Whether the call is more than a query."""
+        return self.needs.changes or (self.newer is not None and self.newer[1].changes)
+
+    @property
+    def may_redefine(self) -> bool:
+        """Whether the call may change the domain's persistent definition."""
+        kinds = (AsyncJob.START, AsyncJob.SNAPSHOT, AsyncJob.MIGRATION_OUT)
+        return self.needs.job is Job.MODIFY or self.needs.kind in kinds
 
     @property
     def is_block(self) -> bool:
@@ -85,6 +102,8 @@ class DomainSettings:
         wait: Seconds | None,
         guard: GuardLike | None,
         unknown: object | None,
+        *,
+        keepalive: object | None = None,
     ) -> None:
         if not isinstance(jobs, runtime.client_class):
             raise BadRequest(
@@ -97,6 +116,20 @@ class DomainSettings:
         self.guard = guard
         # "any" stands for the VM's name in the error message; this setting applies to all VMs.
         self.unknown = None if unknown is None else parse_enum(Job, unknown, "any")
+        self._keepalive = None if keepalive is None else parse_keepalive(keepalive)
+        if self._keepalive is not None:
+            self._keepalive.check_ttl(self.ttl)
+            ensure_event_loop()
+
+    @property
+    def ttl(self) -> float:
+        """The TTL of the client's sessions."""
+        return float(self.jobs._state.ttl)  # noqa: SLF001
+
+    @property
+    def keepalive(self) -> KeepAlive | None:
+        """The daemons' keep-alive settings, if they were stated here or to `install`."""
+        return self._keepalive or process_keepalive()
 
 
 class Wrapper:
@@ -109,12 +142,12 @@ class Wrapper:
         self._settings = settings
         self._raw = raw
         self._class_name = class_name_of(raw)
-        self._domain = raw if self._class_name == "virDomain" else raw.getDomain()
+        self._domain = domain_of(raw)
         self._vm = self._domain.UUIDString()
 
     @property
     def raw(self) -> Any:
-        """The wrapped libvirt object. Calls on it do not acquire jobs."""
+        """The wrapped libvirt object. Calls on it acquire no jobs, except after `install`."""
         return self._raw
 
     @property
@@ -147,53 +180,58 @@ class Wrapper:
     def _plan_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlannedCall:
         """Plan a method call. The keyword ``limits`` is for distjob, the rest is for libvirt."""
         for_libvirt = {key: value for key, value in kwargs.items() if key != "limits"}
-        call = self._bind_call(name, args, for_libvirt)._replace(limits=kwargs.get("limits"))
+        call = bind_call(unwrap(self), name, args, for_libvirt, self._settings.unknown)
+        call = call._replace(limits=kwargs.get("limits"))
         if call.limits and (call.needs == NO_JOB or is_destroy(call)):
             check_limits(self.vm, call.label, ())
         return call
 
-    def _bind_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlannedCall:
-        """Look up a method call in the table and bind its arguments.
-
-        Raises BadRequest if the method is not in the table and ``unknown`` was not set.
-        """
-        raw_args = [_unwrap(arg) for arg in args]
-        raw_kwargs = {key: _unwrap(value) for key, value in kwargs.items()}
-        class_name, method = self._class_name, getattr(self._raw, name, None)
-        if method is None:
-            class_name, method = "libvirt_qemu", partial(getattr(libvirt_qemu, name), self._raw)
-        invoke = partial(method, *raw_args, **raw_kwargs)
-        row = table().get((class_name, name))
-        if row is None:
-            needs = self._jobs_for_unknown_call(name)
-            return self._located(PlannedCall(f"{class_name}.{name}", needs, invoke))
-        arguments: Mapping[str, object] = {}
-        if row.depends_on_arguments or row.migrates:
-            bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
-            bound.apply_defaults()
-            arguments = bound.arguments
-        # The first parameter of each migration method is its target.
-        target = (next(iter(arguments.values()), None) or "") if row.migrates else None
-        if is_connection(target):
-            invoke = partial(_migrate_to, target, invoke)
-        needs = row.required_jobs(arguments, constant)
-        return self._located(PlannedCall(row.label, needs, invoke, target=target, newer=row.newer))
-
-    def _located(self, call: PlannedCall) -> PlannedCall:
-        """Return ``call`` with this domain's connection and name. This does not block."""
-        return call._replace(conn=self._domain.connect(), name=self._domain.name())
-
-    def _jobs_for_unknown_call(self, name: str) -> RequiredJobs:
-        if self._settings.unknown is not None:
-            return RequiredJobs(job=self._settings.unknown)
-        raise BadRequest(
-            f"VM {self.vm!r}: the job for {self._class_name}.{name} is unknown (distjob knows"
-            f" libvirt up to 12.9; this is {libvirt_version()}). Call dom.raw.{name}(...) inside"
-            " dom.job('modify'), or set a default with Domains(jobs, unknown='modify')"
-        )
-
 
 # -- planned calls --------------------------------------------------------------------------------
+
+
+def bind_call(
+    raw: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], unknown: Job | None
+) -> PlannedCall:
+    """Look up a method of a domain, snapshot or checkpoint in the table, and bind its arguments.
+
+    A method that is not in the table needs the job ``unknown``. Without one, it raises BadRequest.
+    """
+    raw_args = [unwrap(arg) for arg in args]
+    raw_kwargs = {key: unwrap(value) for key, value in kwargs.items()}
+    class_name, domain = class_name_of(raw), domain_of(raw)
+    if hasattr(raw, name):
+        method = native.unpatched(raw, name)
+    else:
+        class_name, method = "libvirt_qemu", partial(native.unpatched(libvirt_qemu, name), raw)
+    invoke = partial(green.offload, method, *raw_args, **raw_kwargs)
+    if (row := table().get((class_name, name))) is None:
+        if unknown is None:
+            raise BadRequest(
+                f"VM {domain.UUIDString()!r}: the job for {class_name}.{name} is unknown (distjob"
+                f" knows libvirt up to 12.9; this is {libvirt_version()}). Call dom.raw.{name}(...)"
+                " inside dom.job('modify'), or set a default with Domains(jobs, unknown='modify')"
+            )
+        return _located(PlannedCall(f"{class_name}.{name}", RequiredJobs(unknown), invoke), domain)
+    arguments: Mapping[str, Any] = {}
+    if row.depends_on_arguments or row.migrates:
+        bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
+        bound.apply_defaults()
+        arguments = bound.arguments
+    # The first parameter of each migration method is its target.
+    target = (next(iter(arguments.values()), None) or "") if row.migrates else None
+    if is_connection(target):
+        invoke = partial(_migrate_to, target, invoke)
+    needs = row.required_jobs(arguments, constant)
+    call = PlannedCall(row.label, needs, invoke, target=native.direct(target), newer=row.newer)
+    if name == "XMLDesc":
+        call = call._replace(read_flags=(raw_args[0] if raw_args else kwargs.get("flags")) or 0)
+    return _located(call, domain)
+
+
+def _located(call: PlannedCall, domain: Any) -> PlannedCall:
+    """Return ``call`` with the connection and the name of ``domain``. This does not block."""
+    return call._replace(conn=domain.connect(), name=domain.name())
 
 
 def is_destroy(call: PlannedCall) -> bool:
@@ -228,16 +266,22 @@ def noop() -> None:
 def class_name_of(raw: Any) -> str:
     """Return the class name of ``raw`` in the table. Raises BadRequest for other objects."""
     for kind in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
-        if isinstance(raw, getattr(libvirt, kind)):
+        if isinstance(native.raw_of(raw), getattr(libvirt, kind)):
             return kind
     raise BadRequest(
         f"expected a libvirt.virDomain, got {type(raw).__name__}; use conn.lookupByName(...)"
     )
 
 
+def domain_of(raw: Any) -> Any:
+    """Return the domain of a domain, snapshot or checkpoint, as a `native.Direct`."""
+    is_domain = class_name_of(raw) == "virDomain"
+    return native.direct(raw if is_domain else native.raw_of(raw).getDomain())
+
+
 def is_connection(value: object) -> bool:
     """Return whether ``value`` is a ``virConnect``."""
-    return isinstance(value, libvirt.virConnect)
+    return isinstance(native.raw_of(value), libvirt.virConnect)
 
 
 def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
@@ -245,7 +289,7 @@ def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
     if isinstance(result, list):
         return [wrap_result(item, wrap) for item in result]
     kinds = (libvirt.virDomain, libvirt.virDomainSnapshot, libvirt.virDomainCheckpoint)
-    return wrap(result) if isinstance(result, kinds) else result
+    return wrap(raw) if isinstance(raw := native.raw_of(result), kinds) else result
 
 
 def _migrate_to(target: Any, invoke: Callable[[], Any]) -> Any:
@@ -260,8 +304,9 @@ def _migrate_to(target: Any, invoke: Callable[[], Any]) -> Any:
     return result
 
 
-def _unwrap(value: Any) -> Any:
-    return value.raw if isinstance(value, Wrapper) else value
+def unwrap(value: Any) -> Any:
+    """Return the libvirt object behind any wrapper or proxy, or else ``value``."""
+    return native.raw_of(value.raw if isinstance(value, Wrapper) else value)
 
 
 def constant(name: str) -> int:
@@ -289,6 +334,8 @@ def admit(settings: DomainSettings, vm: str, held: Held) -> None:
     if settings.guard is not None and held.newest is not None:
         settings.guard.admit(vm, held.fence)
         held.check()  # the guard may have blocked for longer than the lease lasted
+    if (keepalive := settings.keepalive) is not None:
+        await_renewal(keepalive, held)
 
 
 def guarded(
@@ -306,77 +353,35 @@ def guarded(
 # -- calls on a connection ------------------------------------------------------------------------
 
 
-class ConnectionCall(NamedTuple):
-    """A planned call on a libvirt connection that concerns the domain with the UUID ``vm``."""
+def plan_on_connection(conn: Any, method: str, subject: Any, *args: Any) -> tuple[str, PlannedCall]:
+    """Plan ``conn.method(subject, *args)``, where ``subject`` is domain XML or a saved image.
 
-    vm: str
-    call: PlannedCall
-
-    def domain_from(self, result: Any) -> Any:
-        """Return the new virDomain. ``createXML`` returns it; after a restore it is looked up."""
-        is_domain = isinstance(result, libvirt.virDomain)
-        return result if is_domain else self.call.conn.lookupByUUIDString(self.vm)
-
-
-def plan_with_xml(conn: Any, method: str, xml: str, *args: Any) -> ConnectionCall:
-    """Plan a call whose first argument is domain XML, such as ``createXML``.
-
-    The job needs the VM's UUID before the domain exists. If ``xml`` has none, a random one is
-    added, as libvirt would do.
+    Return the VM's UUID too, which the job needs before the domain exists. Reading it from an image
+    blocks. If the XML has none, one is added, as libvirt would do.
     """
-    if not read_uuid(xml):
-        root = _parse_xml(xml)
-        for empty in root.findall("uuid"):
-            root.remove(empty)
-        root.insert(0, element := ElementTree.Element("uuid"))
-        element.text = str(uuid4())
-        xml = ElementTree.tostring(root, encoding="unicode")
-    return _plan_on_connection(conn, method, xml, xml, *args)
+    conn, row = native.direct(conn), table()["virConnect", method]
+    if method == "restoreParams":
+        if "file" not in subject:
+            raise BadRequest(
+                "restoreParams needs the path of the saved image: params={'file': PATH}"
+            )
+        subject, xml = dict(subject), conn.saveImageGetXMLDesc(subject["file"])
+    elif method.startswith(("restore", "saveImage")):
+        xml = conn.saveImageGetXMLDesc(subject)
+    else:
+        subject = xml = domain_xml.with_uuid(subject)
+    vm, name = domain_xml.identity_of(xml)
+    invoke = partial(green.offload, native.unpatched(native.raw_of(conn), method), subject, *args)
+    call = PlannedCall(row.label, row.required_jobs({}, constant), invoke, conn=conn, name=name)
+    is_define = method.startswith("defineXML")
+    return vm, call._replace(definition=xml) if is_define else call
 
 
-def plan_define(conn: Any, xml: str, flags: int) -> ConnectionCall:
-    """Plan a ``defineXML`` or ``defineXMLFlags`` call."""
-    if flags:
-        return plan_with_xml(conn, "defineXMLFlags", xml, flags)
-    return plan_with_xml(conn, "defineXML", xml)
+def define_call(xml: str, flags: int) -> tuple[Any, ...]:
+    """Return the name and the arguments of a ``defineXML`` or ``defineXMLFlags`` call."""
+    return ("defineXMLFlags", xml, flags) if flags else ("defineXML", xml)
 
 
-def plan_with_image(conn: Any, method: str, file: str, *args: Any) -> ConnectionCall:
-    """Plan a call whose first argument is a saved image, from which the VM's UUID is read."""
-    return _plan_on_connection(conn, method, conn.saveImageGetXMLDesc(file), file, *args)
-
-
-def plan_restore(conn: Any, file: str, dxml: str | None, flags: int) -> ConnectionCall:
-    """Plan a ``restore`` or ``restoreFlags`` call."""
-    if dxml is None and not flags:
-        return plan_with_image(conn, "restore", file)
-    return plan_with_image(conn, "restoreFlags", file, dxml, flags)
-
-
-def plan_restore_params(conn: Any, params: Mapping[str, Any], flags: int) -> ConnectionCall:
-    """Plan a ``restoreParams`` call. The VM's UUID is read from the saved image."""
-    if "file" not in params:
-        raise BadRequest("restoreParams needs the path of the saved image: params={'file': PATH}")
-    xml = conn.saveImageGetXMLDesc(params["file"])
-    return _plan_on_connection(conn, "restoreParams", xml, dict(params), flags)
-
-
-def _plan_on_connection(conn: Any, method: str, xml: str, *args: Any) -> ConnectionCall:
-    """Plan ``conn.method(*args)`` for the domain that ``xml`` describes."""
-    row, name = table()["virConnect", method], _parse_xml(xml).findtext("name") or ""
-    needs, invoke = row.required_jobs({}, constant), partial(getattr(conn, method), *args)
-    return ConnectionCall(read_uuid(xml), PlannedCall(row.label, needs, invoke, "", conn, name))
-
-
-def read_uuid(xml: str) -> str:
-    """Return the UUID in a domain's XML in libvirt's canonical form, or "" if there is none."""
-    digits = (_parse_xml(xml).findtext("uuid") or "").replace("-", "").strip().lower()
-    parts = (digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:])
-    return "-".join(parts) if digits else ""
-
-
-def _parse_xml(xml: str) -> ElementTree.Element:
-    try:
-        return ElementTree.fromstring(xml)  # noqa: S314  comes from the caller or libvirt
-    except ElementTree.ParseError as error:
-        raise BadRequest(f"cannot parse the domain XML: {error}") from None
+def restore_call(file: str, dxml: str | None, flags: int) -> tuple[Any, ...]:
+    """Return the name and the arguments of a ``restore`` or ``restoreFlags`` call."""
+    return ("restore", file) if dxml is None and not flags else ("restoreFlags", file, dxml, flags)

@@ -1,45 +1,100 @@
-"""Acquire the jobs for a libvirt call or a block, make the call, and monitor libvirt's work.
+"""Acquire the jobs for a libvirt call or a block, and make the call.
 
-The blocking and the asyncio wrappers both run these coroutines; see runtime.py.
+The blocking and the asyncio wrappers both run these coroutines; see runtime.py. Everything that
+concerns libvirt's work under an async job is in long_jobs.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
+from types import MappingProxyType
 from typing import Any
 
 import libvirt
 
-from distjob._validation import Limits, Seconds
-from distjob.errors import BackendUnavailable, BadRequest, DistjobError, OutcomeUnknown
-from distjob.libvirt import blocks, proxy, tracking
+from distjob._base import BaseAsyncJobLease
+from distjob._validation import Limits, Seconds, check_wait
+from distjob.drivers.arguments import parse_labels
+from distjob.errors import BadRequest, DistjobError, LeaseLost
+from distjob.libvirt import blocks, definitions, proxy, tracking
+from distjob.libvirt.errors import as_libvirt_errors, note_killed
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, is_active
-from distjob.libvirt.job_monitor import JobMonitor
+from distjob.libvirt.keepalive import check_connection
+from distjob.libvirt.long_jobs import LongJob
+from distjob.libvirt.outer import OuterJobs, claim_in_environment
 from distjob.libvirt.plan import Held, check_limits, plan_requests
-from distjob.libvirt.proxy import ConnectionCall, DomainSettings, PlannedCall
-from distjob.libvirt.runtime import Condition, Worker, result_of
+from distjob.libvirt.proxy import DomainSettings, PlannedCall
+from distjob.libvirt.resume import START, resume
+from distjob.libvirt.runtime import result_of
 from distjob.rules.jobs import AsyncJobLike, OnOwnerLoss, OnOwnerLossLike
+
+_DEFAULTS = {"on_owner_loss": OnOwnerLoss.ORPHAN, "on_error": "end", "api": ""}
+"""The options of ``dom.job`` whose default is not None."""
+
+
+def open_block(
+    settings: DomainSettings,
+    domain: Any,
+    job: object,
+    agent: object,
+    mask: Iterable[object] | None,
+    **options: Any,
+) -> AbstractAsyncContextManager[Held]:
+    """Validate the arguments of ``dom.job(...)``, and return its block."""
+    vm = domain.UUIDString()
+    given = {name: value for name, value in options.items() if value != _DEFAULTS.get(name)}
+    wait, limits = given.pop("wait", None), given.pop("limits", None)
+    if isinstance(job, BaseAsyncJobLease):
+        extra = [name for name, value in (("agent", agent), ("mask", mask)) if value is not None]
+        if extra := extra + [name for name in given if name != "cancel"]:
+            raise BadRequest(f"VM {vm!r}: the job has begun already; remove {extra[0]}=")
+        if job.vm != vm or job._parent is not settings.jobs:  # noqa: SLF001
+            raise BadRequest(
+                f"VM {vm!r}: dom.job() got {job!r}. Pass a lease on the domain's UUID, from the"
+                " client that its Domains uses"
+            )
+        return CallRunner(settings, vm, domain, wait=wait, options=given).under(job, limits)
+    call = proxy.plan_block(vm, job, agent, mask, given.pop("api", ""))
+    if "on_error" in given and call.needs.kind is None:
+        raise BadRequest(f"VM {vm!r}: only an async job can be detached; remove on_error=")
+    parse_labels(vm, given.get("labels"))
+    runner = CallRunner(
+        settings, vm, domain, given.pop("on_owner_loss", OnOwnerLoss.ORPHAN), wait, options=given
+    )
+    return runner.block(call._replace(conn=domain.connect(), name=domain.name(), limits=limits))
 
 
 async def call_connection(
-    settings: DomainSettings,
-    planned: ConnectionCall,
-    convert: Callable[[Any], Any],
-    limits: Limits | None = None,
+    settings: DomainSettings, conn: Any, method: str, *args: Any, limits: Limits | None = None
 ) -> Any:
-    """Make the call, and apply ``convert`` to its result while the job is still held."""
-    runner, call = CallRunner(settings, planned.vm, None), planned.call._replace(limits=limits)
-    with blocks.calling(settings, planned.vm) as block:
-        async with runner.hold(call, block) as held:
-            return await settings.runtime.query(convert, await runner.run(call, held))
+    """Call ``conn.method(*args)`` under its job. Return the new ``virDomain``, if any."""
+    with as_libvirt_errors():
+        vm, call = await settings.runtime.query(proxy.plan_on_connection, conn, method, *args)
+        runner, call = CallRunner(settings, vm, None), call._replace(limits=limits)
+        with blocks.calling(settings, vm) as block:
+            async with AsyncExitStack() as stack:
+                result, _ = await runner.call_under(call, block, stack)
+                if method == "saveImageDefineXML" or isinstance(result, libvirt.virDomain):
+                    return result
+                # A restore returns no domain. It is looked up while the job is still held.
+                return (await settings.runtime.query(call.conn.lookupByUUIDString, vm)).raw
 
 
 class CallRunner:
     """Acquires the jobs for one call or block on one VM, and runs the call.
 
     ``domain`` is None if the libvirt domain may not exist; it is then never queried.
+    ``options`` has further arguments for the client's begin or adoption.
+    If the store does not show the job of an enclosing ``distjob run``, ``needs_outer`` refuses a
+    call. Otherwise the call begins its own job, because the client may use another store.
     """
 
     def __init__(
@@ -49,6 +104,9 @@ class CallRunner:
         domain: Any,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         wait: Seconds | None = None,
+        *,
+        options: Mapping[str, Any] = MappingProxyType({}),
+        needs_outer: bool = False,
     ) -> None:
         self._settings = settings
         self._runtime = settings.runtime
@@ -56,37 +114,49 @@ class CallRunner:
         self._domain = domain
         self._on_owner_loss = on_owner_loss
         self._wait = settings.wait if wait is None else wait
-        self._own_monitor: JobMonitor | None = None
-        """The monitor of the async job that this runner has begun, and not adopted or inherited."""
+        self._options = options
+        self._needs_outer = needs_outer
+        self._long = LongJob(settings, vm, domain)
 
     async def call(self, call: PlannedCall) -> Any:
         """Acquire the jobs that ``call`` needs, make the call, and return libvirt's result."""
         if call.needs == proxy.NO_JOB:
-            blocks.held_now(self._settings, self._vm).check(ended_ok=True)
-            return await self._runtime.query(call.invoke)
+            (held := blocks.held_now(self._settings, self._vm)).check(ended_ok=True)
+            if call.read_flags is None:
+                return await self._runtime.query(call.invoke)
+            reads = definitions.of_client(self._settings.jobs)
+            read = reads.reader(self._domain, call.read_flags, call.invoke, held)
+            return await self._runtime.query(read)
         with blocks.calling(self._settings, self._vm) as block:
             if proxy.is_destroy(call):
-                return await self._destroy(call, block)
-            call = await self._for_daemon(call, block)
-            async with self.hold(call, block) as held:
-                return await self.run(call, held)
+                return await self._destroy(call, await self._with_outer(block))
+            async with AsyncExitStack() as stack:
+                result, _ = await self.call_under(call, block, stack)
+                return result
+
+    async def call_under(
+        self, call: PlannedCall, block: Held, stack: AsyncExitStack
+    ) -> tuple[Any, Held]:
+        """Make a call under the jobs of ``block`` and those that it needs in addition.
+
+        Return libvirt's result and all of these jobs. The exit of ``stack`` ends the new ones.
+        """
+        call = await self._for_daemon(call, block)
+        if block.watch is not None and block.watch.taken_over and call.needs.kind is not None:
+            plan_requests(self._vm, call.label, call.needs, block)  # may raise BadRequest
+            if call.limits:
+                check_limits(self._vm, call.label, ())
+            if (result := await resume(self._long, call, block)) is not START:
+                return result, block
+        reads = definitions.of_client(self._settings.jobs)
+        change = reads.change(call.conn, self._vm, call.definition) if call.may_redefine else None
+        held = await stack.enter_async_context(self.hold(call, block))
+        async with change.under(self._runtime, held) if change else nullcontext():
+            return await self.run(call, held), held
 
     def block(self, call: PlannedCall) -> AbstractAsyncContextManager[Held]:
         """Hold the jobs of the block ``call``, and run the caller's calls under them."""
-        return blocks.entered(self._settings, self._vm, partial(self.hold, call), self._abort)
-
-    def _abort(self, error: BaseException | None = None) -> bool:
-        """Abort the work of this runner's own async job, and return whether that was requested.
-
-        If ``error`` is a failure of the store, an orphaning job keeps its work for the next owner.
-        """
-        orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
-        if self._own_monitor is None or (
-            orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)
-        ):
-            return False
-        self._own_monitor.stop()
-        return True
+        return blocks.entered(self._settings, self._vm, partial(self.hold, call), self._long.stop)
 
     async def _for_daemon(self, call: PlannedCall, block: Held) -> PlannedCall:
         """Return ``call`` with the jobs that it needs in the version of its daemon.
@@ -111,6 +181,7 @@ class CallRunner:
         """
         # Before killing anything, raise BadRequest if the enclosing block's job is too weak.
         plan_requests(self._vm, call.label, call.needs, block)
+        await self._require_keepalive(call)
         result = not_running = None
         try:
             result = await self.run(call, block)
@@ -133,7 +204,7 @@ class CallRunner:
                 return await self._runtime.call(kill_again, held)
         except DistjobError as error:
             if not_running is None:
-                error.add_note("the domain was already killed, but the destroy job was not granted")
+                note_killed(error)
             raise
 
     @asynccontextmanager
@@ -142,21 +213,34 @@ class CallRunner:
 
         If any job had to be acquired, the yielded value has the domain's state after the grant.
         """
+        await self._require_keepalive(call)
+        held = await self._with_outer(held)
         requests = plan_requests(self._vm, call.label, call.needs, held)
         if call.limits:
             check_limits(self._vm, call.label, requests)
+        if not requests and held.outer is None and (unused := self._options.keys() - {"cancel"}):
+            raise BadRequest(
+                f"VM {self._vm!r}: {call.label} runs under the job of an enclosing block;"
+                f" pass {min(unused)}= to that block"
+            )
         held.check()
+        if call.is_for_the_guest:
+            await self._long.abort_interrupted(held)
         is_checked = self._domain is not None and call.is_for_the_guest
         if not requests:
-            if is_checked:
-                current = await self._with_state(held)
-                await tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
-            yield held
+            yield await self._covered(call, held, is_checked=is_checked)
             return
+        labels = await tracking.labels_for(
+            self._runtime,
+            call,
+            self._options.get("labels", {}),
+            continued=self._options.get("on_error") == "detach",
+        )
         options = {
+            **self._options,
             "api": call.api or call.label,
             "wait": self._wait,
-            "labels": await tracking.labels_for(self._runtime, call),
+            "labels": labels,
             "limits": call.limits,
             "on_owner_loss": self._on_owner_loss,
         }
@@ -168,8 +252,10 @@ class CallRunner:
                 opening = request.open(self._settings.jobs, self._vm, held, options)
                 held = held.plus(request, await self._runtime.enter(stack, opening))
                 if request.kind is not None:
-                    held = await stack.enter_async_context(self._monitored(held))
-            held.check()  # The enclosing block's job may have been lost during the wait.
+                    orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
+                    held = await stack.enter_async_context(self._long.begun(held, orphans=orphans))
+            # The enclosing jobs may have been lost during the wait.
+            (await self._with_outer(held)).check()
             if call.is_block or call.is_for_the_guest:  # other calls are their own first read
                 await self._present_fence(held)
             current = await self._with_state(held)
@@ -179,8 +265,43 @@ class CallRunner:
                 await tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
             current.check()
             if requests[0].kind is not None:  # set last, so that a failed entry leaves no orphan
-                held.watch.in_block = call.is_block
+                self._long.enter(in_block=call.is_block)
             yield current
+
+    async def _covered(self, call: PlannedCall, held: Held, *, is_checked: bool) -> Held:
+        """Prepare a call or a block that needs no job in addition to ``held``."""
+        if held.outer is not None and (call.is_block or call.is_for_the_guest):
+            await self._present_fence(held)
+        if is_checked:
+            current = await self._with_state(held)
+            await tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
+        return await self._with_state(held) if call.is_block and held.outer else held
+
+    async def _with_outer(self, held: Held) -> Held:
+        """Return ``held`` with the job of an enclosing ``distjob run``, if it is valid."""
+        in_own_block = held.lease is not None and held.outer is None
+        if in_own_block or (claim := claim_in_environment(self._vm)) is None:
+            return held
+        outer = OuterJobs(claim, await result_of(self._settings.jobs.status(self._vm)))
+        if outer.is_valid:
+            return held if held.outer else held.inside(outer)
+        if held.outer is None and not self._needs_outer:
+            return held
+        raise LeaseLost(
+            f"VM {self._vm!r}: the job in DISTJOB_FENCE is no longer held, or is in another store."
+            " Repeat the command, and give it the settings of its 'distjob run'",
+            vm=self._vm,
+            token=outer.token,
+        )
+
+    async def _require_keepalive(self, call: PlannedCall | None = None) -> None:
+        """With ``keepalive=``, raise BadRequest unless the daemons would refuse a stale call."""
+        if (keepalive := self._settings.keepalive) is None:
+            return
+        keepalive.check_ttl(self._settings.ttl)
+        for conn in (self._domain.connect(),) if call is None else (call.conn, call.target):
+            if proxy.is_connection(conn):
+                await self._runtime.query(check_connection, self._vm, conn)
 
     async def _present_fence(self, held: Held) -> None:
         """Make the guard refuse all former holders, so that they cannot change what is read."""
@@ -193,142 +314,55 @@ class CallRunner:
             return held
         return held._replace(state=await self._runtime.query(self._domain.state))
 
-    def _attach_monitor(self, held: Held) -> Held:
-        admit = partial(proxy.admit, self._settings, self._vm, held)
-        monitor = JobMonitor(self._domain, self._runtime.create_event(), held, admit)
-        held.long.on_abort(monitor.stop)
-        held.long.on_lost(monitor.wakeup.set)
-        return held._replace(watch=monitor)
-
-    @asynccontextmanager
-    async def _monitored(self, held: Held) -> AsyncIterator[Held]:
-        """Attach a `JobMonitor` to the async job of ``held``, so that abort requests reach libvirt.
-
-        On exit, wait for a libvirt job that still runs in the background. If the body raised, abort
-        that job first, unless the store has failed. If libvirt may still be working after that,
-        detach an orphaning job.
-        """
-        held = self._attach_monitor(held)
-        self._own_monitor = held.watch
-        try:
-            try:
-                yield held
-            except BaseException as error:
-                if self._abort(error):
-                    await self._await_background(held)
-                raise
-            if await self._await_background(held):
-                await self._runtime.query(held.watch.raise_if_failed)
-        except BaseException as error:
-            tracking.note_error(held, error)
-            raise
-        finally:
-            if self._on_owner_loss == OnOwnerLoss.ORPHAN:
-                await tracking.detach_if_unfinished(held)
-                await tracking.discard_if_finished(self._settings.jobs, held)
-
     def adopt(self, kind: AsyncJobLike, api: str) -> AbstractAsyncContextManager[Held]:
         """Adopt the VM's async job, and run the caller's calls under it until the context exits."""
         return blocks.entered(
-            self._settings, self._vm, lambda _: self._adopt(kind, api), self._abort
+            self._settings, self._vm, lambda _: self._adopt(kind, api), self._long.stop
         )
 
     @asynccontextmanager
     async def _adopt(self, kind: AsyncJobLike, api: str) -> AsyncIterator[Held]:
+        await self._require_keepalive()
         await self._runtime.query(self._domain.state)
         async with AsyncExitStack() as stack:
-            adoption = self._settings.jobs.adopt(self._vm, kind, api=api)
+            adoption = self._settings.jobs.adopt(self._vm, kind, api=api, **self._options)
             lease = await self._runtime.enter(stack, adoption)
-            async with self._adopted(Held(lease=lease, long=lease, newest=lease)) as held:
-                yield held
-
-    @asynccontextmanager
-    async def _adopted(self, held: Held) -> AsyncIterator[Held]:
-        """Monitor the libvirt job of an adopted async job, during the body and after it.
-
-        An exception does not abort work that another controller began: the job is detached again.
-        """
-        held = self._attach_monitor(held)
-        monitor = held.watch
-        monitor.in_block = monitor.in_background = True
-        monitor.backup_begun = proxy.runs_in_background(held.long.kind)
-        try:
+            held = await stack.enter_async_context(self._long.adopted(lease, self._seconds))
             await self._present_fence(held)
-            held = await self._with_state(held)
-            try:
-                async with self._polling(self._attach_monitor(held)):
-                    yield held
-                await self._await_adopted(held)
-            finally:
-                # If this fails, the job is detached.
-                with suppress(libvirt.libvirtError, DistjobError):
-                    await tracking.check_adopted(self._settings, held)
-        finally:
-            await tracking.detach_if_unfinished(held)
+            yield await self._with_state(held)
+
+    def under(self, lease: Any, limits: Limits | None) -> AbstractAsyncContextManager[Held]:
+        """Run the caller's calls under an async job that the caller holds, and ends itself."""
+        hold = partial(self._under, lease, limits)
+        return blocks.entered(self._settings, self._vm, hold, self._long.stop)
 
     @asynccontextmanager
-    async def _polling(self, held: Held) -> AsyncIterator[None]:
-        """Monitor libvirt's current job in the background, until it ends or the context exits."""
-        exited = False
+    async def _under(self, lease: Any, limits: Limits | None, outer: Held) -> AsyncIterator[Held]:
+        if outer.lease is not None:
+            raise BadRequest(f"VM {self._vm!r}: dom.job(lease) must be the outermost block")
+        await self._require_keepalive()
+        lease.check()
+        async with self._long.borrowed(lease, self._seconds) as held:
+            if limits:
+                await result_of(lease.add_limits(limits, self._wait, **self._options))
+            await self._present_fence(held)
+            try:
+                current = await self._with_state(held)
+            except libvirt.libvirtError as error:
+                if not proxy.has_error_code(error, "VIR_ERR_NO_DOMAIN"):
+                    raise
+                # The job's migration may just have ended, which its call then reports.
+                current = held._replace(state=[libvirt.VIR_DOMAIN_SHUTOFF, 0])
+            yield current
 
-        async def is_over() -> bool:
-            return exited or await self._runtime.query(held.watch.has_ended)
-
-        async def poll() -> None:
-            with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
-                while not await is_over():
-                    await self._poll_once(held, is_over)
-
-        join = self._runtime.spawn(poll)
-        try:
-            yield
-        finally:
-            exited = True
-            held.watch.wakeup.set()
-            await result_of(join())
-
-    async def _await_adopted(self, held: Held) -> None:
-        """Wait for the libvirt job of an adopted job. An interruption ends only the wait."""
-        if not held.watch.in_background or held.long.ended:
-            return
-        while not await self._runtime.query(held.watch.has_ended):
-            if await tracking.abort_needs_the_source(self._runtime, held):
-                return
-            await self._poll_once(held)
-        await self._runtime.query(held.watch.raise_if_failed)
-
-    async def _await_background(self, held: Held) -> bool:
-        """Wait for libvirt's background job. Return False if there is none to wait for."""
-        if not held.watch.in_background or held.long.ended:
-            return False
-        has_ended = partial(self._runtime.query, held.watch.has_ended)
-        poll = partial(self._poll_once, held, has_ended)
-        await self._runtime.repeat_until(has_ended, poll, held.watch.stop)
-        return True
+    @property
+    def _seconds(self) -> float:
+        default: float = self._settings.jobs._state.wait  # noqa: SLF001
+        return default if self._wait is None else check_wait(self._wait)
 
     async def run(self, call: PlannedCall, held: Held) -> Any:
         """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
         invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
-        if call.needs.kind is None:
+        if call.needs.kind is None or held.long is None:  # an outer job has no monitor
             return await self._runtime.call(invoke)
-        monitor, labels = held.watch, held.long.labels
-        await tracking.before_call(self._settings, self._vm, call, held)
-        worker = Worker(monitor.follow(self._domain, call, invoke))
-        poll = partial(self._poll_once, held, worker.is_done)
-        try:
-            await self._runtime.run_worker(worker, monitor.wakeup, poll, monitor.stop)
-        finally:
-            if worker.returned:
-                await tracking.after_call(self._runtime, held, labels, worker.error)
-            elif not await worker.is_done():
-                monitor.outcome_unknown = True
-        return worker.result()
-
-    async def _poll_once(self, held: Held, is_over: Condition | None = None) -> None:
-        """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
-        await self._runtime.wait(held.watch.wakeup, held.watch.interval)
-        held.watch.wakeup.clear()
-        if is_over is not None and await is_over():
-            return
-        if progress := await self._runtime.query(held.watch.poll):
-            await tracking.report_progress(self._settings.jobs, held, progress)
+        return await self._long.run(call, held, invoke)

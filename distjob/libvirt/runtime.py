@@ -25,6 +25,7 @@ class Worker(Generic[T]):
         self.returned = False
         self.error: BaseException | None = None
         self._function = function
+        self._abandoned = False
         self._claims: list[str] = []
         """The first entry decides whether the call runs or is cancelled."""
 
@@ -44,9 +45,19 @@ class Worker(Generic[T]):
         self._claims.append("cancel")
         return self._claims[0] == "cancel"
 
+    def abandon(self) -> None:
+        """End the wait for the call. If it has started, it continues."""
+        self.cancel()
+        self._abandoned = True
+
+    @property
+    def running(self) -> bool:
+        """Whether the call has neither returned nor been cancelled."""
+        return not self.returned and self._claims[:1] != ["cancel"]
+
     async def is_done(self) -> bool:
-        """Return whether the call has returned or was cancelled."""
-        return self.returned or self._claims[:1] == ["cancel"]
+        """Return whether the call has returned, or was cancelled or abandoned."""
+        return self._abandoned or not self.running
 
     def result(self) -> T:
         """Return the result of the call, or raise its error."""

@@ -6,6 +6,7 @@ The labels that are written here are the evidence by which an orphan is ended; s
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -22,7 +23,10 @@ from distjob.libvirt.proxy import DomainSettings, PlannedCall, is_connection
 from distjob.libvirt.runtime import Runtime, result_of
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import (
+    ARRIVING,
     CALL,
+    CALL_ID,
+    CONTINUED,
     EXCLUSIVE,
     PLACED,
     SOURCE,
@@ -31,12 +35,26 @@ from distjob.rules.labels import (
     TARGET,
     TARGET_ID,
     as_label,
+    has_call,
+    own_labels,
+    with_own_labels,
 )
 from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
 
-_OF_ONE_CALL = (CALL, SOURCE, TARGET, SOURCE_ID, TARGET_ID, PLACED, SOURCE_STATE)
+_OF_ONE_CALL = (CALL, CALL_ID, SOURCE, TARGET, SOURCE_ID, TARGET_ID, PLACED, ARRIVING, SOURCE_STATE)
+
+
+async def record(lease: Any, own: Mapping[str, str], name: str = "") -> None:
+    """Replace distjob's own labels of an async job, and add the domain's name if it has none."""
+    labels = _name_label(name) | with_own_labels(lease.labels, own)
+    if labels != lease.labels:
+        await result_of(lease.set_labels(labels))
+
+
+def _name_label(name: str) -> dict[str, str]:
+    return {"name": as_label(name)} if name else {}
 
 
 async def placed_hosts(jobs: Any, vm: str) -> tuple[str, ...]:
@@ -80,33 +98,47 @@ async def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> 
         )
 
 
-async def labels_for(runtime: Runtime, call: PlannedCall) -> dict[str, str]:
-    """Return the labels of a job that begins for a call or a block."""
-    labels = {"name": as_label(call.name)} if call.name else {}
+async def labels_for(
+    runtime: Runtime, call: PlannedCall, given: Mapping[str, str], *, continued: bool = False
+) -> dict[str, str]:
+    """Return the labels of a job that begins for a call or a block, with the ``given`` ones."""
+    labels = _name_label(call.name) | dict(given)
     if call.needs.kind is None:
         return labels
+    own = await describe(runtime, call)
+    return with_own_labels(labels, own | ({CONTINUED: "yes"} if continued else {}))
+
+
+async def describe(runtime: Runtime, call: PlannedCall) -> dict[str, str]:
+    """Return distjob's own labels for a long call, or for the block of an async job."""
+    labels = {}
     if call.needs.kind is not AsyncJob.MIGRATION_IN:
         labels[SOURCE], labels[SOURCE_ID] = await runtime.call(host_of, call.conn)
     if call.needs.kind is AsyncJob.MAINTENANCE:
         labels[EXCLUSIVE] = "yes"
-    if not call.is_block:
-        labels[CALL] = call.label
+    if call.is_block:
+        return labels
+    labels[CALL] = labels[CALL_ID] = call.label
     if is_connection(call.target):
         labels[TARGET], labels[TARGET_ID] = await runtime.call(host_of, call.target)
     elif call.target is not None:
         labels[TARGET] = host_in_uri(str(call.target))
+    if call.target is not None:  # a checksum, because a URI can be long or contain a secret
+        target = labels.get(TARGET_ID) or str(call.target)
+        labels[CALL_ID] = f"migration {zlib.crc32(target.encode(errors='replace')):x}"
     return labels
 
 
 async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held: Held) -> None:
     """Record a long call and its hosts with the async job, before libvirt gets the call."""
     lease = held.long
-    labels = {key: value for key, value in lease.labels.items() if key not in _OF_ONE_CALL}
-    labels |= await labels_for(settings.runtime, call)
+    own = {key: value for key, value in own_labels(lease.labels).items() if key not in _OF_ONE_CALL}
+    own |= await describe(settings.runtime, call)
+    if held.watch.taken_over:
+        own[CONTINUED] = "yes"
     if call.target is not None and len(hosts := await placed_hosts(settings.jobs, vm)) == 1:
-        labels[SOURCE] = labels[PLACED] = as_label(hosts[0])
-    if labels != lease.labels:
-        await result_of(lease.set_labels(labels))
+        own[SOURCE] = own[PLACED] = as_label(hosts[0])
+    await record(lease, own, call.name)
     # The call's name is the phase of a block, unless the owner has set a phase.
     if held.watch.in_block and lease.phase in ("", held.watch.last_call):
         await result_of(lease.set_phase(call.label))
@@ -116,22 +148,32 @@ async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held
 async def after_call(
     runtime: Runtime, held: Held, before: Mapping[str, str], error: BaseException | None
 ) -> None:
-    """Note whether libvirt's work ended with its call. ``before`` has the earlier labels."""
+    """Note whether libvirt's work ended with its call. ``before`` has the earlier own labels."""
     lease, monitor = held.long, held.watch
+    own = own_labels(lease.labels)
     # A failed call says nothing about an earlier one: libvirt may have refused it for that reason.
     earlier_may_continue, may_continue = monitor.outcome_unknown, False
     if isinstance(error, libvirt.libvirtError):
         monitor.outcome_unknown = True  # stays set if this step is interrupted
-        may_continue = await runtime.call(_may_continue, monitor, lease.labels)
+        may_continue = await runtime.call(_may_continue, monitor, own)
         monitor.outcome_unknown = earlier_may_continue or may_continue
     # The labels describe the call that may still run. Of two, a migration needs more evidence.
     if monitor.in_block and (not may_continue or (earlier_may_continue and TARGET in before)):
-        labels = dict(before if error else lease.labels)
-        if error is None and not monitor.in_background:
-            labels.pop(CALL, None)
+        if error is not None:
+            own = dict(before) | ({CONTINUED: "yes"} if CONTINUED in own else {})
+        elif not monitor.in_background:
+            own.pop(CALL, None)
         # A label that stays only allows a reconciliation, and the next call reports a lost lease.
         with suppress(DistjobError):
-            await result_of(lease.set_labels(labels))
+            await record(lease, own)
+
+
+async def forget_call(held: Held) -> None:
+    """Record that the work of the job's latest call is over."""
+    held.watch.in_background = held.watch.outcome_unknown = False
+    own = own_labels(held.long.labels)
+    if own.pop(CALL, None) is not None:
+        await record(held.long, own | {CONTINUED: "yes"})
 
 
 def _may_continue(monitor: Any, labels: Mapping[str, str]) -> bool:
@@ -154,7 +196,8 @@ async def report_progress(jobs: Any, held: Held, progress: Progress) -> None:
             monitor.target_named = True
             others = set(await placed_hosts(jobs, lease.vm)) - {lease.labels[PLACED]}
             if len(others) == 1:
-                await result_of(lease.set_labels({**lease.labels, TARGET: as_label(others.pop())}))
+                name = as_label(others.pop())
+                await record(lease, own_labels(lease.labels) | {TARGET: name, ARRIVING: name})
 
 
 async def abort_needs_the_source(runtime: Runtime, held: Held) -> bool:
@@ -171,7 +214,7 @@ async def abort_needs_the_source(runtime: Runtime, held: Held) -> bool:
     log.warning(
         "VM %r: only the source, host %s, can abort the migration; a sync there does so",
         lease.vm,
-        lease.labels.get(SOURCE),
+        own_labels(lease.labels).get(SOURCE),
     )
     return True
 
@@ -187,7 +230,7 @@ async def check_adopted(settings: DomainSettings, held: Held) -> None:
         return
     monitor.in_background = False
     # Without a call in progress, or with the guest in its hands, the adopter decides.
-    known_call = CALL in lease.labels and (
+    known_call = has_call(lease.labels) and (
         SOURCE_ID in lease.labels or is_migration(lease.kind, lease.labels)
     )
     if known_call and state is not State.ACTIVE:
@@ -202,7 +245,7 @@ def note_error(held: Held, error: BaseException) -> None:
     """Note that ``error`` leaves the block or the single call that has begun an orphaning job."""
     if not held.watch.in_block:  # all work is libvirt's, so only `detach_if_unfinished` decides
         held.long._held.detaches_on_error = False  # noqa: SLF001
-    elif is_interruption(error):
+    elif is_interruption(error) and CONTINUED not in held.long.labels:
         held.watch.outcome_unknown = True
 
 
@@ -211,19 +254,26 @@ async def detach_if_unfinished(held: Held) -> None:
     lease, monitor = held.long, held.watch
     if lease.ended or lease.lost or not (monitor.in_background or monitor.outcome_unknown):
         return
+    own = own_labels(lease.labels)
+    if monitor.taken_over and CALL not in own:
+        own[CONTINUED] = "yes"
+    if CONTINUED in own:
+        ender = "Its next owner"
+    elif SOURCE_ID in own:
+        ender = "'distjob libvirt sync' or Domains.reconcile"
+    else:
+        ender = "Without a placement record, only 'distjob discard'"
     log.warning(
         "VM %r: %s is detached, because libvirt may still be working. %s ends it afterwards",
         lease.vm,
         lease.job,
-        "'distjob libvirt sync' or Domains.reconcile"
-        if SOURCE_ID in lease.labels
-        else "Without a placement record, only 'distjob discard'",
+        ender,
     )
     # If the store does not respond, the client detaches the job later, or it becomes an orphan.
     try:
-        if CALL not in lease.labels:
+        if CALL not in own:
             with suppress(DistjobError):
-                await result_of(lease.set_labels({**lease.labels, CALL: lease.job}))
+                await record(lease, own | {CALL: lease.job})
     finally:
         with suppress(DistjobError):
             await result_of(lease.detach())

@@ -5,9 +5,12 @@ wait until it holds everything, it also has one ticket in a second record of eac
 `ANNOUNCEMENT`. That ticket describes the requested job, and its `Target` names the present queue
 entry. It ends with its session, like any waiter.
 
-To call a request off, an operator evicts the announcement, and then its target. The call rewrites
-the announcement in each queue, and removes it only when it holds its jobs. So either the call finds
-the eviction notice and fails, or the operator finds its job in the VM's record.
+To cancel a request, an operator evicts the announcement, and then its target if that still waits.
+The call rewrites the announcement in each queue, and removes it only when it holds its jobs. So
+either the call finds the eviction notice and fails, or the operator finds its job on the VM.
+
+A notice can be removed with its session. A call that has lost its session therefore goes on only if
+its announcement is still there, and then moves it to the new session.
 """
 
 from __future__ import annotations
@@ -21,9 +24,10 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from distjob._util.keys import ANNOUNCEMENTS
-from distjob.errors import JobEvicted, RecordError
+from distjob.errors import BackendUnavailable, JobEvicted, OutcomeUnknown, RecordError, WrongJob
 from distjob.limits.kind import RESOURCE
 from distjob.protocol import admin
+from distjob.protocol.aborts import cancelled, untraceable
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import Request
 from distjob.protocol.retry import (
@@ -38,7 +42,7 @@ from distjob.protocol.retry import (
 from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.state.extension import Failure
-from distjob.protocol.update import read_record, update_record, update_with_any_session
+from distjob.protocol.update import read_record, update_record
 from distjob.protocol.wait import probe
 from distjob.protocol.withdraw import abandon_now
 from distjob.rules import codec, messages
@@ -49,7 +53,7 @@ from distjob.rules.labels import decode_labels
 from distjob.rules.queue import Record, TicketFilter
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
-from distjob.rules.ticket import Eviction, Holder, Owner, Ticket
+from distjob.rules.ticket import Eviction, Holder, Ticket
 from distjob.rules.vm import VM
 
 
@@ -177,6 +181,14 @@ def read_targets(state: ClientState, vm: str) -> Op[list[tuple[Ticket, Target]]]
 # -- the waiting call ------------------------------------------------------------------------------
 
 
+class AnnouncementLost(Exception):
+    """An announcement has ended with its session. The call must not retry, but raise `error`."""
+
+    def __init__(self, error: BackendUnavailable) -> None:
+        super().__init__()
+        self.error = error
+
+
 class Announcement:
     """The announcement of one call on one VM. Its operations must run on the VM's shard."""
 
@@ -184,38 +196,46 @@ class Announcement:
         self.state = state
         self.key = Key(ANNOUNCEMENT, vm)
         self._request = request
-        self._written: tuple[Session, Ticket] | None = None
-        """The ticket that may be in the record, with its session."""
+        self._ticket: Ticket | None = None
+        """The ticket that may be in the record."""
+        self._session: Session | None = None
+        """No notice is lost while this session lives. None if no write can have been applied."""
         self._has_notice = False
 
     @property
     def is_written(self) -> bool:
         """Whether the announcement may be in its record."""
-        return self._written is not None
+        return self._ticket is not None
 
     @property
     def expired(self) -> bool:
-        """Whether the announcement has ended with its session, and must be written again."""
-        return self._written is not None and not self._written[0].alive
+        """Whether the announcement has no live session, and must be written again."""
+        return self._ticket is not None and not (self._session and self._session.alive)
 
     def write(self, state: ClientState, target: Target) -> Op[None]:
-        """Name the call's present queue entry. Raises `JobEvicted` or `STORE_ERRORS`."""
-        deadline = state.clock.monotonic() + GRACE
-        state.set_deadline(deadline + GRACE)
-        if self._written is None or self.expired:
-            session = yield from live_session(state, deadline)
-            self.drop()
-            ticket = self._request.ticket(session, state.owner, state.clock.wall())
-        else:
-            session, ticket = self._written
-        target = replace(target, labels=dict(decode_labels(self._request.more)))
-        ticket = replace(ticket, more=msgspec.Raw(msgspec.json.encode(target)))
-        self._written = session, ticket
-        state.cleanup.start_begin(self.key, ticket.id, adopts=False)
+        """Name the call's present queue entry.
 
-        def edit(record: Record) -> tuple[Record, Eviction | None]:
-            if (notice := eviction_of(record, ticket.id)) or ticket in record.queue:
-                return record, notice
+        Raises `JobEvicted`, `AnnouncementLost` or `STORE_ERRORS`.
+        """
+        target = replace(target, labels=dict(decode_labels(self._request.more)))
+        more = msgspec.Raw(msgspec.json.encode(target))
+        return self._write(more, state.clock.monotonic() + GRACE)
+
+    def _write(self, more: msgspec.Raw, deadline: float) -> Op[None]:
+        state = self.state
+        state.set_deadline(deadline + GRACE)
+        session = yield from live_session(state, deadline)
+        ticket = self._ticket or self._request.ticket(session, state.owner, state.clock.wall())
+        ticket = self._ticket = replace(ticket, session=session.id, more=more)
+        state.cleanup.start_begin(self.key, ticket.id, adopts=False)
+        may_add, in_doubt_count = self._session in (None, session), session.in_doubt_count
+
+        def edit(record: Record) -> tuple[Record, None]:
+            is_missing = not record.waits(ticket.id)
+            if ticket in record.queue or (
+                is_missing and (not may_add or eviction_of(record, ticket.id))
+            ):
+                return record, None
             queue = {each.id: each for each in (*record.queue, ticket)}
             return replace(record, queue=tuple(queue.values())), None
 
@@ -223,28 +243,51 @@ class Announcement:
             update = yield from update_record(state, session, self.key, edit, deadline=deadline)
         except SessionEnded:
             yield from lose_session(state, session, ENDED_BY_STORE)
-        else:
-            self._check(ticket, update.result)
+            return
+        finally:
+            if may_add and in_doubt_count != session.in_doubt_count:
+                self._session = session
+        self._check(ticket, update.snapshot.record)
+        if not update.snapshot.record.waits(ticket.id):
+            raise AnnouncementLost(untraceable(Key(VM, self.key.name)))
+        self._session = session
 
     def finish(self, timeout: float) -> Op[None]:
-        """Remove the announcement, unless it was evicted. Raises `JobEvicted` or `STORE_ERRORS`."""
-        if self._written is None:
-            return
-        _, ticket = self._written
+        """Remove the announcement, unless it was evicted. Raises as `write`."""
+        state, deadline = self.state, self.state.clock.monotonic() + timeout
+        while (ticket := self._ticket) is not None:
+            if (session := self._session) is None or not session.alive:
+                yield from self._write(ticket.more, deadline)
+            elif (yield from self._remove(session, ticket, deadline)):
+                state.cleanup.finish_begin(self.key, ticket.id)
+                self._ticket = self._session = None
+            else:
+                yield from lose_session(state, session, ENDED_BY_STORE)
 
-        def edit(record: Record) -> tuple[Record, Eviction | None]:
-            return record.dequeue((ticket.id,)), eviction_of(record, ticket.id)
+    def _remove(self, session: Session, ticket: Ticket, deadline: float) -> Op[bool]:
+        """Remove the ticket, or return False if ``session`` has ended."""
+        self.state.set_deadline(deadline + GRACE)
 
-        update = yield from update_with_any_session(self.state, self.key, edit, timeout=timeout)
-        self._check(ticket, update.result)
-        self.state.cleanup.finish_begin(self.key, ticket.id)
-        self._written = None
+        def edit(record: Record) -> tuple[Record, None]:
+            return record.dequeue((ticket.id,)), None
+
+        try:
+            update = yield from update_record(
+                self.state, session, self.key, edit, deadline=deadline
+            )
+        except SessionEnded:
+            return False
+        self._check(ticket, update.snapshot.record)
+        if update.committed:
+            return True
+        is_alive = partial(probe, self.state, frozenset((session.id,)))
+        ended, _ = yield from with_retries(self.state, is_alive)
+        return not ended
 
     def fail(self, how: Failure, error: BaseException) -> Op[None]:
         """Report the call's failure to the history, and remove the announcement."""
-        if self._written is None:
+        if (ticket := self._ticket) is None:
             return
-        session, ticket = self._written
         record, target = Announcements(), _target_of(ticket)
         if isinstance(error, JobEvicted) and error.by:
             record = Announcements(evicted=(Eviction(ticket.id, "", error.by, error.reason),))
@@ -253,27 +296,20 @@ class Announcement:
             extension.request_failed(self.key, ticket, how, record, f"in the queue of {target.key}")
         self.state.set_deadline(self.state.clock.monotonic() + 2 * GRACE)
         self.state.cleanup.finish_begin(self.key, ticket.id)
-        self._written = None
-        if session.alive:
+        self._ticket = self._session = None
+        if (session := self.state.session) is not None:
             yield from abandon_now(self.state, session, self.key, ticket.id)
 
     def drop(self) -> None:
         """Have the announcement removed in the background. Like a finalizer, this takes no lock."""
-        if self._written is not None:
-            self.state.cleanup.dropped.append((self.key, self._written[1].id))
+        if self._ticket is not None:
+            self.state.cleanup.dropped.append((self.key, self._ticket.id))
             self.state.outbox.callback_wakeup.set()
 
-    def _check(self, ticket: Ticket, notice: Eviction | None) -> None:
-        if notice is not None:
+    def _check(self, ticket: Ticket, record: Record) -> None:
+        if (notice := eviction_of(record, ticket.id)) is not None:
             self._has_notice = True
-            raise called_off(_target_of(ticket).key, "evicted", notice.by, notice.reason)
-
-
-def called_off(key: Key, how: str, by: Owner, reason: str) -> JobEvicted:
-    """Return the error of a request for ``key`` that was stopped by way of its VM."""
-    why = f": {messages.shown(reason)}" if reason else ", who gave no reason"
-    text = f"{key}: the request was {how} by {messages.owner_name(by)}{why}. It is no longer queued"
-    return JobEvicted(text, by=by, reason=reason, **key.fields)
+            raise cancelled(_target_of(ticket).key, "evicted", notice.by, notice.reason)
 
 
 # -- the operator ----------------------------------------------------------------------------------
@@ -282,28 +318,52 @@ def called_off(key: Key, how: str, by: Owner, reason: str) -> JobEvicted:
 def abort(
     state: ClientState, vm: str, ticket: str, reason: str, job: Ticket | None
 ) -> Op[JobStatus | None]:
-    """Call off the request with this ticket, or else the oldest one for an async job, if any.
+    """Cancel the request with this ticket, or else the oldest one for an async job, if any.
 
-    With ``job``, call off only the request to which that job was granted.
+    With ``job``, cancel only the request to which that job was granted. If the call gets its job
+    first, that job is asked to abort.
     """
     announced = yield from with_retries(state, partial(read_targets, state, vm))
     ended, _ = yield from probe(state, frozenset(each.session for each, _ in announced))
     for each, target in announced:
-        if job is not None:  # all tickets of a call have the time of the call
-            is_same = (each.session, each.asked, each.kind) == (job.session, job.asked, job.kind)
-            is_meant = is_same and not target.adding
+        if job is not None:
+            is_meant = _is_same_call(each, job) and not target.adding
         else:
             is_meant = each.id == ticket if ticket else each.kind is not None
-        if is_meant and each.session not in ended:
-            for waiter in (yield from _call_off(state, vm, [each.id], reason)):
+        if not is_meant or each.session in ended:
+            continue
+        try:
+            for waiter in (yield from _cancel(state, vm, [each.id], reason)):
                 return waiter
+        except OutcomeUnknown:
+            with suppress(*STORE_ERRORS):
+                if running := (yield from _abort_job_of(state, vm, each, reason)):
+                    return running
+            raise
+        if running := (yield from _abort_job_of(state, vm, each, reason)):
+            return running
+    return None
+
+
+def _is_same_call(one: Ticket, other: Ticket) -> bool:
+    """Return whether two tickets belong to one call. All its tickets have the time of the call."""
+    return (one.owner, one.asked, one.kind) == (other.owner, other.asked, other.kind)
+
+
+def _abort_job_of(state: ClientState, vm: str, call: Ticket, reason: str) -> Op[JobStatus | None]:
+    """Ask the async job to abort that was granted to the announced ``call``, if it is running."""
+    snapshot = yield from with_retries(state, partial(read_record, state, Key(VM, vm)))
+    running = cast("JobRecord", snapshot.record).async_
+    if running is not None and _is_same_call(running.ticket, call):
+        with suppress(WrongJob):
+            return (yield from admin.abort(state, vm, reason, running.ticket.id))
     return None
 
 
 def evict(
     state: ClientState, vm: str, tickets: Collection[str], reason: str
 ) -> Op[list[JobStatus]]:
-    """Call off the requests that have one of these tickets, here or in the VM's record.
+    """Cancel the requests that have one of these tickets, here or in the VM's record.
 
     Return only the former. The caller evicts the latter from the VM's record, and describes them.
     """
@@ -315,18 +375,15 @@ def evict(
     if queued := [t.id for t, to in announced if to.key == Key(VM, vm) and to.ticket in tickets]:
         yield from admin.evict(state, vm, queued, reason, ANNOUNCEMENT)
     named = [each.id for each, _ in announced if each.id in tickets]
-    return (yield from _call_off(state, vm, named, reason)) if named else []
+    return (yield from _cancel(state, vm, named, reason)) if named else []
 
 
-def _call_off(state: ClientState, vm: str, tickets: list[str], reason: str) -> Op[list[JobStatus]]:
-    """Evict these announcements, and their targets. Raises as `admin.evict`."""
-    evicted = cast(
-        "list[Announced]", (yield from admin.evict(state, vm, tickets, reason, ANNOUNCEMENT))
-    )
+def _cancel(state: ClientState, vm: str, tickets: list[str], reason: str) -> Op[list[JobStatus]]:
+    """Evict these announcements, and their waiting targets. Raises as `admin.evict_waiters`."""
+    removed = yield from admin.evict_waiters(state, Key(ANNOUNCEMENT, vm), tickets, reason)
+    evicted = cast("list[Announced]", removed)
     for to in (job.target for job in evicted):
-        remove = partial(
-            admin.evict, name=to.name, tickets=[to.ticket], reason=reason, kind=to.key.kind
-        )
+        remove = partial(admin.evict_waiters, key=to.key, tickets=[to.ticket], reason=reason)
         with suppress(*STORE_ERRORS):  # the request then fails when its turn comes
             yield from on_shard(state, to.name, remove)
     return [job.waiter() for job in evicted]

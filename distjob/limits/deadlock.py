@@ -23,6 +23,7 @@ from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState
 from distjob.protocol.update import read_record
 from distjob.rules.keys import Key
+from distjob.rules.ticket import Ticket
 
 
 def read_resource(state: ClientState, name: str) -> Op[ResourceRecord]:
@@ -38,18 +39,10 @@ def is_deadlocked(
 
     With ``guess``, a holder counts as waiting if the tickets cannot show that it does not.
     """
-    names = list(held)
-    blocked: set[str] = set()
-    sessions: set[str] = set()
-    unknown = False
-    for name in names:  # the list grows
-        for ticket in (yield from on_shard(state, name, partial(read_resource, name=name))).queue:
-            sessions.add(ticket.session)
-            if (caller := caller_of(ticket)) is None:
-                unknown = True
-                continue
-            blocked.update(caller.holds.values())
-            names += [other for other in caller.holds if other not in names]
+    waiters = yield from _waiters_behind(state, held)
+    callers = [caller_of(ticket) for ticket in waiters]
+    blocked = {permit for caller in callers if caller for permit in caller.holds.values()}
+    sessions, unknown = {ticket.session for ticket in waiters}, None in callers
 
     def is_blocked(permit: Permit) -> bool:
         # A waiter's list lacks the permits that its program has taken with ``acquire``.
@@ -58,3 +51,20 @@ def is_deadlocked(
 
     all_may_wait = guess and unknown and not any(permit.bound for permit in holders)
     return all_may_wait or any(map(is_blocked, holders))
+
+
+def is_needed_by_job(state: ClientState, held: Iterable[str]) -> Op[bool]:
+    """Return whether a running job waits in ``add_limits`` for a call with permits in ``held``."""
+    callers = map(caller_of, (yield from _waiters_behind(state, held)))
+    return any(caller and caller.adding for caller in callers)
+
+
+def _waiters_behind(state: ClientState, held: Iterable[str]) -> Op[list[Ticket]]:
+    """Return the waiters for these resources and, recursively, for the permits that they hold."""
+    names, waiters = list(held), []
+    for name in names:  # the list grows
+        for ticket in (yield from on_shard(state, name, partial(read_resource, name=name))).queue:
+            waiters.append(ticket)
+            if caller := caller_of(ticket):
+                names += [other for other in caller.holds if other not in names]
+    return waiters

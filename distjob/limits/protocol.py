@@ -9,8 +9,9 @@ everything, its VMs have an announcement (announcements.py). It releases its per
   settles that, as it does for 0.3.0 and for nested ``acquire`` calls: a call that has gone against
   this order starts again in it. If the deadlock stays, because that call cannot release its
   permits, another one starts again with the resource that it was waiting for.
-- It has waited too long for its jobs. It waits on without permits. When the jobs are granted, it
-  takes the permits if all are free, or else ends the jobs and starts again.
+- It has waited too long for its jobs, or a running job waits for its permits. It waits on without
+  them. When the jobs are granted, it takes the permits if all are free, or else ends the jobs and
+  starts again.
 
 **A call that gives back a job or a permit because the other was busy rejoins that queue at the
 front.** So it passes through each queue once, and later waits only for the jobs that are running.
@@ -42,9 +43,9 @@ from distjob.errors import (
     OutcomeUnknown,
     WrongJob,
 )
-from distjob.limits.announcements import Announcement, Target, called_off, read_targets
+from distjob.limits.announcements import Announcement, AnnouncementLost, Target, read_targets
 from distjob.limits.binding import Binding, bind_job, binding_of
-from distjob.limits.deadlock import is_deadlocked, read_resource
+from distjob.limits.deadlock import is_deadlocked, is_needed_by_job, read_resource
 from distjob.limits.kind import RESOURCE, as_resource
 from distjob.limits.permit_set import PermitSet
 from distjob.limits.rules import (
@@ -58,7 +59,18 @@ from distjob.limits.rules import (
 )
 from distjob.limits.stale import StaleCheck
 from distjob.protocol import begin, lease
-from distjob.protocol.begin_many import Held, Item, Plan, R, begin_many, roll_back, set_hold_limit
+from distjob.protocol.aborts import cancelled
+from distjob.protocol.begin_many import (
+    Held,
+    Item,
+    Plan,
+    R,
+    begin_many,
+    check_aborts,
+    roll_back,
+    set_hold_limit,
+    with_abort_checks,
+)
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import AdoptRequest, JobRequest, Request
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, STORE_ERRORS, SessionEnded, lose_session
@@ -67,10 +79,8 @@ from distjob.protocol.state import ClientState, HeldJob, Waiter
 from distjob.protocol.state.extension import Failure
 from distjob.protocol.update import update_record, update_with_any_session
 from distjob.protocol.wait import Supervisor
-from distjob.rules.async_job import amend
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
-from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Ticket, Verdict
 from distjob.rules.vm import VM
 
@@ -79,6 +89,10 @@ JOB_WAIT = 0.5
 
 After a new start, it keeps them for twice as long as it has waited for its jobs so far.
 """
+MAX_JOB_WAIT = 300.0
+"""The upper bound of that time. A lower one would starve a call behind a series of long jobs."""
+JOB_CHECK = 5.0
+"""A call with idle permits looks for a job that needs them at this interval, in seconds."""
 DEADLOCK_CHECK = 0.5
 """A waiter with permits looks for a deadlock at this interval, in seconds."""
 RECEIVER_CHECK = 0.25
@@ -194,7 +208,7 @@ class _Call(Generic[R]):
             self.wanted, key=lambda n: decode_terms(self.wanted[n][1].more).capacity
         )
         """The names of the resources, in the order in which they are taken."""
-        self.items = items
+        self.items = with_abort_checks(items)
         self.started_at, self.deadline = started_at, started_at + wait
         self.clock = items[0][0].state.clock
         self.asked = self.clock.wall()
@@ -211,6 +225,8 @@ class _Call(Generic[R]):
         """The queues that the call rejoins at the front."""
         self.patience = 2 * DEADLOCK_CHECK
         """For how long a deadlock must last before the call gives way, if it is in name order."""
+        self.job_check_at = math.inf
+        """When to look for a job that needs the permits which the call keeps idle."""
 
     def run(self, plan: Plan[R, None]) -> Plan[R, None]:
         """Run ``plan``, and release everything if it fails."""
@@ -219,13 +235,16 @@ class _Call(Generic[R]):
                 yield from plan
             except GeneratorExit:
                 raise
-            except BaseException as error:
+            except BaseException as caught:
+                error = caught.error if isinstance(caught, AnnouncementLost) else caught
                 yield from self.release()
                 how = _FAILURES.get(type(error), "gave up")
                 for runner, announcement in self.announcements:
                     yield runner, announcement.fail(how, error)
                 if isinstance(error, DistjobError) and self.wanted:
                     error.add_note(self.failure_note())
+                if error is not caught:
+                    raise error from None
                 raise
         except BaseException:  # the release may not have run; the leases' finalizers end the jobs
             for runner, permit in self.permits.values():
@@ -246,7 +265,7 @@ class _Call(Generic[R]):
         return True
 
     def finish_announcements(self) -> Plan[R, None]:
-        """Remove the announcements, or raise if an operator has called the request off."""
+        """Remove the announcements, or raise if an operator has cancelled the request."""
         for runner, announcement in self.announcements:
             if announcement.is_written:
                 yield runner, announcement.finish(max(self.time_left(), GRACE))
@@ -256,7 +275,8 @@ class _Call(Generic[R]):
         """Return the runner and the request for a permit, whose grant adds it to `permits`."""
         runner, request = self.wanted[name]
         vms = tuple(item.name for _, item in self.items[:MAX_NAMED_VMS])
-        more = encode_terms(decode_terms(request.more), {}, Caller(vms, self.holds()))
+        caller = Caller(vms, self.holds(), adding=self.job is not None)
+        more = encode_terms(decode_terms(request.more), {}, caller)
         return runner, replace(request, more=more, on_granted=partial(self.on_granted, runner))
 
     def on_granted(self, runner: R, permit: HeldJob) -> None:
@@ -279,7 +299,7 @@ class _Call(Generic[R]):
         if self.job is not None:
             lease.require_held(state, self.job)
             if abort := self.job.abort:
-                raise called_off(key, "aborted", abort.by, abort.reason)
+                raise cancelled(key, "aborted", abort.by, abort.reason)
 
     def note_waits(self, job: HeldJob) -> None:
         """Have the history say how long ``job`` has waited for which permits."""
@@ -315,7 +335,9 @@ class _BeginCall(_Call[R]):
         while True:
             if not (yield from self.take_permits()):
                 continue
-            started_at, keep_for = self.clock.monotonic(), max(JOB_WAIT, 2 * job_wait)
+            started_at = self.clock.monotonic()
+            keep_for = min(max(JOB_WAIT, 2 * job_wait), MAX_JOB_WAIT)
+            self.job_check_at = started_at + JOB_CHECK
             if self.permits:
                 will_retry = keep_for < self.time_left()
                 errors = (JobTimeout, LeaseLost, BackendUnavailable, OutcomeUnknown)
@@ -331,7 +353,7 @@ class _BeginCall(_Call[R]):
                 yield from self.finish_announcements()
                 if (yield from self.bind()):
                     break
-            yield from self.check_jobs()
+            yield from self.check_evicted()
             yield from self.give_back()
         for runner, job in self.jobs:
             self.note_waits(job)
@@ -350,9 +372,10 @@ class _BeginCall(_Call[R]):
         self.jobs = yield from begin_many(items, self.clock.monotonic(), wait)
 
     def give_back(self) -> Plan[R, None]:
-        """Release the jobs and permits, and keep the turn in their queues."""
+        """Release the jobs and permits, and keep the turn in their queues, unless aborted."""
         self.had_turn.update(held.key for _, held in (*self.jobs, *self.permits.values()))
         yield from self.release()
+        yield from check_aborts(self.items)
 
     def take_free_permits(self) -> Plan[R, bool]:
         """Take the permits again, if they were released. Return False if one is not free."""
@@ -365,19 +388,14 @@ class _BeginCall(_Call[R]):
                     return False
         return True
 
-    def check_jobs(self) -> Plan[R, None]:
-        """Raise if a job that the call is about to give back was evicted or asked to abort."""
-        for runner, job in self.jobs if self.order else ():
-            if job.is_async:
-                # This commit finds an earlier abort request, and its mask refuses later ones.
-                close = partial(_allow_nothing, job.ticket.id, self.clock.wall())
-                with suppress(LeaseLost, NotOwner, *STORE_ERRORS):
-                    yield runner, _change(runner.state, job, close, deadline=0.0)
-                if abort := job.abort:
-                    raise called_off(job.key, "aborted", abort.by, abort.reason)
+    def check_evicted(self) -> Plan[R, None]:
+        """Raise if a job that the call is about to give back was evicted."""
+        for _, job in self.jobs if self.order else ():
             if job.evicted:
                 yield from self.finish_announcements()  # a notice has the operator's reason
-                raise lease.not_held_error(job)
+                error = lease.not_held_error(job)
+                yield from self.give_back()  # raises JobEvicted if the job was aborted first
+                raise error
 
     def bind(self) -> Plan[R, bool]:
         """Link the jobs and their permits. Return False if one of them was lost in the meantime."""
@@ -546,7 +564,7 @@ class _Wait(Supervisor):
 
 
 class _JobWait(_Wait):
-    """A wait for a VM, whose job may need the call's permits in ``add_limits``."""
+    """A wait for a VM, whose job may be blocked by an ``add_limits`` that needs the permits."""
 
     prepares = True
 
@@ -557,6 +575,10 @@ class _JobWait(_Wait):
             yield from self._announce(state, ticket_id)
 
     def _check(self, state: ClientState, _record: Record, _ticket_id: str, now: float) -> Op[None]:
+        if now >= self._call.job_check_at:  # such a job may block the VM through other calls
+            self._call.job_check_at = now + JOB_CHECK
+            if (yield from is_needed_by_job(state, self._call.holds())):
+                raise _Deadlock
         if not any(to.adding for _, to in (yield from read_targets(state, self._key.name))):
             self._give_way_at = math.inf
             return
@@ -643,10 +665,6 @@ def _move_to_front(ticket_id: str, wall: float, record: Record) -> tuple[Record,
     return record if queue == record.queue else replace(record, queue=queue).promote(wall), None
 
 
-def _allow_nothing(ticket_id: str, wall: float, record: JobRecord) -> JobRecord:
-    return amend(record, ticket_id, wall=wall, mask=()) or record
-
-
 def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:
     """End a job that its caller never got, even if the loss of its session makes it an orphan."""
     yield from ()  # a generator without effects, which the driver runs atomically
@@ -658,22 +676,33 @@ def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:
 def _change(
     state: ClientState, held: HeldJob, change: Callable[[Any], Record], deadline: float
 ) -> Op[None]:
-    """Change the record of a held job or permit. Raises as `async_job.update_job`."""
-    lease.require_held(state, held)
-    deadline = min(max(deadline, state.clock.monotonic() + GRACE), held.session.deadline)
-    state.set_deadline(deadline + GRACE)
-    try:
-        update = yield from update_record(
-            state, held.session, held.key, lambda record: (change(record), None), deadline=deadline
-        )
-    except SessionEnded:
-        yield from lose_session(state, held.session, ENDED_BY_STORE)
-    else:
-        if holder := update.snapshot.record.owned(held.ticket.id):
-            held.more = holder.more
+    """Change the record of a held job or permit. Raises as `async_job.update_job`.
+
+    A burst of new waiters can delay the change for longer than a TTL. It is therefore retried until
+    ``deadline`` for as long as the session is renewed.
+    """
+    session, deadline = held.session, max(deadline, state.clock.monotonic() + GRACE)
+    while True:
+        lease.require_held(state, held)
+        until = min(deadline, session.deadline)
+        state.set_deadline(until + GRACE)
+        try:
+            update = yield from update_record(
+                state, session, held.key, lambda record: (change(record), None), deadline=until
+            )
+        except (BackendUnavailable, OutcomeUnknown):
+            if until <= state.clock.monotonic() < min(deadline, session.deadline):
+                continue
+            raise
+        except SessionEnded:
+            yield from lose_session(state, session, ENDED_BY_STORE)
         else:
-            state.holdings.mark_missing(held)
-    lease.require_held(state, held)
+            if holder := update.snapshot.record.owned(held.ticket.id):
+                held.more = holder.more
+            else:
+                state.holdings.mark_missing(held)
+        lease.require_held(state, held)
+        return
 
 
 def adopt(state: ClientState, vm: str, request: AdoptRequest) -> Op[HeldJob]:

@@ -60,6 +60,8 @@ class Caller(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     vms: tuple[str, ...]
     holds: dict[str, str] = {}
     """The ticket of each permit that the call held at that time, by the name of its resource."""
+    adding: bool = False
+    """The call is ``add_limits``, so it also holds a job. Releases before 0.5.0 omit this."""
 
 
 class _Extension(msgspec.Struct, omit_defaults=True):

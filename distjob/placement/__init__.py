@@ -1,11 +1,10 @@
 """Placements: the hosts on which a process of each VM exists.
 
 rules.py        claims and their stored format, as pure functions
+tokens.py       which copy of a guest may run, as pure functions
 protocol.py     read and change placements
 index.py        find the placements of a host, or of a guest's name
 host.py         a host's changes to its own claims, for the libvirt hook and ``sync``
-guest_xml.py    the hook's reading and marking of a guest's XML
-incoming.py     how the hook recognizes the target of a live migration
 names.py        find a VM by its name in libvirt
 twins.py        which VMs a command uses when it is given such a name
 """

@@ -27,10 +27,11 @@ _THIRD_HOST = (
 class Host:
     """The claims of one host. Each method raises as `distjob.Client.release_claim` does."""
 
-    def __init__(self, client: Client, name: str) -> None:
-        """Act as the host ``name``. Raise BadRequest if the name is invalid."""
+    def __init__(self, client: Client, name: str, daemon: str | None = None) -> None:
+        """Act as the host ``name``, or one ``daemon`` of it. Raise BadRequest for a bad name."""
         self.client = client
         self.name = check_host(name)
+        self.daemon = daemon
 
     def start(self, vm: str, name: str, *, incoming: bool = False, advice: str = "") -> None:
         """Claim ``vm`` before its process is started. Start the process only if this returns.
@@ -45,8 +46,19 @@ class Host:
             WrongHost: Another host has a claim, and is not the source of this migration.
         """
         change = self._update(
-            vm, lambda old: rules.start(old, self.name, name, clock.wall(), incoming=incoming)
+            vm,
+            lambda old: rules.start(
+                old, self.name, name, clock.wall(), incoming=incoming, daemon=self.daemon
+            ),
         )
+        if not change.written and (rival := self.rival(change.before)):
+            raise WrongHost(
+                f"guest {name!r} is on host {self.name!r} under another libvirt daemon,"
+                f" {rival.daemon!r}. Stop it there. If it does not run there, run distjob libvirt"
+                " sync --connect with the URI of that daemon",
+                vm=vm,
+                hosts=(self.name,),
+            )
         if not change.written:
             raise _refusal(
                 vm, name, change.before.others(self.name), _THIRD_HOST if incoming else advice
@@ -54,21 +66,30 @@ class Host:
 
     def confirm(self, vm: str, name: str) -> None:
         """Claim ``vm`` for a process that exists, even if other hosts have a claim."""
-        self._update(vm, lambda old: rules.confirm(old, self.name, name, clock.wall()))
+        self._update(
+            vm, lambda old: rules.confirm(old, self.name, name, clock.wall(), daemon=self.daemon)
+        )
 
     def release(self, vm: str) -> None:
         """Remove the claim on ``vm``, if there is one, after its process has ended."""
-        self._update(vm, lambda old: rules.release(old, self.name))
+        self._update(vm, lambda old: rules.release(old, self.name, self.daemon))
 
     def confirm_if_unchanged(self, seen: Placement, name: str, *, migrating: bool) -> bool:
         """Claim the VM unless its placement has changed since ``seen``. Return whether it did."""
         return self._update_if_unchanged(
-            seen, rules.confirm(seen, self.name, name, clock.wall(), migrating=migrating)
+            seen,
+            rules.confirm(
+                seen, self.name, name, clock.wall(), migrating=migrating, daemon=self.daemon
+            ),
         )
 
     def release_if_unchanged(self, seen: Placement) -> bool:
         """Release the VM unless its placement has changed since ``seen``. Return whether it did."""
-        return self._update_if_unchanged(seen, rules.release(seen, self.name))
+        return self._update_if_unchanged(seen, rules.release(seen, self.name, self.daemon))
+
+    def rival(self, placement: Placement) -> Claim | None:
+        """Return this host's claim if it belongs to another daemon of the host."""
+        return rules.rival(placement, self.name, self.daemon)
 
     def placements(self, also: Collection[str]) -> dict[str, Placement]:
         """Return the placements with a claim of this host, and those of the VMs in ``also``."""

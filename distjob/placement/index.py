@@ -94,12 +94,26 @@ def prune(state: ClientState, session: Session, vm: str, host: str) -> Op[None]:
     if stored.value is None:
         yield from commit_value(session, key, version, None)
     for name, vms in named.items():
-        is_needed = placement.claims and name == placement.name
-        if not is_needed and not (
-            yield from _write(state, session, _name_key(name), vms, _members(vms) - {vm})
-        ):
+        if placement.claims and name == placement.name:
+            yield from _hand_over(state, session, placement)
+        elif not (yield from _write(state, session, _name_key(name), vms, _members(vms) - {vm})):
             return
     yield from commit_value(session, host_key, entry.version, None)
+
+
+def _hand_over(state: ClientState, session: Session, placement: Placement) -> Op[None]:
+    """List the guest's name for the remaining hosts, so that the last of them removes its entry.
+
+    They lack the name after a failed migration that would have renamed the guest.
+    """
+    for host in placement.hosts:
+        key = RangeKey(_host_range(host), placement.vm)
+        while (stored := (yield from read_value(key))).value is not None:
+            names = _members(stored)
+            if placement.name in names or (
+                yield from _write(state, session, key, stored, names | {placement.name})
+            ):
+                break
 
 
 def _write(

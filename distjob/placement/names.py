@@ -6,6 +6,8 @@ a scan.
 
 from __future__ import annotations
 
+import re
+from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -23,7 +25,10 @@ from distjob.protocol.state import ClientState
 from distjob.ranges import Stage
 from distjob.rules.keys import Key
 from distjob.rules.labels import decode_labels
+from distjob.rules.status import VMStatus
 from distjob.store import Versioned
+
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
 
 
 class Named(NamedTuple):
@@ -37,8 +42,26 @@ class Named(NamedTuple):
     """Whether the store has the placement of any VM."""
 
 
-def find_named(state: ClientState, name: str) -> Op[Named]:
+def is_uuid(vm: str) -> bool:
+    """Return whether a VM's name is a UUID, as that of a libvirt guest is."""
+    return _UUID.fullmatch(vm) is not None
+
+
+def name_in_labels(status: VMStatus) -> str:
+    """Return the ``name`` label of the VM's first job that has one, or ""."""
+    names = (job.labels.get("name") for job in (*status.holders, *status.waiters))
+    return next(filter(None, names), "")
+
+
+def placed_names(state: ClientState, vms: Collection[str]) -> Op[dict[str, str]]:
+    """Return the name of each of ``vms`` that has a placement. Raises `BackendUnavailable`."""
+    return {one.vm: one.name for one in (yield from read_many(state, vms)) if one.name}
+
+
+def find_named(state: ClientState, name: str, *, scan: bool = True) -> Op[Named]:
     """Return the VMs that are named ``name``. Unreadable records are skipped.
+
+    Without ``scan``, a namespace with an index is searched only for running guests.
 
     Raises:
         BackendUnavailable: The store is unreachable.
@@ -55,8 +78,9 @@ def find_named(state: ClientState, name: str) -> Op[Named]:
             hints = named.placed
         # A placement that has left its reserved name is in the index.
         candidates = yield from read_many(state, {*hints, *(yield from index.vms_named(name))})
-        if placed := {one.vm for one in candidates if one.name == name}:
-            return Named(placed, set(), has_placements=True)
+        placed = {one.vm for one in candidates if one.name == name}
+        if placed or not scan:
+            return Named(placed, set(), has_placements=bool(placed))
         if stage is Stage.RANGES:
             named = _search(state, name, (yield from perform(Scan())))
         return Named(set(), named.labelled, named.has_placements or (yield from _any_in_range()))

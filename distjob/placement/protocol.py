@@ -113,7 +113,7 @@ def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
         OutcomeUnknown: The change may have been applied.
         RecordError: The record is unreadable.
     """
-    key, maybe_written = rules.key_of(vm), False
+    key, maybe_written, wrote_reserved = rules.key_of(vm), False, False
     before = after = Placement(vm=vm)
 
     def edit_value(stored: Versioned) -> bytes | None:
@@ -125,8 +125,12 @@ def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
         return value and replicated(state, value)
 
     def send(session: Session, at: Location, expected: int, value: bytes | None) -> Op[int | None]:
-        nonlocal maybe_written
-        if isinstance(at, RangeKey) and host in after.hosts:
+        nonlocal maybe_written, wrote_reserved
+        wrote_reserved |= not isinstance(at, RangeKey)
+        # A resume is part of a migration's downtime, and an existing claim has its entries.
+        same_claims = (after.name, after.claims) == (before.name, before.claims)
+        only_token = same_claims and after.token != before.token
+        if isinstance(at, RangeKey) and host in after.hosts and not only_token:
             expected = yield from index.prepare_claim(state, session, after, host, expected)
             if expected == ABSENT:
                 return None
@@ -141,14 +145,13 @@ def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
 
     def write(session: Session, at: Location) -> Op[Change]:
         written = yield from rewrite(session, at, edit_value, partial(send, session, at))
-        if isinstance(at, RangeKey) and host not in after.hosts and maybe_written:
-            with suppress(SessionEnded, *STORE_ERRORS):  # `repair_index` removes what is left
-                yield from index.prune(state, session, vm, host)
+        if isinstance(at, RangeKey) and host not in after.hosts:  # also after a start that failed
+            yield from _try_prune(state, session, vm, host)
         return Change(before, written=written, maybe_written=maybe_written)
 
     def attempt(session: Session) -> Op[Change]:
-        before_copy = partial(index_moved, state, session, vm)
-        return ranges.change(state, session, key, partial(write, session), before_copy)
+        operation, copy = partial(write, session), partial(index_moved, state, session, vm)
+        return ranges.change(state, session, key, operation, copy, wrote_reserved=wrote_reserved)
 
     try:
         return (yield from with_session(state, attempt))
@@ -158,14 +161,27 @@ def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
         raise
 
 
-def index_moved(state: ClientState, session: Session, vm: str, value: bytes) -> Op[None]:
-    """Write the index entries for the placement ``value``, which is about to be moved.
+def index_moved(
+    state: ClientState, session: Session, vm: str, value: bytes, copy: Op[int | None]
+) -> Op[int | None]:
+    """Write the index entries for the placement ``value``, and then ``copy`` it into its range.
 
     Raises `RecordError` if it is corrupt. In its range, no listing of a host would find it.
     """
     placement = rules.decode(vm, ABSENT, value)
     for host in placement.hosts:
         yield from index.add(state, session, placement, host)
+    if not (version := (yield from copy)):  # a claim may have been released meanwhile
+        for host in placement.hosts:
+            # Its `prune` may have removed the host's entry before the name's was written.
+            yield from index.add(state, session, placement, host)
+            yield from _try_prune(state, session, vm, host)
+    return version
+
+
+def _try_prune(state: ClientState, session: Session, vm: str, host: str) -> Op[None]:
+    with suppress(SessionEnded, *STORE_ERRORS):  # `repair_index` removes what is left
+        yield from with_retries(state, partial(index.prune, state, session, vm, host))
 
 
 def repair_index(state: ClientState, host: str, claimed: Collection[Placement]) -> Op[None]:
@@ -189,11 +205,12 @@ def repair_index(state: ClientState, host: str, claimed: Collection[Placement]) 
 
 
 def release(state: ClientState, vm: str, host: str) -> Op[bool]:
-    """Remove the claim of ``host``, and return whether it had one. Raises as `update`.
+    """Remove the claim and the token of a powered-off ``host``, and return whether it had either.
 
-    The result is also True if a commit got no reply and the retry found the claim gone.
+    The result is also True if a commit got no reply and the retry found them gone. Raises as
+    `update`.
     """
-    change = yield from update(state, vm, host, lambda old: rules.release(old, host))
+    change = yield from update(state, vm, host, partial(rules.release_powered_off, host=host))
     return change.maybe_written
 
 

@@ -4,6 +4,10 @@ Each such host has a *claim*. A host claims the VM before it starts the process,
 claim after the process has ended. A claim outlives the client's session with the store and never
 expires, because a host that does not answer may still run the guest.
 
+A migration has two claims, so claims cannot say which of the two processes may run. On hosts with
+the lock driver, a *token* says that; see tokens.py. It is part of the placement, so that one commit
+changes both. Releases that predate tokens ignore it, and drop it when they change the claims.
+
 A placement is stored in the range ``placements``. A namespace without ranges has it under a
 *reserved name*: a store key that is too long to be a user's VM name. Its value is a job record
 without jobs that has the placement in its extension field, ``more``. Versions of distjob that
@@ -35,6 +39,22 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     """When the claim was made, in seconds since the epoch, by that host's clock."""
     migrating: bool = False
     """Whether the host is the source or the target of a live migration of the VM."""
+    daemon: str = ""
+    """The libvirt daemon on that host: ``system``, or the runtime folder of a session daemon.
+
+    It is empty if it is unknown, as in a claim that 0.4.0 has written.
+    """
+
+
+class Token(msgspec.Struct, frozen=True):
+    """The lock driver's record of the last resume of a guest."""
+
+    host: str
+    """The host that resumed the guest."""
+    id: str
+    """A value that each resume replaces. libvirt carries it to the target of a migration."""
+    outdated: tuple[str, ...] = ()
+    """The hosts whose copy of the guest is older than that resume, and must not run again."""
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,6 +70,8 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """The record's version, which rises with each change; 0 if the VM has no claim."""
     unreadable: str = ""
     """In a listing, why the record is unreadable and what to do. Its claims are then unknown."""
+    token: Token | None = None
+    """The lock driver's token, or None if the guest has none."""
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -60,6 +82,11 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     def duplicated(self) -> bool:
         """Whether several hosts have a claim that no migration explains."""
         return sum(not claim.migrating for claim in self.claims) > 1
+
+    @property
+    def outdated(self) -> tuple[str, ...]:
+        """The names of the hosts on which the lock driver does not let the guest run again."""
+        return self.token.outdated if self.token else ()
 
     def claim_of(self, host: str) -> Claim | None:
         """Return the claim of ``host``, or None if it has none."""
@@ -92,7 +119,19 @@ def check_powered_off(host: object, powered_off: object) -> str:
 # guest's name in libvirt, and ``wall`` is the host's current time in seconds since the epoch.
 
 
-def start(old: Placement, host: str, name: str, wall: float, *, incoming: bool) -> Placement | None:
+def rival(old: Placement, host: str, daemon: str | None) -> Claim | None:
+    """Return the claim of ``host`` if it belongs to another of the host's daemons than ``daemon``.
+
+    ``daemon`` must not replace or release it. A claim without a daemon belongs to every daemon of
+    its host, and the ``daemon`` None acts for all of them.
+    """
+    claim = old.claim_of(host)
+    return claim if claim and daemon is not None and claim.daemon not in ("", daemon) else None
+
+
+def start(
+    old: Placement, host: str, name: str, wall: float, *, incoming: bool, daemon: str | None = None
+) -> Placement | None:
     """Claim the VM for a new process on ``host``. Return None if the start must be refused.
 
     No other host may have a claim, except for the source of an ``incoming`` live migration.
@@ -102,14 +141,24 @@ def start(old: Placement, host: str, name: str, wall: float, *, incoming: bool) 
     record's version, so that the compare-and-set of that release fails.
     """
     others = old.others(host)
-    if len(others) > (1 if incoming else 0):
+    if len(others) > (1 if incoming else 0) or rival(old, host, daemon):
         return None
     sources = (msgspec.structs.replace(claim, migrating=True) for claim in others)
-    return Placement(vm=old.vm, name=name, claims=(*sources, Claim(host, wall, incoming)))
+    claims = (*sources, Claim(host, wall, incoming, daemon or ""))
+    token = _token_after_exit(old, host)  # the host's earlier process has ended, if it had one
+    if token and token.outdated:  # a copy of an outdated copy is outdated, too
+        token = msgspec.structs.replace(token, outdated=(*token.outdated, host))
+    return Placement(vm=old.vm, name=name, claims=claims, token=token)
 
 
 def confirm(
-    old: Placement, host: str, name: str, wall: float, *, migrating: bool | None = None
+    old: Placement,
+    host: str,
+    name: str,
+    wall: float,
+    *,
+    migrating: bool | None = None,
+    daemon: str | None = None,
 ) -> Placement:
     """Record a process that exists on ``host``, whatever the other claims are.
 
@@ -118,28 +167,57 @@ def confirm(
     own = old.claim_of(host) or Claim(host, wall)
     if migrating is not None:
         own = msgspec.structs.replace(own, migrating=migrating)
+    if daemon and not own.daemon:
+        own = msgspec.structs.replace(own, daemon=daemon)
     claims = {claim.host: claim for claim in (*old.claims, own)}
-    return Placement(vm=old.vm, name=name, claims=tuple(claims.values()))
+    return Placement(vm=old.vm, name=name, claims=tuple(claims.values()), token=old.token)
 
 
-def release(old: Placement, host: str) -> Placement | None:
-    """Remove the claim of ``host``. Return None if it has none."""
-    if old.claim_of(host) is None:
+def release(old: Placement, host: str, daemon: str | None = None) -> Placement | None:
+    """Remove the claim of ``host``. Return None if it has none, or if that is a `rival`."""
+    if old.claim_of(host) is None or rival(old, host, daemon):
         return None
     rest = old.others(host)
     if len(rest) == 1:  # a migration has ended, whether it succeeded or failed
         rest = (msgspec.structs.replace(rest[0], migrating=False),)
-    return Placement(vm=old.vm, name=old.name if rest else "", claims=rest)
+    token = _token_after_exit(old, host)
+    return Placement(vm=old.vm, name=old.name if rest else "", claims=rest, token=token)
+
+
+def release_powered_off(old: Placement, host: str) -> Placement | None:
+    """Remove the claim and the token of ``host``. Return None if it has neither.
+
+    Unlike after `release`, the remaining copy can then run even if it is outdated.
+    """
+    new = release(old, host)
+    if old.token and old.token.host == host:
+        return msgspec.structs.replace(new or old, token=None)
+    return new
+
+
+def _token_after_exit(old: Placement, host: str) -> Token | None:
+    """Return the token that remains when the process on ``host`` has ended.
+
+    A token outlives the process that holds it only to keep an outdated copy from running.
+    """
+    if old.token is None:
+        return None
+    remaining = {claim.host for claim in old.others(host)}
+    outdated = tuple(each for each in old.token.outdated if each in remaining)
+    if old.token.host not in remaining and not outdated:
+        return None
+    return msgspec.structs.replace(old.token, outdated=outdated)
 
 
 # -- the stored form -------------------------------------------------------------------------------
 
 
-class _Stored(msgspec.Struct, frozen=True):
+class _Stored(msgspec.Struct, frozen=True, omit_defaults=True):
     """The fields of a `Placement` that are stored in the value."""
 
     name: str
     claims: tuple[Claim, ...]
+    token: Token | None = None
 
 
 class _Extension(msgspec.Struct, frozen=True):
@@ -172,7 +250,7 @@ def encode(placement: Placement) -> bytes | None:
     """Return the bytes to store, or None for a VM without claims, whose value is deleted."""
     if not placement.claims:
         return None
-    return codec.wrap(_Extension(_Stored(placement.name, placement.claims)))
+    return codec.wrap(_Extension(_Stored(placement.name, placement.claims, placement.token)))
 
 
 def decode(vm: str, version: int, value: bytes | None) -> Placement:
@@ -189,7 +267,9 @@ def decode(vm: str, version: int, value: bytes | None) -> Placement:
     except (RecordError, *codec.MALFORMED) as error:
         raise unreadable(vm) from error
     # A backend may use a subclass of int for versions.
-    return Placement(vm=vm, name=stored.name, claims=stored.claims, version=int(version))
+    return Placement(
+        vm=vm, name=stored.name, claims=stored.claims, version=int(version), token=stored.token
+    )
 
 
 def unreadable(vm: str) -> RecordError:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -22,14 +21,12 @@ from distjob.client import Client
 from distjob.drivers import arguments
 from distjob.errors import BackendUnavailable, BadRequest, RecordError
 from distjob.lease import AsyncJobLease
-from distjob.placement.names import find_named
+from distjob.placement.names import find_named, is_uuid
 from distjob.protocol.begin_many import Item
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.labels import TWIN, as_label
 
 log = logging.getLogger("distjob")
-
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
 
 
 def resolve(client: Client, name: str, report: Callable[[str], None]) -> str:
@@ -41,7 +38,7 @@ def resolve(client: Client, name: str, report: Callable[[str], None]) -> str:
     Raises:
         BadRequest: The name is invalid, or several guests have it.
     """
-    if _UUID.fullmatch(name):
+    if is_uuid(name):
         return name
     try:
         status = client.status(name)
@@ -75,7 +72,7 @@ def resolve_for_begin(
     """
     vms: dict[str, dict[str, str]] = {name: {} for name in names}
     for name in names:
-        if _UUID.fullmatch(name):  # libvirt's hook relies on a UUID not being searched
+        if is_uuid(name):  # libvirt's hook relies on a UUID not being searched
             continue
         search = _Search.run(client, name)
         if guest := search.guest():
@@ -148,7 +145,7 @@ class _Search:
 
     def guest(self) -> str | None:
         """Return the UUID of the only guest that has the name, or None if there is none."""
-        guests = sorted(filter(_UUID.fullmatch, self.found))
+        guests = sorted(filter(is_uuid, self.found))
         if len(guests) > 1:
             raise BadRequest(
                 f"{self.name!r} is ambiguous: it is the name of the guests {', '.join(guests)}."

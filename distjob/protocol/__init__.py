@@ -39,6 +39,7 @@ An ordinary begin and end:
 Other calls:
 
     begin_many.py     acquire jobs on several VMs, all or none
+    aborts.py         request an async job again without losing an abort request
     async_job.py      mask, phase, progress, abort requests and detaching
     admin.py          abort, discard or evict the jobs of other clients
     status.py         read-only queries

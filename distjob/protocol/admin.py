@@ -8,11 +8,12 @@ of them later ends a job that it has lost, the record does not change.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, cast
+from functools import partial
+from typing import Any, TypeAlias, cast
 
 import msgspec
 
-from distjob.errors import JobTimeout, NotOwner, WrongJob
+from distjob.errors import JobTimeout, NotOwner, OutcomeUnknown, WrongJob
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.extension import Removal
@@ -20,7 +21,7 @@ from distjob.protocol.status import holder_statuses, job_status
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import find_async_job, find_to_abort, request_abort
-from distjob.rules.eviction import evict_tickets
+from distjob.rules.eviction import evict_tickets, eviction_of, still_waiting
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
@@ -29,6 +30,9 @@ from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Ticket, Verdict
 from distjob.rules.vm import VM
+
+_Evicted: TypeAlias = dict[str, tuple[Holder, JobStatus]]
+"""The jobs and requests that an edit has removed, by ticket id."""
 
 
 def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStatus]:
@@ -181,32 +185,66 @@ def evict(
     for extension in state.extensions if kind is VM else ():  # first, so that none starts again
         elsewhere += yield from extension.evict_elsewhere(name, tickets, reason)
 
-    def edit(record: Record) -> tuple[Record, dict[str, tuple[Holder, JobStatus]]]:
-        wall = state.clock.wall()
-        new = evict_tickets(record, tickets, state.owner, reason, wall=wall)
-        remaining = {holder.ticket.id for _, holder in new.holders()}
-        remaining.update(ticket.id for ticket in new.queue)
-        removed = {
-            holder.ticket.id: (holder, job_status(key, holder, slot, wall, alive=True))
-            for slot, holder in record.holders()
-            if holder.ticket.id not in remaining
-        }
-        for ticket in record.queue:
-            if ticket.id not in remaining:
-                waiter = Holder(ticket, ticket.asked)  # it has no grant, so its token is 0
-                removed[ticket.id] = waiter, job_status(key, waiter, None, wall, alive=True)
-        return new, removed
-
-    update = yield from update_with_any_session(state, key, edit)
-    evicted: dict[str, tuple[Holder, JobStatus]] = {}
+    update = yield from update_with_any_session(
+        state, key, partial(_evict, state, key, tickets, reason)
+    )
+    evicted: _Evicted = {}
     # `maybe_applied`: earlier attempts whose reply was lost may have removed the tickets already.
     for result in (*update.maybe_applied, update.result):
         evicted |= result
-    reported = [holder for holder, _ in evicted.values() if not kind.is_duplicate(holder.ticket)]
+    return [*(yield from _report_evicted(state, key, evicted, reason)), *elsewhere]
+
+
+def evict_waiters(
+    state: ClientState, key: Key, tickets: Collection[str], reason: str
+) -> Op[list[JobStatus]]:
+    """Like `evict`, but leave alone every ticket that has been granted.
+
+    Also raises `OutcomeUnknown` if a reply was lost and a ticket is gone without a notice. Its call
+    has then either read the notice, or left the queue first.
+    """
+
+    def edit(record: Record) -> tuple[Record, _Evicted]:
+        return _evict(state, key, still_waiting(record, tickets), reason, record)
+
+    update = yield from update_with_any_session(state, key, edit)
+    evicted = update.result
+    for result in update.maybe_applied:
+        evicted = result | evicted
+    record = update.snapshot.record
+    if not all(ticket in update.result or eviction_of(record, ticket) for ticket in evicted):
+        msg = f"{key}: the request has left the queue, but the store did not confirm its removal"
+        raise OutcomeUnknown(f"{msg}; look at the status", **key.fields)
+    return (yield from _report_evicted(state, key, evicted, reason))
+
+
+def _evict(
+    state: ClientState, key: Key, tickets: Collection[str], reason: str, record: Record
+) -> tuple[Record, _Evicted]:
+    wall = state.clock.wall()
+    new = evict_tickets(record, tickets, state.owner, reason, wall=wall)
+    remaining = {holder.ticket.id for _, holder in new.holders()}
+    remaining.update(ticket.id for ticket in new.queue)
+    removed = {
+        holder.ticket.id: (holder, job_status(key, holder, slot, wall, alive=True))
+        for slot, holder in record.holders()
+        if holder.ticket.id not in remaining
+    }
+    for ticket in record.queue:
+        if ticket.id not in remaining:
+            waiter = Holder(ticket, ticket.asked)  # it has no grant, so its token is 0
+            removed[ticket.id] = waiter, job_status(key, waiter, None, wall, alive=True)
+    return new, removed
+
+
+def _report_evicted(
+    state: ClientState, key: Key, evicted: _Evicted, reason: str
+) -> Op[list[JobStatus]]:
+    reported = [job for job, _ in evicted.values() if not key.kind.is_duplicate(job.ticket)]
     for holder in reported:
         state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
     yield from _notify(state, key, reported, "evicted", reason)
-    return [*(status for _, status in evicted.values()), *elsewhere]
+    return [status for _, status in evicted.values()]
 
 
 def _notify(

@@ -7,10 +7,10 @@ from collections.abc import Callable
 import msgspec
 
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, RecordError
-from distjob.protocol.effects import KeepAlive, Op, Wait, perform
+from distjob.protocol.effects import Interrupt, KeepAlive, Op, Wait, perform
 from distjob.protocol.lease import check, not_held_error, release, require_held
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session
-from distjob.protocol.state import ClientState, HeldJob
+from distjob.protocol.state import HOUSEKEEPING, ClientState, HeldJob
 from distjob.protocol.update import update_record
 from distjob.rules.async_job import amend
 from distjob.rules.jobs import Mask
@@ -93,6 +93,7 @@ def set_progress(
     housekeeping to write.
     """
     require_held(state, held)
+    was_pending = held in state.holdings.with_pending_progress
     state.holdings.queue_progress(held, progress)
     if state.clock.monotonic() >= held.progress_due:
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
@@ -101,6 +102,9 @@ def set_progress(
         except (BackendUnavailable, OutcomeUnknown, RecordError):
             held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
             require_held(state, held)
+    is_new = not was_pending and held in state.holdings.with_pending_progress
+    if is_new and state.waiting.receiver is HOUSEKEEPING:
+        yield from perform(Interrupt())  # its receive could last for a third of the TTL
 
 
 def flush_progress(state: ClientState) -> Op[None]:
@@ -126,6 +130,8 @@ def detach_job(state: ClientState, held: HeldJob) -> Op[None]:
     def edit(record: JobRecord) -> tuple[Record, bool]:
         wall, found = state.clock.wall(), record.holder_of(held.ticket.id) is not None
         updated = amend(record, held.ticket.id, wall=wall, progress=progress) or record
+        if held.error:  # an exception has left the lease's block
+            return updated.abandon(held.ticket.id, wall=wall, stopped=True) or record, found
         return updated.detach(held.ticket.id, wall=wall) or record, found
 
     yield from release(state, held, edit, detaches=True)

@@ -10,8 +10,8 @@ A refusal is final only after the store has confirmed (`probe`) that all session
 the caller's own, are alive. So an expired session never causes a "busy" or "queue full" error.
 
 A ticket belongs to one session. If that session ends, the begin starts a new attempt with a new
-ticket, at the end of the queue. A begin that fails or is cancelled removes its ticket from the
-record: at once if possible, otherwise in the background.
+ticket, at the end of the queue; aborts.py has the condition for an async job. A begin that fails or
+is cancelled removes its ticket from the record: at once if possible, otherwise in the background.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Verdict
 
+_ACCEPTED = (Verdict.GRANTED, Verdict.WAITING)
 _BLOCKED = (Verdict.WAITING, Verdict.BUSY, Verdict.FULL)
 
 
@@ -74,10 +75,12 @@ def begin(state: ClientState, name: str, request: Request, wait: float | None) -
     key = Key(request.record_kind, name)
     started_at = state.clock.monotonic()
     deadline = started_at + (GRACE if wait is None else wait)
-    # The deadline for all store requests. `GRACE` is the time allowed for retries during an outage.
-    state.set_deadline(started_at + (wait or 0.0) + 2 * GRACE)
-    previous_id = ""
+    previous_id, request = "", request.with_abort_check()
     while True:
+        if request.abort_check is not None:
+            yield from request.abort_check.run(state, deadline)
+        # The deadline for all store requests. `GRACE` is the time for retries during an outage.
+        state.set_deadline(started_at + (wait or 0.0) + 2 * GRACE)
         session = yield from live_session(state, deadline)
         attempt = _Attempt(
             state, session, key, request, wait=wait, started_at=started_at, previous_id=previous_id
@@ -165,6 +168,7 @@ class _Attempt:
         """Acquire the job, or raise and make sure that the ticket leaves the record."""
         key, ticket_id = self.key, self.ticket.id
         held: HeldJob | None = None
+        in_doubt_count = self.session.in_doubt_count
         try:
             self.state.cleanup.start_begin(key, ticket_id, adopts=self.request.adopts)
             snapshot = yield from self.acquire()
@@ -194,6 +198,8 @@ class _Attempt:
                 self.state.finish_begin(key, ticket_id, retry=True)
                 raise
             if not self.has_verdict:
+                if in_doubt_count != self.session.in_doubt_count:
+                    self.track()
                 self.emit_gave_up()
         return held or self.raise_refusal(snapshot.record)
 
@@ -206,8 +212,7 @@ class _Attempt:
             snapshot = yield from self.withdraw_on_timeout(None)
         while self.verdict is Verdict.WAITING:
             if not self.queued:
-                self.queued = True
-                self.emit_waiting(snapshot.record)
+                self.note_queued(snapshot.record)
             snapshot = yield from wait_in_queue(
                 state,
                 self.session,
@@ -280,6 +285,8 @@ class _Attempt:
                 continue
             self.verdict, self.no_room = update.result, False
             record = update.snapshot.record
+            if self.verdict in _ACCEPTED:
+                self.track()
             if self.verdict is Verdict.BUSY and self.wait and not self.may_queue:
                 yield from self.request.supervisor.prepare(state, self.ticket.id)
                 state.set_deadline(self.deadline + 2 * GRACE)  # the work may have set its own
@@ -311,9 +318,23 @@ class _Attempt:
                 return record, Verdict.FULL
             if request.adopts:
                 self.adopted_in = record
+        elif verdict in _ACCEPTED:  # an earlier append or commit has added the ticket
+            self.track()
         if verdict is Verdict.WAITING:  # register before the commit, so that no wake-up is missed
             self.state.waiting.register(self.key, self.ticket.id)
         return new, verdict
+
+    def note_queued(self, record: Record) -> None:
+        """Note that the ticket has begun to wait in ``record``."""
+        self.queued = True
+        if (check := self.request.abort_check) is not None:
+            check.blockers = tuple(job for _, job in record.blockers(self.ticket))
+        self.emit_waiting(record)
+
+    def track(self) -> None:
+        """Note that an operator may find the ticket in the record, and abort its job."""
+        if self.request.abort_check is not None:
+            self.request.abort_check.track(self.key, self.ticket, self.session)
 
     def confirm(self, granted: Snapshot) -> Op[Snapshot]:
         """Mark the granted async job as one that outlives its owner.
@@ -373,6 +394,8 @@ class _Attempt:
                 return update.snapshot
             if update.committed and update.result.before.waits(self.ticket.id):
                 record = update.result.before
+                if self.request.abort_check is not None:
+                    self.request.abort_check.clear()
             elif last_record is None:
                 record = after
         if last_record is None and self.edit(record)[1] is not Verdict.WAITING:
@@ -395,6 +418,8 @@ class _Attempt:
         if hold_until < math.inf:
             state.holdings.set_hold_limit(held, hold_until)
         request.on_granted(held)
+        if request.abort_check is not None:
+            request.abort_check.job = held
         missed_wakeup = state.cache.pop_early_wakeup(self.key) > snapshot.version
         if missed_wakeup or state.cache.snapshots.get(self.key) is not snapshot:
             # A newer record arrived before the job was tracked, and may have evicted it.

@@ -77,18 +77,19 @@ def begin_many(
     """
     held: dict[int, Held[R]] = {}  # by index in items
     deadline = started_at + wait
+    items = with_abort_checks(items)
     try:
         while len(held) < len(items):
             index = next(index for index in range(len(items)) if index not in held)
             vm = items[index][1].name
-            yield from _begin_next(items[index], index, held, deadline)
+            yield from _begin_next(items, index, held, deadline)
             if (lost := _first_lost(held)) is None:
                 continue
             runner, job = held[lost]
             vm, error = job.key.name, lease.not_held_error(job)
             if runner.state.clock.monotonic() >= deadline:
                 raise error
-            yield from _release(held, [index for index in held if index >= lost])
+            yield from _release(items, held, [index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():
             yield runner, set_hold_limit(runner.state, job, hold)
     except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
@@ -104,7 +105,7 @@ def begin_many(
 
 
 def _begin_next(
-    item: tuple[R, Item], index: int, held: dict[int, Held[R]], deadline: float
+    items: Sequence[tuple[R, Item]], index: int, held: dict[int, Held[R]], deadline: float
 ) -> Plan[R, None]:
     """Begin the job at ``index`` and add it to ``held``.
 
@@ -112,7 +113,7 @@ def _begin_next(
     are kept only if the new job is granted before their time in ``keep_until``. Otherwise they are
     ended, and the wait continues until ``deadline``.
     """
-    runner, (vm, request) = item
+    runner, (vm, request) = items[index]
 
     def begin_by(limit: float, request: Request) -> Plan[R, None]:
         timeout = max(0.0, limit - runner.state.clock.monotonic())
@@ -130,7 +131,7 @@ def _begin_next(
             return (yield from begin_by(release_at, replace(request, will_retry=True)))
         except (JobTimeout, BackendUnavailable, OutcomeUnknown):
             pass  # the caller's deadline has not passed: the request below waits until then
-        yield from _release(held, keep_until)
+        yield from _release(items, held, keep_until)
     return (yield from begin_by(deadline, request))
 
 
@@ -143,11 +144,26 @@ def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
     return Slot.SYNC in job.fence.own and any(slot is Slot.ASYNC for slot, _ in holders)
 
 
-def _release(held: dict[int, Held[R]], indexes: Collection[int]) -> Plan[R, None]:
-    """End the jobs at ``indexes`` and remove them from ``held``."""
+def _release(
+    items: Sequence[tuple[R, Item]], held: dict[int, Held[R]], indexes: Collection[int]
+) -> Plan[R, None]:
+    """End the jobs at ``indexes`` and remove them from ``held``. Raise if one was aborted."""
     yield from roll_back([held[index] for index in sorted(indexes)])
     for index in indexes:  # only now, so that an interrupted plan still finds and ends the jobs
         del held[index]
+    yield from check_aborts([items[index] for index in sorted(indexes)])
+
+
+def with_abort_checks(items: Sequence[tuple[R, Item]]) -> list[tuple[R, Item]]:
+    """Return the items of a call that may request its jobs more than once; see aborts.py."""
+    return [(runner, Item(name, request.with_abort_check())) for runner, (name, request) in items]
+
+
+def check_aborts(items: Sequence[tuple[R, Item]]) -> Plan[R, None]:
+    """Raise `JobEvicted` if one of these jobs, which were given back, was asked to abort."""
+    for runner, (_, request) in items:
+        if request.abort_check is not None:
+            yield runner, request.abort_check.run(runner.state, None)
 
 
 def _in_order(held: dict[int, Held[R]]) -> list[Held[R]]:

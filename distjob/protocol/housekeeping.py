@@ -4,7 +4,8 @@ The housekeeping loop removes abandoned tickets, writes pending progress, checks
 been evicted, starts sweeps, and receives messages while no waiter does. It survives any error. A
 task that hangs delays the other tasks, but never the keep-alive loop.
 
-User callbacks run in a loop of their own, because they may block.
+User callbacks run in a loop of their own, because they may block. That loop never waits for the
+store, so it also reports that the session's deadline has passed, however long a renewal hangs.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ def _run_round(state: ClientState, session: Session) -> Op[None]:
     yield from _check_held_jobs(state)
     yield from close_lost_sessions(state, state.clock.monotonic())
     now = state.clock.monotonic()
+    state.holdings.report_stalls(now)
     if now >= state.cleanup.sweep_at:
         state.cleanup.schedule_sweep(inf)  # the sweep schedules its successor when it finishes
         yield from perform(Spawn(periodic_sweep(state)))
@@ -152,11 +154,14 @@ def _check_held_jobs(state: ClientState) -> Op[None]:
 def callback_loop(state: ClientState) -> Op[None]:
     """Run user callbacks until the client is closed or garbage-collected.
 
-    The loop also enforces hold limits, and schedules the end of garbage-collected leases.
+    The loop also enforces the session's deadline and hold limits, and schedules the end of
+    garbage-collected leases.
     """
     outbox = state.outbox
     while not (state.closing or state.dropped):
         outbox.callback_wakeup.clear()
+        if (session := state.session) is not None and state.clock.monotonic() >= session.deadline:
+            yield from lose_session(state, session, session.timeout_reason)
         expire_hold_limits(state)
         while state.holdings.dropped:
             end_later(state, state.holdings.dropped.popleft())
@@ -172,6 +177,8 @@ def callback_loop(state: ClientState) -> Op[None]:
             yield from perform(Interrupt())  # wake housekeeping now: a callback below may hang
         yield from run_callbacks(state)
         timeout = min(state.ttl, expire_hold_limits(state))
+        if (session := state.session) is not None:
+            timeout = min(timeout, max(0.0, session.deadline - state.clock.monotonic()))
         yield from perform(Wait(timeout, outbox.callback_wakeup))
 
 

@@ -9,6 +9,7 @@ shortly before the store can expire the session.
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 
 from distjob.errors import BackendUnavailable
 from distjob.hooks import RenewalFailed, Renewed
@@ -48,18 +49,14 @@ def create_session(state: ClientState) -> Op[str]:
 def keepalive_loop(state: ClientState) -> Op[None]:
     """Keep a session open until the client closes. After an error, retry within TTL/20."""
     wakeup = state.sessions.keepalive_wakeup
-    failure_duration = 0.0  # how long the last attempt took, if it failed
     while not state.closing:
         wakeup.clear()
         session, now = state.session, state.clock.monotonic()
         if session is not None and now >= session.deadline:
             yield from lose_session(state, session, session.timeout_reason)
             continue
-        if session is not None and now + failure_duration > session.deadline:
-            # Another attempt could hang as long as the last one, past the deadline. The loop could
-            # then not report the loss of the leases in time.
-            yield from perform(Wait(session.deadline - now, wakeup))
-            continue
+        # A renewal that is answered after the session's deadline is useless.
+        state.set_deadline(inf if session is None else session.deadline)
         try:
             if session is None:
                 yield from open_session(state)
@@ -67,13 +64,24 @@ def keepalive_loop(state: ClientState) -> Op[None]:
                 yield from _renew(state, session)
             else:
                 yield from perform(Wait(session.next_renewal - now, wakeup))
-            failure_duration = 0.0
         except Exception as error:  # noqa: BLE001  the next attempt may succeed after any error
             if not isinstance(error, BackendUnavailable):
                 yield from perform(Report("renewing the session", error))
-            failure_duration = state.clock.monotonic() - now
             _note_failure(state, session, error)
-            yield from perform(Wait(state.ttl / 20, wakeup))
+            yield from perform(Wait(_retry_delay(state, session, now), wakeup))
+
+
+def _retry_delay(state: ClientState, session: Session | None, started_at: float) -> float:
+    """Return the seconds to wait after a failed attempt that began at ``started_at``.
+
+    Attempts begin TTL/20 apart, so one that timed out is repeated at once. Close to the deadline
+    they become up to five times as frequent.
+    """
+    interval = state.ttl / 20
+    if session is None:
+        return interval
+    interval = min(interval, max((session.deadline - started_at) / 4, interval / 5))
+    return max(0.0, min(started_at + interval, session.deadline) - state.clock.monotonic())
 
 
 def _note_failure(state: ClientState, session: Session | None, cause: Exception) -> None:

@@ -28,8 +28,8 @@ from distjob.rules.keys import Key, Location, RangeKey, RangeKind
 from distjob.store import ABSENT, Unreadable, Versioned
 
 T = TypeVar("T")
-BeforeCopy: TypeAlias = Callable[[bytes], Op[None]]
-"""Runs before a value is copied into its range, where it has a reservation."""
+AroundCopy: TypeAlias = Callable[[bytes, Op[int | None]], Op[int | None]]
+"""Runs the commit that copies a value into its range, where it has a reservation."""
 
 PAGE_SIZE = 500
 META = "meta"
@@ -107,28 +107,31 @@ def change(
     session: Session,
     key: Key[RangeKind],
     operation: Callable[[Location], Op[T]],
-    before_copy: BeforeCopy | None = None,
+    around_copy: AroundCopy | None = None,
+    *,
+    wrote_reserved: bool = False,
 ) -> Op[T]:
-    """Run ``operation`` on the location of ``key``, and again if the stage has risen meanwhile."""
+    """Run ``operation`` on the location of ``key``, and again if the stage has risen meanwhile.
+
+    The operation must use `rewrite`, which stops a copy that is in flight of a deleted value.
+    ``wrote_reserved`` means that an earlier attempt may have written under the reserved name.
+    """
     stage = yield from _first_stage(state, session)
     if stage is Stage.RESERVED_NAMES:
         result = yield from operation(key)
         stage = yield from current_stage(state, session)
         if stage is Stage.RESERVED_NAMES:
             return result
-        # A copy may be in flight of a value that the operation has just deleted.
-        target = yield from read_value(in_range(key))
-        if target.value is None and target.version != ABSENT:
-            yield from commit_value(session, in_range(key), target.version, None)
-        if stage is Stage.RANGES and (late := (yield from read_value(key))).value is not None:
-            yield from commit_value(session, key, late.version, None)
+        wrote_reserved = True
     if stage is Stage.MOVING:
-        yield from move(state, session, key, before_copy)
+        yield from move(state, session, key, around_copy)
+    elif wrote_reserved and (late := (yield from read_value(key))).value is not None:
+        yield from commit_value(session, key, late.version, None)
     return (yield from operation(in_range(key)))
 
 
 def move(
-    state: ClientState, session: Session, key: Key[RangeKind], before_copy: BeforeCopy | None
+    state: ClientState, session: Session, key: Key[RangeKind], around_copy: AroundCopy | None
 ) -> Op[None]:
     """Move the value of ``key`` into its range, unless it has one there. From `Stage.MOVING` on.
 
@@ -147,10 +150,9 @@ def move(
             if value is None:
                 yield from commit_value(session, target, new.version, None)
                 return
-            if before_copy is not None:
-                yield from before_copy(value)
         # Another client's copy is written again, because the replicas may not have it yet.
-        if (yield from commit_value(session, target, new.version, replicated(state, value))) and (
-            yield from commit_value(session, key, old.version, None)
-        ):
+        copy = commit_value(session, target, new.version, replicated(state, value))
+        if around_copy is not None and new.value is None:
+            copy = around_copy(value, copy)
+        if (yield from copy) and (yield from commit_value(session, key, old.version, None)):
             return

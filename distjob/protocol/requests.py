@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Self
 
 import msgspec
 
+from distjob.protocol.aborts import AbortCheck
 from distjob.protocol.state import ClientState, HeldJob, Session
 from distjob.protocol.wait import NO_SUPERVISOR, BlockerCheck, Supervisor
 from distjob.rules.async_job import adopt
@@ -49,11 +50,17 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     supervisor: Supervisor = NO_SUPERVISOR
     asked: float | None = None
     """The wall-clock time of the call, if it has waited for something else first. For display."""
+    abort_check: AbortCheck | None = None
+    """Is shared by all requests of one call for one job; see `with_abort_check`."""
 
     @property
     def may_orphan(self) -> bool:
         """Whether the job is to stay in the record, without an owner, when its session ends."""
         return False
+
+    def with_abort_check(self) -> Self:
+        """Return this request with an `abort_check`, if its job can be aborted."""
+        return self
 
     def with_on_granted(self, on_granted: Callable[[HeldJob], None]) -> Self:
         """Return a copy with this `on_granted` callback."""
@@ -103,6 +110,12 @@ class JobRequest(Request, frozen=True, gc=False):
     @property
     def may_orphan(self) -> bool:
         return self.on_owner_loss is OnOwnerLoss.ORPHAN
+
+    def with_abort_check(self) -> Self:
+        if self.kind is None or self.parent or self.abort_check is not None:
+            return self
+        allows_abort = self.mask is None or Job.ABORT in self.mask
+        return msgspec.structs.replace(self, abort_check=AbortCheck()) if allows_abort else self
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         return Ticket(

@@ -4,7 +4,8 @@ Unlike the loop in update.py, it caches nothing and wakes no session.
 
 An empty value in a range is a *reservation*. It means the same as no value, but has a version. A
 commit that expects this version fails if the value was created and deleted in between, which a
-commit that expects `ABSENT` would not notice.
+commit that expects `ABSENT` would not notice. An edit that wants no value deletes a reservation,
+because a commit in flight could otherwise bring back a value that the edit has found deleted.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from distjob.protocol.effects import Commit, CommitRange, Op, Read, ReadRange, p
 from distjob.protocol.retry import SessionEnded, settle
 from distjob.protocol.state import ClientState, Session
 from distjob.rules.keys import Location, RangeKey
-from distjob.store import Committed, Gone, Marked, Versioned
+from distjob.store import ABSENT, Committed, Gone, Marked, Versioned
 
 RESERVATION = b""
 
@@ -84,7 +85,10 @@ def rewrite(
         if key in session.in_doubt:
             yield from settle(session)
         stored = yield from read_value(key)
-        if (value := edit(stored)) is stored.value:
+        if (value := edit(stored)) is not stored.value:
+            if (yield from send(stored.version, value)):
+                return True
+            continue
+        is_reservation = value is None and stored.version != ABSENT
+        if not is_reservation or (yield from commit_value(session, key, stored.version, None)):
             return False
-        if (yield from send(stored.version, value)):
-            return True

@@ -188,6 +188,8 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
     deadline: float
     failures: int = 0
     """How often the store was unreachable."""
+    late_error: BackendUnavailable | None = None
+    """The first failure, if it came after the deadline and so left its retry almost no time."""
     answered_at: float = -inf
     """When the store last reported a conflict."""
     unanswered: tuple[int, R] | None = None
@@ -222,9 +224,10 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
         """
         if isinstance(error, BackendUnavailable):
             self.failures += 1
-            if self.failures == 1:
-                return
             now = self.state.clock.monotonic()
+            if self.failures == 1:
+                self.late_error = error if now >= self.deadline else None
+                return
             if now < self.deadline and not error.full:
                 yield from perform(Wait(backoff(self.failures)))
                 return
@@ -234,6 +237,8 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
                     f"time ran out after {conflicts} attempts, because other clients kept changing"
                     " the record first"
                 )
+            elif self.late_error and (self.unanswered or self.maybe_applied) and not error.full:
+                error = self.late_error
         if self.unanswered or self.maybe_applied:
             raise OutcomeUnknown(f"{self.key}: {error}", **self.key.fields) from error
         raise error
@@ -311,7 +316,7 @@ def removal_edit(state: ClientState, ticket_id: str, *, detaches: bool) -> Edit[
     def edit(record: Record) -> tuple[Record, None]:
         wall = state.clock.wall()
         if detaches:
-            return record.detach(ticket_id, wall=wall) or record, None
+            return record.abandon(ticket_id, wall=wall) or record, None
         return clear(record, ticket_id, wall=wall), None
 
     return edit

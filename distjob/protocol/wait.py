@@ -257,15 +257,24 @@ def find_expired(state: ClientState, record: Record) -> Op[frozenset[str]]:
 def _probe_watched(
     state: ClientState, waiter: Waiter, sessions: frozenset[str]
 ) -> Op[tuple[frozenset[str], float]]:
-    """Like `probe`, but use cached results unless ``waiter.needs_probe`` demands a fresh one."""
+    """Like `probe`, but use cached results unless ``waiter.needs_probe`` demands a fresh one.
+
+    Waiters that watch the same sessions share a request, because after a missed message they all
+    probe at once.
+    """
     if not waiter.needs_probe and (alive_for := state.liveness.alive_for(sessions)) > 0:
         return NO_SESSIONS, alive_for
-    waiter.needs_probe = False
-    state.liveness.start_probe(sessions)
-    try:
+
+    def fresh_probe() -> Op[tuple[frozenset[str], float]]:
+        state.liveness.start_probe(sessions)
         ended, alive_for = yield from probe(state, sessions)
         state.liveness.mark_alive(sessions - ended, alive_for)
         return ended, alive_for
+
+    waiter.needs_probe = False
+    try:
+        until = state.clock.monotonic() + GRACE
+        return (yield from coalesce(state, ("probe", sessions), fresh_probe, until))
     except BaseException:
         waiter.needs_probe = True
         raise

@@ -20,7 +20,7 @@ from distjob.protocol.retry import ENDED_BY_STORE, GRACE, STORE_ERRORS, SessionE
 from distjob.protocol.state import ClientState, HeldJob, Session
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, removal_edit, update_record
 from distjob.protocol.wait import find_expired
-from distjob.rules.eviction import acknowledge_eviction, release_atomically
+from distjob.rules.eviction import acknowledge_eviction, cancellation_of, release_atomically
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 
@@ -67,6 +67,7 @@ def _withdraw(
 
     def edit(record: Record) -> tuple[Record, Withdrawal]:
         abandoned = state.cleanup.pending_on(key)
+        state.cleanup.note_aborted(cancellation_of(record, ticket_id) for ticket_id in abandoned)
         waiters = state.waiting.by_key.get(key, {})
         leaving = {ticket_id for ticket_id, waiter in waiters.items() if waiter.timed_out}
         spared = set()

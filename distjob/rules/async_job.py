@@ -17,6 +17,7 @@ import msgspec
 
 from distjob.rules.jobs import Job, Mask
 from distjob.rules.labels import copy_labels
+from distjob.rules.ownerless import is_manual_hold, was_manual_hold, with_fields
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
 
@@ -114,7 +115,9 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=more)
     earlier = [*_earlier_tickets(running), running.ticket.id]
     del earlier[1 : 1 - MAX_EARLIER_TICKETS]
-    more = _with_field(running.more, "tickets", earlier)
+    more = with_fields(running.more, tickets=earlier)
+    if is_manual_hold(running) != was_manual_hold(running):
+        more = with_fields(more, was_hold=is_manual_hold(running))
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.
     adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None, more=more)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)
@@ -128,6 +131,11 @@ class _Adopted(msgspec.Struct):
     """The ticket ids of an async job's earlier owners. An adoption by 0.3.0 does not add one."""
 
     tickets: tuple[str, ...] = ()
+
+
+def was_adopted(holder: AsyncHolder, accepted_as: str | None) -> bool:
+    """Return whether the job has had an earlier owner. A ticket of ``accept`` is not one."""
+    return any(ticket != accepted_as for ticket in _earlier_tickets(holder))
 
 
 def _earlier_tickets(holder: AsyncHolder) -> tuple[str, ...]:
@@ -149,15 +157,7 @@ class _Extension(msgspec.Struct):
 
 def with_progress_time(more: msgspec.Raw, progress: Progress, wall: float) -> msgspec.Raw:
     """Return the extension data ``more`` with ``wall`` as the time of ``progress``."""
-    return _with_field(more, "progress", (wall, progress.done))
-
-
-def _with_field(more: msgspec.Raw, name: str, value: object) -> msgspec.Raw:
-    try:
-        fields = msgspec.json.decode(more, type=dict[str, msgspec.Raw]) if more else {}
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return more  # Data of another shape belongs to a newer release, and must be preserved.
-    return msgspec.Raw(msgspec.json.encode({**fields, name: value}))
+    return with_fields(more, progress=(wall, progress.done))
 
 
 def progress_time(holder: AsyncHolder) -> float | None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 import msgspec
 
 from distjob.rules.queue import Record
-from distjob.rules.ticket import Eviction, Owner
+from distjob.rules.ticket import AsyncHolder, Eviction, Owner
 
 
 def evict_tickets(
@@ -20,19 +20,22 @@ def evict_tickets(
 ) -> Record:
     """Remove these tickets like `Record.remove`, and leave a notice for each removed waiter.
 
+    A job that was asked to abort gets one too, because its call may not have returned yet.
     ``by`` is the client that evicts, and ``wall`` the wall-clock time.
     """
     new = record.remove(ticket_ids, wall=wall)
     # A job whose grant is not committed yet has token 0. Its client still believes that it waits.
-    just_granted = {
-        holder.ticket.id: holder.ticket for _, holder in record.holders() if not holder.token
+    to_notify = {
+        holder.ticket.id: holder.ticket
+        for holder in record.owners()
+        if not holder.token or (isinstance(holder, AsyncHolder) and holder.abort)
     }
-    if new is record or not (record.queue or just_granted):
+    if new is record or not (record.queue or to_notify):
         return new
     remaining = {ticket.id for ticket in new.queue}.union(h.ticket.id for _, h in new.holders())
     notices = tuple(
         Eviction(ticket.id, ticket.session, by, reason)
-        for ticket in (*just_granted.values(), *record.queue)
+        for ticket in (*to_notify.values(), *record.queue)
         if ticket.id not in remaining
     )
     return msgspec.structs.replace(new, evicted=new.evicted + notices)
@@ -44,6 +47,20 @@ def eviction_of(record: Record, *ticket_ids: str) -> Eviction | None:
         if notice.ticket in ticket_ids:
             return notice
     return None
+
+
+def cancellation_of(record: Record, ticket_id: str) -> Eviction | None:
+    """Like `eviction_of`, but also describe the abort request of the ticket's job as a notice."""
+    holder = record.async_holder(ticket_id)
+    if holder is not None and holder.abort:
+        return Eviction(ticket_id, holder.ticket.session, holder.abort.by, holder.abort.reason)
+    return eviction_of(record, ticket_id)
+
+
+def still_waiting(record: Record, ticket_ids: Collection[str]) -> list[str]:
+    """Return the tickets among these that wait, or that only the pending commit would grant."""
+    granted = (holder.ticket for holder in record.owners() if not holder.token)
+    return [ticket.id for ticket in (*granted, *record.queue) if ticket.id in ticket_ids]
 
 
 def acknowledge_eviction(record: Record, ticket_id: str) -> Record:

@@ -119,7 +119,8 @@ class Key(msgspec.Struct, Generic[K_co], frozen=True, gc=False, cache_hash=True)
     @property
     def stored(self) -> str:
         """The key in the store. Only the effects need it."""
-        return self.kind.space.key_of(self.name)
+        space = self.kind.space
+        return space.key_of(self.name) if space.prefix else self.name
 
     @property
     def fields(self) -> KeyFields:

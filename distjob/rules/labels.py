@@ -3,10 +3,15 @@
 They are stored as ``{"labels": {KEY: VALUE}}`` in the extension data (``more``) of a *ticket*, the
 stored request for the job. Earlier releases preserve that data without reading it. A ticket without
 labels has no extension data.
+
+distjob keeps its own labels beside the caller's. Their keys begin with an underscore, except for
+four that people and earlier releases read. If the caller uses one of these four, the caller's value
+stays and distjob's gets another key. So distjob uses `own_labels` and `with_own_labels`.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
@@ -31,6 +36,18 @@ EXCLUSIVE = "_exclusive"
 """The label that distinguishes a ``dom.job("maintenance")`` block from an operator's hold."""
 TWIN = "_twin"
 """The label for the other VM of a command that holds both a guest's name and the guest's UUID."""
+CONTINUED = "_continued"
+"""The label of a job that a program adopts and ends, so that no reconciliation may end it."""
+CALL_ID = "_call_id"
+"""The label that identifies the latest long call and its target, also after the call's end."""
+ARRIVING = "_arriving"
+"""The label for the target's name in the placement record, once the migration has claimed it."""
+
+_SHARED = (CALL, SOURCE, TARGET, OWNER)
+_PRIVATE = (SOURCE_ID, TARGET_ID, PLACED, SOURCE_STATE, EXCLUSIVE, CONTINUED, CALL_ID, ARRIVING)
+_OWN = "_own"
+"""The label with a checksum of each label in `_SHARED` that distjob has written."""
+_DISPLACED = {key: f"{_OWN}_{key}" for key in _SHARED}
 
 
 class Labels(dict[str, str]):
@@ -63,6 +80,56 @@ _decoder = msgspec.json.Decoder(_Extension)
 def as_label(text: str) -> str:
     """Return ``text`` as a label's value: at most 255 characters, all of them printable."""
     return "".join(char if char.isprintable() else "?" for char in text[:255])
+
+
+def is_tracked(labels: Mapping[str, str]) -> bool:
+    """Return whether the libvirt wrapper or ``distjob run`` has written labels of this job."""
+    # Up to 0.4.0, they wrote no checksums.
+    return any(key in labels for key in (_OWN, SOURCE_ID, PLACED, EXCLUSIVE))
+
+
+def own_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the labels with which distjob describes libvirt's work, under their usual keys."""
+    own = {key: labels[key] for key in _PRIVATE if key in labels}
+    for key in _SHARED:
+        if _DISPLACED[key] in labels:
+            own[key] = labels[_DISPLACED[key]]
+        elif _is_own(labels, key):
+            own[key] = labels[key]
+    return own
+
+
+def with_own_labels(labels: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """Return ``labels`` with ``own`` in place of their `own_labels`. The caller's are unchanged."""
+    new = callers_labels(labels)
+    checksums = []
+    for key, value in own.items():
+        if key in _SHARED and key not in new:
+            checksums.append(_checksum(key, value))
+        new[_DISPLACED[key] if key in new else key] = value
+    return new | {_OWN: " ".join(sorted(checksums))}
+
+
+def callers_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return ``labels`` without those that `with_own_labels` writes."""
+    hidden = {_OWN, *_PRIVATE, *_DISPLACED.values()}
+    hidden.update(key for key in _SHARED if _is_own(labels, key))
+    return {key: value for key, value in labels.items() if key not in hidden}
+
+
+def has_call(labels: Mapping[str, str]) -> bool:
+    """Return whether a libvirt call has begun under the job, and its work may still be running."""
+    return CALL in own_labels(labels)
+
+
+def _is_own(labels: Mapping[str, str], key: str) -> bool:
+    if key not in labels or not is_tracked(labels):
+        return False
+    return _OWN not in labels or _checksum(key, labels[key]) in labels[_OWN].split()
+
+
+def _checksum(key: str, value: str) -> str:
+    return f"{key}:{zlib.crc32(str(value).encode(errors='replace')):x}"
 
 
 def encode_labels(labels: Mapping[str, str]) -> msgspec.Raw:

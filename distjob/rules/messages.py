@@ -6,13 +6,13 @@ the same line. These functions are pure: the caller passes the wall-clock time a
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING
 
-from distjob.rules.jobs import AsyncJob, Job, Slot
-from distjob.rules.labels import EXCLUSIVE, decode_labels
+from distjob.rules.jobs import Job, Slot
+from distjob.rules.ownerless import acceptance_of, is_manual_hold
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AsyncHolder, Holder, JobFields, Left, Owner, Ticket
+from distjob.rules.ticket import AsyncHolder, Holder, JobFields, Owner, Ticket
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,7 +45,7 @@ def libvirt_text(record: Record, ticket: Ticket, *, full: bool = False) -> str:
     """
     held = [
         f"{'agent' if slot is Slot.AGENT else 'monitor'}="
-        + ("manual hold" if _is_manual_hold(holder) else shown(holder.ticket.api))
+        + ("manual hold" if is_manual_hold(holder) else shown(holder.ticket.api))
         for slot, holder in record.blockers(ticket)
     ]
     text = "cannot acquire state change lock"
@@ -58,7 +58,7 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
     """Describe a held job: ``sync job 'modify', held for 3.1 s by ctl-a (host1, pid 7), ...``."""
     ticket = holder.ticket
     seconds = max(0.0, wall - holder.since)
-    if _is_manual_hold(holder):
+    if isinstance(holder, AsyncHolder) and is_manual_hold(holder):
         user = shown(ticket.api.removeprefix(HOLD_API_PREFIX))
         reason = f': "{shown(holder.phase)}"' if holder.phase else ""
         return f"a manual hold by {user}{reason}. Release it with 'distjob discard'"
@@ -73,21 +73,12 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
             text += f", phase {shown(holder.phase)}"
         if holder.abort:
             text += f", asked to abort by {owner_name(holder.abort.by)}"
-        if holder.owner_gone:
+        accepted = acceptance_of(holder.more)
+        if holder.owner_gone and accepted and not accepted.given_up:
+            text += ", waiting for a worker"
+        elif holder.owner_gone:
             text += f", {holder.owner_gone}: adopt or discard it"
     return text
-
-
-def _is_manual_hold(holder: Holder) -> TypeGuard[AsyncHolder]:
-    """Return whether ``holder`` was created by `distjob hold`, as `JobStatus.on_hold` does."""
-    # A ``dom.job("maintenance")`` block has the same job type, but carries the EXCLUSIVE label.
-    # Labels are stored in ``more``, the ticket's extension data.
-    return (
-        isinstance(holder, AsyncHolder)
-        and holder.ticket.kind is AsyncJob.MAINTENANCE
-        and holder.owner_gone is Left.DETACHED
-        and EXCLUSIVE not in decode_labels(holder.ticket.more)
-    )
 
 
 def owner_name(owner: Owner) -> str:
@@ -176,7 +167,7 @@ def masked_text(vm: str, running: AsyncHolder, wall: float) -> str:
 
     The caller raises `JobTimeout`, and prepends "cannot acquire state change lock (held by ...)".
     """
-    advice = "" if _is_manual_hold(running) else ". To wait until it does, begin an abort job"
+    advice = "" if is_manual_hold(running) else ". To wait until it does, begin an abort job"
     return (
         f"VM {vm!r}: the async job's mask ({', '.join(running.mask)}) does not allow an abort:"
         f" {describe_holder(Slot.ASYNC, running, wall)}{advice}"

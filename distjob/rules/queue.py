@@ -233,6 +233,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             lambda ticket: ticket.id in steps, lambda ticket: ticket.parent == ticket_id
         ).promote(wall)
 
+    def abandon(self, ticket_id: str, *, wall: float, stopped: bool = False) -> Self | None:  # noqa: ARG002
+        """Like `detach`, if the owner has not asked for it. ``stopped``: it has left its block."""
+        return self.detach(ticket_id, wall=wall)
+
     def dequeue(self, ticket_ids: Collection[str]) -> Self:
         """Remove these tickets from the queue, granting nothing."""
         queue = tuple(ticket for ticket in self.queue if ticket.id not in ticket_ids)

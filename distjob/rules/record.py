@@ -21,6 +21,7 @@ from typing import Self
 from msgspec.structs import asdict, replace
 
 from distjob.rules.jobs import Job, Slot
+from distjob.rules.ownerless import complete_acceptance, is_manual_hold, was_manual_hold
 from distjob.rules.queue import Record, TicketFilter
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 
@@ -121,6 +122,7 @@ class JobRecord(
         is_needed = (
             (after.outlives and not before.outlives)
             or (after.owner_gone is Left.DETACHED and not before.owner_gone)
+            or (after.owner_gone and not after.outlives and not before.owner_gone)
             or not set(before.mask) <= set(after.mask)
         )
         return after if is_needed else None
@@ -179,6 +181,24 @@ class JobRecord(
                 record = with_async
                 rest.remove(async_request)
         return replace(record, queue=tuple(rest))
+
+    def detach(self, ticket_id: str, *, wall: float) -> Self | None:
+        new = super().detach(ticket_id, wall=wall)
+        if new is None or new is self or new.async_ is None:
+            return new
+        return replace(new, async_=complete_acceptance(new.async_))
+
+    def abandon(self, ticket_id: str, *, wall: float, stopped: bool = False) -> Self | None:
+        """Detach the job, but orphan it if it would otherwise become a manual hold.
+
+        An adopted hold is a hold again if it was not ``stopped``, as after a cancelled adoption.
+        """
+        new = self.detach(ticket_id, wall=wall)
+        if new is None or new is self or (job := new.async_) is None:
+            return new
+        if is_manual_hold(job) and (stopped or not was_manual_hold(job)):
+            return replace(new, async_=replace(job, owner_gone=Left.ORPHANED))
+        return new
 
     def grant(self, ticket: Ticket, wall: float) -> Self:
         sync, agent, async_ = self.sync, self.agent, self.async_

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
 from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import EXCLUSIVE, NO_LABELS
+from distjob.rules.ownerless import Acceptance
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
 
@@ -57,6 +59,15 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The labels that were passed to the begin, as a read-only dict."""
     progress_seconds: float | None = None
     """Seconds since the progress last changed; None if unknown. Subject to wall-clock skew."""
+    adopted: bool = False
+    """Async jobs only: whether the job has been adopted at least once."""
+    accepted: Acceptance | None = None
+    """Set for a job of `distjob.worker.accept`: its first ticket, and its attempts."""
+
+    @property
+    def awaits_worker(self) -> bool:
+        """Whether this accepted job has no owner, and a worker will start or continue it."""
+        return self.left is not None and self.accepted is not None and not self.accepted.given_up
 
     @property
     def on_hold(self) -> bool:
@@ -65,12 +76,36 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             self.job == f"async {AsyncJob.MAINTENANCE}"
             and self.left is Left.DETACHED
             and EXCLUSIVE not in self.labels
+            and self.accepted is None
         )
 
     @property
     def needs_owner(self) -> bool:
-        """Whether this async job is detached or orphaned, and is not a manual hold."""
-        return self.left is not None and not self.on_hold
+        """Whether this async job has no owner, and is neither on hold nor waiting for a worker."""
+        return self.left is not None and not (self.on_hold or self.awaits_worker)
+
+    def public(self) -> dict[str, Any]:
+        """Describe the job to a customer, without controllers, hosts, labels or reasons.
+
+        Returns:
+            A dict for JSON with ``job``, ``state``, ``seconds``, ``phase``, ``progress`` (``done``,
+            ``total`` and ``unit``) and ``aborting``. The state is "waiting" (in a queue, or for a
+            worker), "running", "on hold" or "interrupted". A value that does not apply is None.
+        """
+        if self.slot is None or self.awaits_worker:
+            state = "waiting"
+        else:
+            state = "on hold" if self.on_hold else "running" if self.alive else "interrupted"
+        # A hold's phase is its reason, which is set before the job is detached.
+        may_be_hold = self.job == f"async {AsyncJob.MAINTENANCE}" and self.accepted is None
+        return {
+            "job": self.job,
+            "state": state,
+            "seconds": round(self.seconds, 3),
+            "phase": None if may_be_hold else self.phase or None,
+            "progress": self.progress and msgspec.structs.asdict(self.progress),
+            "aborting": self.abort is not None,
+        }
 
 
 class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,3 +133,13 @@ class VMStatus(msgspec.Struct, frozen=True, kw_only=True):
     def long(self) -> JobStatus | None:
         """The async job, with or without an owner; None if there is none."""
         return next((job for job in self.holders if job.slot is Slot.ASYNC), None)
+
+    def public(self) -> dict[str, Any]:
+        """Describe the VM to a customer.
+
+        Returns:
+            A dict for JSON with ``idle``, and with ``jobs``: the `JobStatus.public` of each holder
+            and waiter.
+        """
+        jobs = {job.ticket: job.public() for job in (*self.holders, *self.waiters)}
+        return {"idle": self.idle, "jobs": list(jobs.values())}

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 
 from distjob._util.keys import SWEEPER_NAME, VMS
 from distjob.rules import codec, messages
-from distjob.rules.async_job import progress_time
+from distjob.rules.async_job import progress_time, was_adopted
 from distjob.rules.keys import Key, RecordKind
+from distjob.rules.ownerless import acceptance_of
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.tail import log_entry_for
@@ -33,13 +34,15 @@ class _VMKind(RecordKind):
     def add_details(self, status: JobStatus, holder: Holder, wall: float) -> JobStatus:
         if not isinstance(holder, AsyncHolder):
             return status
-        changed = progress_time(holder)
+        changed, accepted = progress_time(holder), acceptance_of(holder.more)
         return replace(
             status,
             phase=holder.phase,
             progress=holder.progress,
             progress_seconds=None if changed is None else max(0.0, wall - changed),
             abort=holder.abort,
+            adopted=was_adopted(holder, accepted.ticket if accepted else None),
+            accepted=accepted,
             on_owner_loss=holder.ticket.on_owner_loss,
         )
 

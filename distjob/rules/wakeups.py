@@ -60,6 +60,8 @@ def woken(old: Record, new: Record, author: str) -> frozenset[str]:
     """
     if old.idle and not new.queue:
         return _NO_SESSIONS  # the common case: an uncontended begin
+    if not old.queue and new.idle:  # an uncontended end, or the removal of other holders
+        return frozenset([holder.ticket.session for holder in old.owners()]) - {author}
     sessions = displaced_sessions(old, new, author)
     sessions.update(old.holders_to_wake(new, author))
     if new.evicted:

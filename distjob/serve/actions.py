@@ -18,6 +18,7 @@ from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
 from distjob.rules.status import JobStatus
 from distjob.serve.auth import TokenFile
+from distjob.serve.guests import busy_vm_named
 from distjob.serve.poller import Poller
 
 if TYPE_CHECKING:
@@ -121,6 +122,8 @@ class ActionHandlers:
         client = self._poller.client
         if client is None:
             raise HTTPException(503, snapshot.error)
+        if body.vm:
+            body.vm = busy_vm_named(body.vm, snapshot.names)
         kind, name = _target(body)
         description = f"{body_type.__name__.lower()} on {kind} {name!r} by {user}"
         try:

@@ -10,6 +10,7 @@ import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from datetime import UTC, datetime, tzinfo
+from functools import partial
 from importlib.resources import files
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from distjob._internal import run_on_shard_of_async
 from distjob._util import clock
 from distjob._validation import check_vm
 from distjob.errors import (
@@ -38,9 +40,11 @@ from distjob.errors import (
 from distjob.history.json_form import history_data
 from distjob.history.rules import select
 from distjob.history.times import parse_period
+from distjob.placement.names import is_uuid, placed_names
 from distjob.rules.status import VMStatus
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
+from distjob.serve.guests import busy_vm_named, guest_named
 from distjob.serve.metrics import CONTENT_TYPE, exposition
 from distjob.serve.middleware import SecurityMiddleware
 from distjob.serve.poller import Poller
@@ -199,11 +203,11 @@ class _ReadHandlers:
         """Return one VM, even if it is idle, or status 503 if the store cannot be read."""
         vm = check_vm(request.path_params["vm"])
         snapshot = await self._snapshot()
-        if entry := snapshot.vms.get(vm):
+        if entry := snapshot.vms.get(busy_vm_named(vm, snapshot.names)):
             return Response(entry.json, media_type="application/json")
         idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
         # "strip" is the VM's recent history, which the page draws as a coloured strip.
-        return JSONResponse(status_to_dict(idle, clock.wall()) | {"strip": []})
+        return JSONResponse(status_to_dict(idle, clock.wall()) | {"name": None, "strip": []})
 
     async def resources(self, _: Request) -> Response:
         """Return all busy resources, or status 503 if the store cannot be read."""
@@ -256,8 +260,16 @@ class HistoryHandler:
             snapshot, client = await self._poller.fresh_snapshot(), self._poller.client
             if snapshot.error or client is None:
                 raise HTTPException(503, snapshot.error)
-            history = select(await client.history(vm, since=first), start, end)
-        return JSONResponse(msgspec.to_builtins(history_data(history)) | {"now": clock.wall()})
+            guest = busy_vm_named(vm, snapshot.names)
+            if guest not in snapshot.names and not is_uuid(guest):
+                guest = await guest_named(client, vm)
+            history = select(await client.history(guest, since=first), start, end)
+            name = vm if guest != vm else snapshot.names.get(vm)
+            if not name and is_uuid(vm):
+                placed = await run_on_shard_of_async(client, vm, partial(placed_names, vms=[vm]))
+                name = placed.get(vm)
+        more = {"name": name or None, "now": clock.wall()}
+        return JSONResponse(msgspec.to_builtins(history_data(history)) | more)
 
 
 def _zone(name: str) -> tzinfo | None:

@@ -7,7 +7,7 @@ the per-controller metrics of `distjob.hooks.metrics`.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -61,15 +61,29 @@ class _PollerCollector(Collector):
         aborting = sum(bool(job.abort) for job in held)
         yield _gauge("vms", "Busy VMs.", len(vms))
         yield _gauge("unreadable", "VMs whose record cannot be read.", unreadable)
-        yield _gauge("unowned", "Async jobs without an owner, except manual holds.", unowned)
+        yield _gauge("unowned", "Async jobs that need a new owner.", unowned)
         yield _gauge("holds", "Manual holds.", sum(job.on_hold for job in held))
         yield _gauge("abort_requests", "Async jobs with an abort request.", aborting)
+        yield _accepted_gauge(held)
         yield from _job_gauges(held, waiting)
         yield from _resource_gauges([entry.status for entry in snapshot.resources.values()])
 
 
 def _gauge(name: str, description: str, value: float) -> Metric:
     return GaugeMetricFamily(_PREFIX + name, description, value)
+
+
+def _accepted_gauge(held: Sequence[JobStatus]) -> Metric:
+    """Return the number of jobs that workers carry out, by state and job type."""
+    counts = Counter(
+        ("waiting" if job.awaits_worker else "given up" if job.left else "running", job.job)
+        for job in held
+        if job.accepted is not None
+    )
+    gauge = GaugeMetricFamily(f"{_PREFIX}accepted", "Accepted jobs.", labels=("state", "type"))
+    for label_values, count in sorted(counts.items()):
+        gauge.add_metric(label_values, count)
+    return gauge
 
 
 def _job_gauges(held: Sequence[JobStatus], waiting: Sequence[JobStatus]) -> list[Metric]:

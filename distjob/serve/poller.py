@@ -17,6 +17,7 @@ from distjob._util import clock
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
+from distjob.serve.guests import Guests
 from distjob.serve.snapshot import NamespaceSnapshot
 
 log = logging.getLogger("distjob.serve")
@@ -43,6 +44,7 @@ class Poller:
         self.poll_seconds = 0.0
         """The duration of the last poll, in seconds."""
         self._settings = settings
+        self._guests = Guests()
         self._interval = interval
         # Monotonic times. -inf means "never", so the snapshot starts out as too old.
         self._last_success = self._last_attempt = float("-inf")
@@ -127,12 +129,14 @@ class Poller:
         started = clock.monotonic()
         try:
             statuses, resources = await overview_async(client)
+            await self._guests.update(client, statuses)
         except (BackendUnavailable, RecordError) as error:
             self._record_failure(str(error))
         else:
             if self.snapshot.error:
                 log.warning("the store can be read again")
-            self.snapshot.update(statuses, clock.wall(), resources)
+            guests = self._guests
+            self.snapshot.update(statuses, clock.wall(), resources, guests.names, guests.conflicts)
             self._last_success = clock.monotonic()
         self.poll_count += 1
         self.poll_seconds = clock.monotonic() - started

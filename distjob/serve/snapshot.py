@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
@@ -16,6 +17,8 @@ import msgspec
 from distjob._util.status_json import resource_data, vm_data
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
+from distjob.placement.conflicts import Conflict
+from distjob.placement.names import name_in_labels
 from distjob.rules.status import JobStatus, VMStatus
 
 HISTORY_SECONDS = 300.0
@@ -90,6 +93,9 @@ class NamespaceSnapshot:
         self._vms = _Table[VMStatus]()
         self._resources = _Table[ResourceStatus]()
         self.vms, self.resources = self._vms.entries, self._resources.entries
+        self.names: dict[str, str] = {}
+        """The guest's name of each busy VM, or "" if it is unknown."""
+        self.conflicts: Sequence[Conflict] = ()
         self.error = ""
         """The error of the latest poll, or "" if it succeeded."""
         self.since: float | None = None
@@ -102,13 +108,24 @@ class NamespaceSnapshot:
         """The changes since each revision that was requested after the last successful poll."""
 
     def update(
-        self, statuses: Sequence[VMStatus], now: float, resources: Sequence[ResourceStatus] = ()
+        self,
+        statuses: Sequence[VMStatus],
+        now: float,
+        resources: Sequence[ResourceStatus] = (),
+        placed_names: Mapping[str, str] = MappingProxyType({}),
+        conflicts: Sequence[Conflict] = (),
     ) -> None:
         """Apply a successful poll, which found these VMs and resources at the time ``now``."""
         self._changes.clear()
         next_revision = self.revision + 1
         busy = {status.vm: status for status in statuses}
         vm_changes = self._vms.update(busy, next_revision)
+        names = {vm: name_in_labels(busy[vm]) or placed_names.get(vm, "") for vm in busy}
+        renamed = {vm for vm, name in names.items() if name != self.names.get(vm, name)}
+        vm_changes.changed.extend(renamed.difference(vm_changes.changed))
+        self.names = names
+        if conflicts != self.conflicts:
+            self.conflicts, self.revision = conflicts, next_revision
         for vm in vm_changes.gone:
             self._record_state(vm, "idle", now)
         for vm in vm_changes.changed:
@@ -117,7 +134,7 @@ class NamespaceSnapshot:
                 # A new history starts at the grant of the oldest held job.
                 self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
             history = self._record_state(vm, vm_state(status), now)
-            self.vms[vm] = Entry(status, next_revision, _encode_vm(status, history, now))
+            self.vms[vm] = Entry(status, next_revision, _encode_vm(status, names[vm], history, now))
         in_use = {resource.name: resource for resource in resources}
         resource_changes = self._resources.update(in_use, next_revision)
         for name in resource_changes.changed:
@@ -170,6 +187,7 @@ class NamespaceSnapshot:
             "span": HISTORY_SECONDS,
             "gone": vms.gone,
             "gone_resources": resources.gone,
+            "conflicts": self.conflicts,
         }
         return _chunks(
             head, vms=(self.vms, vms.changed), resources=(self.resources, resources.changed)
@@ -206,7 +224,7 @@ def vm_state(status: VMStatus) -> VMState:
     if status.unreadable:
         return "unreadable"
     # A job without an owner is not alive.
-    if any(not job.alive and not job.on_hold for job in status.holders):
+    if any(not (job.alive or job.on_hold or job.awaits_worker) for job in status.holders):
         return "lost"
     return "waited" if status.waiters else "held"
 
@@ -245,9 +263,11 @@ def _chunks(
     yield bytes(chunk) + b"}"
 
 
-def _encode_vm(status: VMStatus, history: Sequence[tuple[float, VMState]], now: float) -> bytes:
+def _encode_vm(
+    status: VMStatus, name: str, history: Sequence[tuple[float, VMState]], now: float
+) -> bytes:
     strip = [(round(at, 1), state) for at, state in history]
-    return msgspec.json.encode(status_to_dict(status, now) | {"strip": strip})
+    return msgspec.json.encode(status_to_dict(status, now) | {"name": name or None, "strip": strip})
 
 
 def _change_key(status: VMStatus | ResourceStatus) -> tuple[object, ...]:

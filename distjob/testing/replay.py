@@ -2,10 +2,21 @@
 
     python -m distjob.testing.replay TRACES.json [--config FILE.yaml] [--asyncio]
 
-A trace has the form ``{"max_queued": N, "steps": [{"actor", "op", "args", "expect"}]}``; see
-docs/reference/semantics.md. Each actor is a client with its own session. After each step, the
-replay compares the step's result, libvirt's error message and the waiters that were granted a job.
-Without --config it uses the in-memory store. The exit status is 1 if a trace differs.
+Each actor is a client with its own session. After each step, the replay compares the step's result,
+libvirt's error message and the waiters that were granted a job. Without --config it uses the
+in-memory store. The exit status is 1 if a trace differs.
+
+The file is a JSON list of traces, each with ``max_queued``, ``seed`` and ``steps``. A step has
+``actor``, ``op``, ``args`` and ``expect``. The operations are begin, begin_nowait, begin_agent,
+begin_async and begin_nested, with a job type; set_mask, with a list of types; and end, end_agent
+and end_async. ``expect`` has these keys:
+
+    result          granted, waiting, refused, ended or set
+    message         libvirt's error, if ``max_queued`` refused the request
+    granted         the waiting actors that this step grants a job
+    granted_one_of  libvirt chose one of these (``granted_by_libvirt``), and distjob must choose the
+                    oldest. The trace ends here
+    mask            the mask after set_mask
 """
 
 from __future__ import annotations

@@ -47,12 +47,16 @@ class Proxy:
         """Whether a connection stays open after its reply was dropped, so that it appears to hang.
         """
         self._stalled = False
+        self._stall_at: tuple[int, threading.Event] | None = None
+        """The value of `requests` at which the next request causes a stall, and its event."""
         self._closed = False
         self._hold_pattern: bytes | None = None
         self.delay = 0.0
         """Seconds for which the proxy pauses before it forwards the data that has arrived."""
         self.requests = 0
         """The number of requests that clients have sent."""
+        self.most_connections = 0
+        """The highest number of clients that were connected at one time."""
         self.reply_bytes = 0
         """The number of bytes that the server has sent."""
         self.request_starts: list[bytes] = []
@@ -123,11 +127,25 @@ class Proxy:
 
         self._execute(stop)
 
+    def stall_after(self, requests: int) -> threading.Event:
+        """Forward ``requests`` more requests and their replies, and `stall` before the next one.
+
+        Returns:
+            An event that is set when the stall begins.
+        """
+        stalled = threading.Event()
+
+        def arm() -> None:
+            self._stall_at = self.requests + requests, stalled
+
+        self._execute(arm)
+        return stalled
+
     def flow(self) -> None:
         """Resume after `stall`. Data that was sent in the meantime is delivered late."""
 
         def resume() -> None:
-            self._stalled = False
+            self._stalled, self._stall_at = False, None
 
         self._execute(resume)
 
@@ -213,8 +231,17 @@ class Proxy:
             for sock in ready:
                 if sock is self._listener:
                     self._accept_client()
+                elif sock in self._clients and self._begin_stall():
+                    break
                 elif isinstance(sock, socket.socket) and sock in self._peers:
                     self._forward(sock)
+
+    def _begin_stall(self) -> bool:
+        """Stall if `stall_after` allows no further request, and return whether it is so."""
+        if self._stall_at is not None and self.requests >= self._stall_at[0]:
+            self._stalled = True
+            self._stall_at[1].set()
+        return self._stalled
 
     def _accept_client(self) -> None:
         """Accept a client and connect it to the server."""
@@ -225,6 +252,7 @@ class Proxy:
             client.close()
             return
         self._clients.add(client)
+        self.most_connections = max(self.most_connections, len(self._clients))
         self._peers |= {client: server, server: client}
         for sock in (client, server):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -39,6 +39,9 @@ class Driver(coordination.CoordinationDriver):
 
     A coordinator may be started before a fork, as in a preloading WSGI server. Each child then
     connects on first use, has its own session, and does not hold its parent's locks.
+
+    Another package's backend NAME registers this class, or a subclass with ``CHARACTERISTICS``, as
+    ``distjob+NAME`` in the entry point group ``tooz.backends``.
     """
 
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:

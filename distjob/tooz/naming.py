@@ -13,7 +13,7 @@ from distjob._util.redact import printable_key
 from distjob._validation import MAX_LABEL, MAX_VM_BYTES, is_label, parse_duration
 from distjob.config import Settings, has_key, load
 from distjob.errors import ConfigError
-from distjob.tooz.stores import SCHEMES, TUNING, last
+from distjob.tooz.stores import SCHEMES, TUNING, last, own_url
 
 PREFIX = "distjob+"
 NAMESPACE = "tooz"
@@ -59,7 +59,7 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
         ConfigError: An option is unknown or invalid.
     """
     scheme = parsed.scheme.removeprefix(PREFIX)
-    backend, translate = SCHEMES[scheme]
+    backend, translate = SCHEMES.get(scheme, (scheme, own_url))
     unread = {name: values for name, values in options.items() if name not in TUNING}
     # A program may pass lock_timeout itself, so it is no error beside a file, whose TTL applies.
     lock_timeout = last(unread, "lock_timeout")

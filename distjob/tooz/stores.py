@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, quote, unquote, urlencode
 
-from distjob.config.backends import url_to_mapping
+from distjob.config.backends import find, url_to_mapping
 from distjob.errors import ConfigError
 
 Options = dict[str, list[Any]]
@@ -76,9 +76,21 @@ def _redis(scheme: str, url: SplitResult, options: Options) -> dict[str, Any]:
             raise ConfigError(f"{name} requires the option 'sentinel', the name of the primary")
     if not url.netloc.rpartition("@")[2] and url.path.strip("/"):
         scheme = "unix"
-    # The backend checks the remaining options. It does not read "+" as a space.
+    return {"url": _with_options(scheme, url, options)}
+
+
+def _with_options(scheme: str, url: SplitResult, options: Options) -> str:
+    """Return a store URL with the remaining options, which the backend checks."""
+    # A backend does not read "+" as a space.
     query = urlencode([(name, last(options, name)) for name in list(options)], quote_via=quote)
-    return {"url": f"{scheme}://{url.netloc}{url.path}" + (f"?{query}" if query else "")}
+    return f"{scheme}://{url.netloc}{url.path}" + (f"?{query}" if query else "")
+
+
+def own_url(scheme: str, url: SplitResult, options: Options) -> dict[str, Any]:
+    """Translate the URL of a backend from another package. The scheme is the backend's name."""
+    if scheme not in find(scheme).urls:
+        raise ConfigError(f"backend {scheme!r} has no URL: use distjob+{scheme}://?config=FILE")
+    return _section(scheme, _with_options(scheme, url, options))
 
 
 def _sentinel(scheme: str, url: SplitResult, options: Options) -> dict[str, Any]:

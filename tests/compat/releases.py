@@ -167,13 +167,17 @@ def documented_examples(root: Path) -> str:
     """Return the content of examples.toml for the release in ``root``."""
     tables: dict[str, dict[str, str]] = {"pages": {}, "programs": {}, "settings": {}}
     commands: set[str] = set()
-    for name, page in documentation(root).items():
+    files = documentation(root)
+    services = [text for name, text in files.items() if re.match(r"docs/examples/.+/.+\.py", name)]
+    for name, page in files.items():
         if re.fullmatch(r"docs/examples/\w+\.py", name):
             tables["programs"][Path(name).name] = page
         elif name.endswith(".md"):
             commands.update(documented_commands(page))
             for number, (indent, language, block) in enumerate(CODE_BLOCK.findall(page), 1):
                 code = re.sub(f"(?m)^{indent}", "", block)
+                if language == "python" and any(code in text for text in services):
+                    continue  # an excerpt, which does not run alone
                 if language == "python":  # the blocks of a page build on each other
                     tables["pages"][name] = tables["pages"].get(name, "") + code
                 elif language == "yaml":

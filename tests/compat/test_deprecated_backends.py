@@ -226,7 +226,11 @@ def test_lost_reply_to_an_applied_commit_keeps_the_session(server):
         kept.check(ask=True)
 
 
-def test_commit_in_doubt_frees_other_jobs_only_after_their_leases_are_lost(server, other):
+def test_commit_in_doubt_frees_other_jobs_only_after_their_leases_are_lost(
+    manual_clock, server, request
+):
+    server._clock = manual_clock.monotonic
+    other = request.getfixturevalue("other")
     store = LossyStore(server)
     with old_client(store, ttl=1.0) as jobs, ThreadPoolExecutor(1) as pool:
         kept = jobs.begin("kept", Job.MODIFY)
@@ -238,6 +242,8 @@ def test_commit_in_doubt_frees_other_jobs_only_after_their_leases_are_lost(serve
         next_holder = pool.submit(was_lost_before_the_next_grant)
         until(lambda: other.status("kept").waiters)
         store.lose_next = "delayed"
+        jobs._state.ttl = 10.0  # for the next session
+        manual_clock.run()
         jobs.begin("vm", Job.MODIFY, wait=20).end()  # succeeds in a new session
         assert next_holder.result()
         assert isinstance(store.delayed(), Gone)

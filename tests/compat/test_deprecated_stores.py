@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import grpc
@@ -22,6 +22,7 @@ from distjob.store import Committed, Versioned
 from distjob_sqlite import SqliteSettings
 from distjob_zookeeper.settings import longest_renewal_gap, shortest_timeout
 from support.fixtures.stores import settings_of
+from support.wait import until
 
 KINDS = ("redis", "redis-sentinel", "redis-cluster", "etcd", "zookeeper")
 ACL_0_1_0 = (
@@ -164,8 +165,15 @@ def test_ttl_of_one_second_needs_no_timeout(kind, request, tmp_path, fresh_names
     else:
         settings = load(source)
     assert settings.session.ttl == (2 if kind == "etcd" else 1)
-    with distjob.connect(settings) as jobs:
-        jobs.begin("vm", Job.MODIFY).end()
+
+    def holds_a_job():
+        """Return None if a stall of this machine has outlasted the TTL or a timeout."""
+        stalled = suppress(BackendUnavailable, distjob.LeaseLost, distjob.OutcomeUnknown)
+        with stalled, distjob.connect(settings) as jobs:
+            jobs.begin("vm", Job.MODIFY).end()
+            return True
+
+    until(holds_a_job)
 
 
 @pytest.mark.parametrize("ttl", [22.0, 25.0, 26.6])

@@ -30,6 +30,7 @@ EXAMPLES = {
     release.version: tomllib.loads((release.recorded / "examples.toml").read_text())
     for release in RELEASES
 }
+WITH_PROGRAMS = [version for version, recorded in EXAMPLES.items() if recorded["programs"]]
 SECOND_TIER = re.compile(
     r"(?m)^(import|from) (celery|fastapi|kazoo|libvirt|tooz|distjob.testing.campaign)\b"
 )
@@ -82,14 +83,14 @@ def test_python_blocks_of_a_page_run(code, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", EXAMPLES)
+@pytest.mark.parametrize("version", WITH_PROGRAMS)
 def test_control_plane_program_runs(version, tmp_path):
     output = run_python(tmp_path, EXAMPLES[version]["programs"]["control_plane.py"], "distjob.yaml")
     assert output.splitlines()[-2:] == ["vm-1 to b: confirm", "['vda', 'vdb']"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", EXAMPLES)
+@pytest.mark.parametrize("version", WITH_PROGRAMS)
 def test_migration_program_hands_the_job_over(version, tmp_path):
     code = EXAMPLES[version]["programs"]["migration.py"]
     assert run_python(tmp_path, code, "source", "distjob.yaml", "vm").endswith("handed over\n")

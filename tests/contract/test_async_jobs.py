@@ -28,13 +28,15 @@ from distjob import (
 from distjob.rules.ticket import Left, Progress
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.leases import keep
+from support.sessions import LONG_TTL, shorten_intervals
 from support.wait import until
 
 MIGRATION_OUT = AsyncJob.MIGRATION_OUT
 
 
-def test_phase_and_progress_are_visible_to_other_clients(clients):
-    a, b = clients("a"), clients("b")
+def test_phase_and_progress_are_visible_to_other_clients(clients, monkeypatch):
+    monkeypatch.setattr("distjob.protocol.async_job.PROGRESS_INTERVAL", 0.3)
+    a, b = clients("a", ttl=LONG_TTL), clients("b")
     job = a.begin_async("vm", MIGRATION_OUT)
     assert (job.phase, job.progress, job.abort_requested) == ("", None, None)
     job.set_phase("perform")
@@ -62,7 +64,7 @@ def test_phase_and_progress_are_visible_to_other_clients(clients):
 
 
 def test_abort_request_reaches_the_owner_without_a_renewal(clients, pool):
-    a, b = clients("a"), clients("b", ttl=60)
+    a, b = clients("a", ttl=LONG_TTL), clients("b")
     with pytest.raises(WrongJob, match="there is no async job to"):
         b.abort("vm")
     job = a.begin_async("vm", MIGRATION_OUT, api="migrate")
@@ -70,7 +72,7 @@ def test_abort_request_reaches_the_owner_without_a_renewal(clients, pool):
     job.on_abort(lambda request: notified.set())
     target = b.abort("vm", reason="maintenance")
     assert (target.job, target.controller, target.token) == ("async migration out", "a", job.token)
-    request = abort_waiter.result(3.0)  # less than the renewal interval, a third of the TTL
+    request = abort_waiter.result(EVENT_TIMEOUT)  # less than the renewal interval
     assert (request.by.controller, request.reason) == ("b", "maintenance")
     assert notified.wait(EVENT_TIMEOUT)
     assert job.abort_requested == request == b.status("vm").long.abort
@@ -189,13 +191,14 @@ def test_job_remembers_its_first_ticket_and_the_last_63(clients):
 
 
 @pytest.mark.parametrize("policy", ["orphan", "release"])
-def test_adopted_job_is_lost_at_its_hold_limit(clients, policy):
-    a, b = clients("a"), clients("b", ttl=5)
+def test_adopted_job_is_lost_at_its_hold_limit(clients, policy, manual_clock):
+    a, b = clients("a"), shorten_intervals(clients("b"))
     a.begin_async("vm", MIGRATION_OUT, on_owner_loss=policy, limits={"pool": 1}).detach()
     with pytest.raises(BadRequest, match="hold"):
         b.adopt("vm", MIGRATION_OUT, hold=0)
-    job = b.adopt("vm", MIGRATION_OUT, hold=1)
-    with pytest.raises(LeaseLost, match=r"time limit \(hold=1\)"):
+    job = b.adopt("vm", MIGRATION_OUT, hold=0.1)
+    manual_clock.run()
+    with pytest.raises(LeaseLost, match=r"time limit \(hold=0\.1\)"):
         job.wait_abort(EVENT_TIMEOUT)
     if policy == "orphan":
         until(a.orphans)

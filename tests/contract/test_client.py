@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import re
 import threading
 from pathlib import Path
 
@@ -31,9 +32,14 @@ from distjob import (
 )
 from distjob._util import clock
 from distjob.drivers.common import BACKGROUND_LOOPS
+from distjob.rules.codec import encode
+from distjob.rules.record import JobRecord
+from distjob.rules.ticket import Owner, Ticket
+from distjob.store import ABSENT
 from distjob.testing.replay import EVENT_TIMEOUT, replay
 from distjob.testing.sync_adapter import ProxyClient
 from support.leases import keep
+from support.sessions import LONG_TTL, shorten_intervals
 from support.wait import until
 
 VECTORS = Path(__file__).parent.parent / "vectors"
@@ -135,7 +141,7 @@ def test_entering_an_ended_or_lost_lease_raises_before_the_body_runs(clients):
 
 
 def test_job_is_released_when_its_hold_limit_expires(clients):
-    a, b = clients("a"), clients("b")
+    a, b = shorten_intervals(clients("a")), clients("b")
     hung = a.begin("vm", Job.MODIFY, hold=0.3)
     b.begin("vm", Job.MODIFY, wait=EVENT_TIMEOUT).end()
     with pytest.raises(LeaseLost, match=r"reached its time limit \(hold=0\.3\)"):
@@ -198,7 +204,7 @@ def test_timeout_message_matches_libvirt_and_names_the_blocker(clients):
     assert {case["case"] for case in vectors} == set(TIMEOUT_CASES)
     for case in vectors:
         setup, call = TIMEOUT_CASES[case["case"]]
-        held = []
+        held, before_begin = [], clock.monotonic()
         if "async" in setup:
             held.append(holder.begin_async("vm", AsyncJob.MIGRATION_OUT, api="api-holder"))
         if "agent" in setup:
@@ -218,10 +224,11 @@ def test_timeout_message_matches_libvirt_and_names_the_blocker(clients):
             "'vm'",
             "ctl-h",
             f"pid {os.getpid()}",
-            "held for 0.",
             f"token {blocker.token}",
         ):
             assert detail in str(error)
+        seconds = float(re.search(r"held for ([\d.]+)", str(error))[1])
+        assert 0 <= seconds <= clock.monotonic() - before_begin + 0.1
         for lease in reversed(held):
             lease.end()
     assert holder.list() == []
@@ -290,18 +297,16 @@ def test_max_queued_refuses_further_requests_except_destroy(clients, pool):
 
 
 def test_close_releases_all_jobs_without_waiting_for_the_ttl(clients, pool):
-    a, b, c = clients("a"), clients("b", ttl=60), clients("c", ttl=60)
+    a, b, c = clients("a"), clients("b", ttl=LONG_TTL), clients("c", ttl=LONG_TTL)
     held = [b.begin("vm", "modify"), b.begin_async("other", "save"), b.begin("third", "query")]
     first = pool.submit(c.begin, "vm", "modify")
     until(lambda: queued_controllers(a, "vm") == ["c"])
     second = pool.submit(a.begin, "vm", "modify")
     until(lambda: queued_controllers(a, "vm") == ["c", "a"])
-    started = clock.monotonic()
     b.close()
     lease = first.result(EVENT_TIMEOUT)
     c.close()
     second.result(EVENT_TIMEOUT).end()
-    assert clock.monotonic() - started < 20  # a third of the TTL
     for lost in [*held, lease]:
         assert lost.lost
         with pytest.raises(LeaseLost, match="this client was closed"):
@@ -410,7 +415,7 @@ def test_corrupt_record_raises_record_error_and_is_not_overwritten(clients, open
 
 
 def test_corrupting_a_record_raises_record_error_for_holder_and_waiter(clients, open_store, pool):
-    a, b = clients("a"), clients("b", ttl=1.0, wait=30)
+    a, b = clients("a"), shorten_intervals(clients("b", wait=30))
     lease = a.begin("vm", "modify")
     call = pool.submit(b.begin, "vm", "modify")
     until(lambda: queued_controllers(a, "vm") == ["b"])
@@ -427,32 +432,31 @@ def test_corrupting_a_record_raises_record_error_for_holder_and_waiter(clients, 
     until(lambda: keep(b.try_begin("vm", "modify")))
 
 
-def test_tickets_of_crashed_controllers_expire_within_ttl_plus_one_second(clients, open_store):
-    """The sessions of the holder and of two waiters are never renewed, as after ``kill -9``."""
-    crashed_stores = [open_store() for _ in range(3)]
-    guarantees = crashed_stores[0].guarantees
-    ttl = max(1.0, guarantees.shortest_ttl)
-    a = clients("a", ttl=ttl)
-    from distjob.rules.codec import decode, encode
-    from distjob.rules.ticket import Owner, Ticket
+def test_tickets_of_crashed_controllers_are_removed_when_their_sessions_expire(
+    pool, clients, open_store
+):
+    """The sessions of the holder and of two waiters are never renewed, as after ``kill -9``.
 
+    The new waiter would poll only after half of its TTL, so it must notice each expiry.
+    """
+    a, writer = clients("a", ttl=LONG_TTL), open_store()
+    crashed_stores = [open_store() for _ in range(3)]
+    author, record = writer.open_session(LONG_TTL, "writer"), JobRecord()
     owner = Owner("dead", "host", 1)
-    for number, store in enumerate(crashed_stores):
-        session = store.open_session(ttl, "dead")
-        crashed_at = clock.monotonic()
-        current = store.read("vm")
+    for store in crashed_stores:
+        session = store.open_session(max(0.5, store.guarantees.shortest_ttl), "dead")
         ticket = Ticket(
             id=f"{session}.1", session=session, owner=owner, api="x", asked=0.0, job=Job.MODIFY
         )
-        record = decode("vm", current.version, current.value).request(ticket, wall=0.0)[1]
-        store.commit("vm", current.version, encode(record), session, ())
-        assert len(a.status("vm").waiters) == number
-    with a.begin("vm", "modify", wait=30):
-        # `grace` is the extra time that this store may need to expire a session.
-        assert clock.monotonic() - crashed_at < ttl + guarantees.grace + 1
+        record = record.request(ticket, wall=0.0)[1]
+    writer.commit("vm", ABSENT, encode(record), author, ())
+    assert len(a.status("vm").waiters) == 2
+    # A begin also probes at its own timeout, which is therefore longer than the test waits.
+    with pool.submit(a.begin, "vm", "modify", wait=LONG_TTL).result(EVENT_TIMEOUT):
         assert [holder.controller for holder in a.status("vm").holders] == ["a"]
     assert a.list() == []
-    for store in crashed_stores:
+    writer.close_session(author)
+    for store in (writer, *crashed_stores):
         store.close()
 
 

@@ -95,6 +95,7 @@ def test_locally_lost_session_is_closed_in_the_store(clients: Clients) -> None:
     lease = keep(client.begin("vm", Job.MODIFY))
     session = client._state.session
     assert session is not None
+    session.ttl = 1.0  # the client closes a lost session after a tenth of this
     client._state.lose_session(session, "as if it could not be renewed in time")
     client._store.interrupt()  # Otherwise its thread may stay in `receive` for a third of the TTL.
     until(lambda: not other.status("vm").holders[0].alive)

@@ -10,6 +10,7 @@ import pytest
 import distjob
 from distjob import BackendUnavailable, BadRequest, JobTimeout, LeaseLost, NotOwner, OutcomeUnknown
 from distjob.testing.replay import EVENT_TIMEOUT
+from support.sessions import shorten_intervals
 from support.wait import until
 
 OUT = "migration out"
@@ -141,8 +142,11 @@ def test_permit_of_several_orphans_stays_until_the_last_one_ends(a, b):
 
 
 @pytest.mark.parametrize("unanswered", [False, pytest.param(True, marks=pytest.mark.second_tier)])
-def test_progress_raises_nothing_in_an_outage_and_is_written_later(clients, b, unanswered):
-    a = clients("a", ttl=6)
+def test_progress_raises_nothing_in_an_outage_and_is_written_later(
+    clients, b, unanswered, monkeypatch
+):
+    monkeypatch.setattr("distjob.protocol.async_job.PROGRESS_INTERVAL", 0.1)
+    a = clients("a")
 
     def fail(*_):
         raise BackendUnavailable("no connection", unanswered=unanswered)
@@ -160,7 +164,7 @@ def test_progress_raises_nothing_in_an_outage_and_is_written_later(clients, b, u
 
 @pytest.mark.parametrize("call", ["end", "detach"])
 def test_end_or_detach_that_fails_in_an_outage_finishes_in_the_background(clients, b, call):
-    a = clients("a", ttl=4)
+    a = shorten_intervals(clients("a"))
     job = orphaning(a)
 
     def fail(*_):
@@ -197,7 +201,7 @@ def test_step_that_is_granted_after_the_loss_of_a_permit_is_refused_and_removed(
 
 
 def test_step_of_a_detached_job_is_removed_after_the_loss_of_a_permit(clients, b):
-    leases = clients("a", ttl=5).begin_many({"vm": OUT, "vm2": "modify"}, limits=LIMITS)
+    leases = shorten_intervals(clients("a")).begin_many({"vm": OUT, "vm2": "modify"}, limits=LIMITS)
     step, lost = leases["vm"].nested(), threading.Event()
     step.on_lost(lost.set)
     leases["vm"].detach()

@@ -14,6 +14,7 @@ import pytest
 from distjob import JobTimeout, LeaseLost, WrongJob
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.leases import keep
+from support.sessions import shorten_intervals
 from support.wait import until
 
 OUT = "migration out"
@@ -105,10 +106,11 @@ def test_permits_of_a_job_without_owner_stay_and_pass_to_its_adopter(a, b, how):
 
 
 @pytest.mark.parametrize("how", ["discard", "evict orphan", "evict", "close", "hold"])
-def test_every_way_to_end_a_job_grants_the_next_waiter(clients, a, b, pool, how):
+def test_every_way_to_end_a_job_grants_the_next_waiter(manual_clock, clients, a, b, pool, how):
     if how == "hold":
-        a._state.ttl = 1.0  # the job ends a tenth of the TTL after its limit
-    job = a.begin_async("vm", OUT, limits=LIMITS, hold=0.5 if how == "hold" else None)
+        shorten_intervals(a)  # the job ends a tenth of the TTL after its limit
+    job = a.begin_async("vm", OUT, limits=LIMITS, hold=0.1 if how == "hold" else None)
+    manual_clock.run()
     ticket = job._held.ticket.id
     waiter = clients("c", ttl=TTL)
     waiting = pool.submit(waiter.begin, "vm2", "modify", limits=LIMITS, wait=EVENT_TIMEOUT)
@@ -136,7 +138,7 @@ def test_evicted_sync_job_gives_its_permits_back(a, b):
 
 
 def test_lease_and_its_step_are_lost_with_a_permit(clients, b):
-    job = clients("a", ttl=5).begin_async("vm", OUT, limits=LIMITS)
+    job = shorten_intervals(clients("a")).begin_async("vm", OUT, limits=LIMITS)
     step, lost = job.nested(), threading.Event()
     job.on_lost(lost.set)
     b.evict_resource("cluster", [b.resource("cluster").holders[0].ticket])

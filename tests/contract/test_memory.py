@@ -26,15 +26,18 @@ class TestMemory(StoreContract):
         return lambda: setattr(server, "stage", Stage.RESERVED_NAMES)
 
     def test_watcher_receives_ended_when_a_session_closes_or_expires(
-        self, connect: Connect
+        self,
     ) -> None:
-        store, other = connect(), connect()
+        now = [0.0]
+        server = MemoryServer(clock=lambda: now[0])
+        store, other = MemoryStore(server), MemoryStore(server)
         watcher = store.open_session(TTL, "me")
         closing, expiring = other.open_session(TTL, "closing"), other.open_session(0.3, "expiring")
         # Asking for a session's remaining time also subscribes to its end.
         store.remaining([closing, expiring])
         other.close_session(closing)
         assert store.receive(watcher, EVENT_TIMEOUT) == [Ended(session=closing)]
+        now[0] += 0.3
         assert store.receive(watcher, EVENT_TIMEOUT) == [Ended(session=expiring)]
 
 

@@ -17,6 +17,7 @@ from prometheus_client import generate_latest
 from distjob import JobTimeout, LeaseLost, QueueFull
 from support.fixtures.telemetry import Samples
 from support.leases import keep
+from support.sessions import renew_now
 from support.wait import until
 
 TIMEOUT = 20.0
@@ -28,7 +29,7 @@ def test_metrics_count_every_outcome_of_a_job(
     open_store: Any, clients: Any, samples: Samples, pool: ThreadPoolExecutor
 ) -> None:
     other = clients("other")
-    measured = clients("mine", ttl=2.0, max_queued=2, hooks=[samples.metrics])
+    measured = clients("mine", max_queued=2, hooks=[samples.metrics])
 
     with measured.begin("vm", "modify"):  # granted at once
         assert samples("held", type="modify") == 1
@@ -66,6 +67,7 @@ def test_metrics_count_every_outcome_of_a_job(
     measured.evict("vm", [job.ticket for job in measured.status("vm").holders])
     assert samples("evicted_total", type="suspend", how="force") == 1
 
+    renew_now(measured)
     until(lambda: (samples("keep_alive_late_ratio_count") or 0) >= 1)
 
     lease = measured.begin("vm", "modify")  # lost with its session

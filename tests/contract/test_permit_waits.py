@@ -5,10 +5,14 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
 from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, NotOwner, Outcome, WrongJob
+from distjob.limits import protocol
 from distjob.testing.replay import EVENT_TIMEOUT
+from support.sessions import shorten_intervals
 from support.wait import until
 
 OUT = "migration out"
@@ -77,7 +81,8 @@ def test_request_gives_way_to_acquire_calls_that_are_nested_by_name(a, b, pool):
 
 def test_request_gives_way_although_a_long_job_has_the_other_permit(clients, a, pool):
     with a.begin_async("long", OUT, limits={"cluster": 2}), a.acquire("cluster", limit=2):
-        waiting = pool.submit(clients("c", ttl=4).begin, "vm", "modify", limits=LIMITS, wait=TTL)
+        c = shorten_intervals(clients("c"))
+        waiting = pool.submit(c.begin, "vm", "modify", limits=LIMITS, wait=TTL)
         waiter_of(a, "vm", "cluster")
         a.acquire("host/out").end()
     waiting.result().end()
@@ -85,9 +90,35 @@ def test_request_gives_way_although_a_long_job_has_the_other_permit(clients, a, 
 
 def test_request_gives_way_to_a_job_that_adds_its_permit(clients, a, pool):
     with a.begin_async("vm1", OUT, limits={"cluster": 1}) as job:
-        waiting = pool.submit(clients("c", ttl=4).begin, "vm2", "modify", limits=LIMITS, wait=TTL)
+        c = shorten_intervals(clients("c"))
+        waiting = pool.submit(c.begin, "vm2", "modify", limits=LIMITS, wait=TTL)
         waiter_of(a, "vm2", "cluster")
         job.add_limits({"host/out": 1})
+    waiting.result().end()
+
+
+def test_request_gives_way_to_a_job_that_blocks_its_vm_through_another_call(
+    a, b, pool, monkeypatch
+):
+    monkeypatch.setattr(protocol, "JOB_WAIT", TTL)  # as after a long wait and a new start
+    monkeypatch.setattr(protocol, "JOB_CHECK", 0.1)
+    with a.begin_async("vm2", OUT) as job:
+        both = pool.submit(a.begin_many, {"vm1": "modify", "vm2": "modify"}, wait=TTL)
+        until(lambda: a.status("vm2").waiters)
+        waiting = pool.submit(b.begin, "vm1", "modify", limits={"x": 1}, wait=2 * TTL)
+        until(lambda: a.status("vm1").waiters)
+        job.add_limits({"x": 1})
+    both.result().end()
+    waiting.result().end()
+
+
+def test_request_keeps_idle_permits_for_a_bounded_time(a, b, pool, monkeypatch):
+    monkeypatch.setattr(protocol, "JOB_WAIT", TTL)
+    monkeypatch.setattr(protocol, "MAX_JOB_WAIT", 0.1)
+    with a.begin("vm", "modify"):
+        waiting = pool.submit(b.begin, "vm", "modify", limits={"x": 1}, wait=2 * TTL)
+        until(lambda: a.status("vm").waiters)
+        a.acquire("x").end()
     waiting.result().end()
 
 
@@ -224,6 +255,39 @@ def test_ticket_of_a_waiting_request_stays_valid_in_the_queue_of_its_vm(a, b, po
         assert [removed.ticket for removed in a.evict("vm", [job.ticket])] == [job.ticket]
         with pytest.raises(JobEvicted):
             waiting.result(EVENT_TIMEOUT)
+    assert (a.resources(), a.list()) == ([], [])
+
+
+@pytest.mark.parametrize("limits", [None, LIMITS], ids=["no limits", "limits"])
+def test_aborted_job_is_not_requested_again_after_its_eviction(a, b, pool, limits):
+    with a.begin("vm2", "modify"):
+        waiting = pool.submit(b.begin_many, {"vm": OUT, "vm2": "modify"}, limits=limits, wait=TTL)
+        until(lambda: a.status("vm").long and not a.resources())
+        until(lambda: a.status("vm").long and any(w.waits_for for w in a.status("vm2").waiters))
+        a.evict("vm", [a.abort("vm", reason="stays").ticket])
+    with pytest.raises(JobEvicted):
+        waiting.result(EVENT_TIMEOUT)
+    assert (a.resources(), a.list()) == ([], [])
+
+
+def test_job_that_is_aborted_and_evicted_just_before_its_call_returns_gives_the_reason(
+    a, b, pool, monkeypatch
+):
+    granted, evicted = threading.Event(), threading.Event()
+    take_free_permits = protocol._BeginCall.take_free_permits
+
+    def delayed(call):
+        granted.set()
+        evicted.wait(EVENT_TIMEOUT)
+        return take_free_permits(call)
+
+    monkeypatch.setattr(protocol._BeginCall, "take_free_permits", delayed)
+    waiting = pool.submit(b.begin_async, "vm", OUT, limits=LIMITS, wait=TTL)
+    assert granted.wait(EVENT_TIMEOUT)
+    a.evict("vm", [a.abort("vm", reason="stays").ticket], reason="stays")
+    evicted.set()
+    with pytest.raises(JobEvicted, match="stays"):
+        waiting.result(EVENT_TIMEOUT)
     assert (a.resources(), a.list()) == ([], [])
 
 

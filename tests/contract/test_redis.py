@@ -8,7 +8,7 @@ settings object whose ``make`` function, written by the user, creates the redis-
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -65,6 +65,21 @@ class TestRedis(StoreContract):
             admin.flushall()
 
         return lose
+
+    @pytest.fixture
+    def losing_writes(
+        self, redis_server: RedisServer, admin: redis.Redis
+    ) -> Callable[[], AbstractContextManager[None]]:
+        @contextmanager
+        def crash_before_writing_to_disk() -> Iterator[None]:
+            admin.config_set("appendonly", "no")  # until the restart
+            try:
+                yield
+            finally:
+                redis_server.kill()
+                redis_server.start()
+
+        return crash_before_writing_to_disk
 
     @pytest.fixture
     def entries(self, admin: redis.Redis, fresh_namespace: str) -> Callable[[], int]:

@@ -8,7 +8,7 @@ servers' requests, and ``lose`` erases their data.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -19,7 +19,13 @@ from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import SHARDS, ClusterSettings
-from support.backends.redis import connection_of, create_unmigrated, open_store
+from support.backends.campaigns import Cluster
+from support.backends.redis import (
+    connection_of,
+    create_unmigrated,
+    open_store,
+    wait_for_replication,
+)
 from support.servers import RedisCluster, wait_for
 
 # The commands that the store sends. The nodes' own replication traffic must not be counted.
@@ -109,6 +115,21 @@ class TestRedisCluster(StoreContract):
             wait_for(failed_over, "another primary")
 
         return fail_over
+
+    @pytest.fixture
+    def losing_writes(
+        self, redis_cluster: RedisCluster, settings: dict[str, Any], connect: Connect
+    ) -> Callable[[], AbstractContextManager[None]]:
+        @contextmanager
+        def fail_over_to_stale_replica() -> Iterator[None]:
+            old = redis_cluster.owner(connection_of(connect()).router.slot)
+            wait_for_replication(old)
+            with Cluster(settings, redis_cluster).stalled_primary(old) as promote:
+                yield
+                promote()
+                wait_for(lambda: "role:slave" in old.ask("INFO", "replication"), "the demotion")
+
+        return fail_over_to_stale_replica
 
     @pytest.fixture
     def entries(self, client: redis.RedisCluster, fresh_namespace: str) -> Callable[[], int]:

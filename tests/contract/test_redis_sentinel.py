@@ -7,7 +7,8 @@ keys, ``asked`` counts the server's requests, and ``lose`` erases the server's d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -16,7 +17,14 @@ from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob_redis import RedisSettings
 from distjob_redis.settings import SentinelSettings
-from support.backends.redis import TTL, create_unmigrated, open_store, raw_client
+from support.backends.campaigns import Sentinel
+from support.backends.redis import (
+    TTL,
+    create_unmigrated,
+    open_store,
+    raw_client,
+    wait_for_replication,
+)
 from support.servers import RedisSentinel, wait_for
 
 if TYPE_CHECKING:
@@ -93,6 +101,19 @@ class TestRedisSentinel(StoreContract):
             wait_for(lambda: redis_sentinel.primary() is not old, "another primary")
 
         return fail_over
+
+    @pytest.fixture
+    def losing_writes(
+        self, redis_sentinel: RedisSentinel, settings: dict[str, Any]
+    ) -> Callable[[], AbstractContextManager[None]]:
+        @contextmanager
+        def fail_over_to_stale_replica() -> Iterator[None]:
+            wait_for_replication(redis_sentinel.primary())
+            with Sentinel(settings, redis_sentinel).stalled(Random(0)) as promote:
+                yield
+                promote()
+
+        return fail_over_to_stale_replica
 
     @pytest.fixture
     def entries(self, redis_sentinel: RedisSentinel, fresh_namespace: str) -> Callable[[], int]:

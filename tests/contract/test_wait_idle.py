@@ -28,12 +28,15 @@ def test_wait_ends_with_the_last_job_and_takes_none(clients, pool):
         b.wait_idle("vm", -1)
 
 
-def test_crashed_holder_ends_the_wait_but_an_orphan_does_not(clients):
-    a, b = clients("a", ttl=4), clients("b")
+def test_crashed_holder_ends_the_wait_but_an_orphan_does_not(clients, pool):
+    a, b = clients("a"), clients("b")
     keep(a.begin("vm", "modify"))
     keep(a.begin_async("orphan", "backup", on_owner_loss="orphan"))
-    crash_client(a, expire=False)
-    b.wait_idle("vm", EVENT_TIMEOUT)
+    waiting = pool.submit(b.wait_idle, "vm", EVENT_TIMEOUT)
+    with pytest.raises(JobTimeout):
+        b.wait_idle("vm", 0.05)
+    crash_client(a)
+    waiting.result()
     assert b.status("vm").idle
     with pytest.raises(JobTimeout, match="orphaned: adopt or discard it") as caught:
         b.wait_idle("orphan", 0)

@@ -143,13 +143,11 @@ def test_session_ended_on_the_server_loses_its_lease_and_the_waiter_gets_the_job
     until(lambda: len(a.status("vm").waiters) == 1)
     [holder] = b.status("vm").holders
     end_session(settings, request, kind, holder.session)
-    ended = clock.monotonic()
-    assert lost.wait(TTL), "the holder was not notified within its TTL"
+    assert lost.wait(WAIT_TIMEOUT), "the holder was not notified"
     assert lease.lost
     with pytest.raises(LeaseLost, match="'vm'"):
         lease.end()
-    with call.result(WAIT_TIMEOUT) as waiter_lease:
-        assert clock.monotonic() - ended < TTL + 2
+    with call.result(WAIT_TIMEOUT / 3) as waiter_lease:  # not by the probe at its own timeout
         assert waiter_lease.token > lease.token
     with a.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT):
         assert [entry.controller for entry in b.status("vm").holders] == ["a"]
@@ -182,8 +180,9 @@ def test_hung_server_does_not_block_calls_beyond_their_deadlines(
 ) -> None:
     """A call may send several requests, and the store's timeout limits only a single request."""
     raw_settings = settings_of(kind, request, tmp_path, fresh_namespace)
-    raw_settings[kind]["timeout"] = 6.0
-    with Client(open_backend(load(raw_settings)), ttl=15.0) as jobs:
+    raw_settings[kind]["timeout"] = timeout = 30.0
+    raw_settings["session"] = {"ttl": timeout}
+    with Client(open_backend(load(raw_settings)), ttl=timeout) as jobs:
         lease = jobs.begin("vm", Job.MODIFY)
         async_job = jobs.begin_async("long", AsyncJob.BACKUP)
         server = request.getfixturevalue(SERVER_FIXTURES[kind])
@@ -198,12 +197,14 @@ def test_hung_server_does_not_block_calls_beyond_their_deadlines(
                 started = clock.monotonic()
                 with pytest.raises((BackendUnavailable, OutcomeUnknown)):
                     call()
-                assert clock.monotonic() - started < 5.0
+                assert clock.monotonic() - started < timeout / 2
+            jobs._state.ttl = 2.0  # an end retries for half of it; the session keeps its TTL
             started = clock.monotonic()
             with pytest.raises((OutcomeUnknown, LeaseLost)):
                 lease.end()
-            assert clock.monotonic() - started < 11.0
+            assert clock.monotonic() - started < timeout / 2
         finally:
+            jobs._state.ttl = timeout
             server.resume()
         jobs.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT).end()
         if async_job.lost:

@@ -57,7 +57,8 @@ def test_pair_makes_two_requests_and_few_calls(settings):
 
         # The first pair fills caches, and a background thread can delay any other.
         calls = min((calls_of(pair) for _ in range(10)), key=Counter.total)
-    assert 0 < sum(count for name, count in calls.items() if name.endswith(".perform")) <= 2
+    requests = {name: count for name, count in calls.items() if name.endswith(".perform")}
+    assert requests == {"Commit.perform": 2}
     bound = MAX_CALLS[settings.backend]
     assert bound / 2 < calls.total() <= bound, calls
 

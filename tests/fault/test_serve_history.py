@@ -148,6 +148,7 @@ def apis(server: ServeProcess, path: str, **query: str) -> list[str]:
 def test_history_has_the_json_form_of_the_command(jobs: Client, server: ServeProcess) -> None:
     sent = server.request("/v1/history/web-1").json
     assert sent.pop("now") > NIGHT
+    assert sent.pop("name") is None
     expected = msgspec.json.decode(msgspec.json.encode(history_data(jobs.history("web-1"))))
     assert sent == expected
     assert len(sent["entries"]) == 15

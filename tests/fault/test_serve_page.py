@@ -12,20 +12,25 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import pytest
 from anyio.from_thread import start_blocking_portal
 from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
 
-from distjob import AsyncJob, Client, Job, aio, connect
+from distjob import AsyncJob, Client, Job, aio, connect, worker
+from distjob._internal import run_with_vms_of_shard
 from distjob._util import clock
 from distjob.config import load, open_backend
+from distjob.placement.conflicts import publish
+from distjob.placement.host import Host
+from distjob.rules import async_job
 from distjob.store import ABSENT, Committed
 from support.cli import invoke
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.leases import keep
-from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text
+from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text, texts
 from support.wait import until
 
 BUSY = 2_000
@@ -369,6 +374,36 @@ def test_page_cannot_load_resources_from_other_origins(browser: Any, env: PageEn
     with pytest.raises(Exception, match="TrustedScriptURL"):
         browser.execute_script("document.createElement('script').src = 'https://elsewhere.invalid'")
     browser.get_log("browser")
+
+
+def test_page_shows_why_a_drain_is_stuck(browser: Any, quick_folder: Path, monkeypatch) -> None:
+    settings = {"sqlite": {"path": str(quick_folder / "jobs.db")}, "session": {"ttl": 600}}
+    queued, stalled, claimed = (str(UUID(int=number)) for number in range(1, 4))
+    route = {"source": "host-a", "target": "host-b"}
+    with connect(settings) as jobs, run_serve(settings, quick_folder) as server:
+        source = Host(jobs, "host-a")
+        for number, vm in enumerate((queued, stalled, claimed), 1):
+            source.start(vm, f"web-{number}")
+        Host(jobs, "host-b").start(claimed, "web-3", incoming=True)
+        source.confirm_if_unchanged(jobs.placement(claimed), "web-3", migrating=False)
+        run_with_vms_of_shard(jobs, [claimed], publish)
+        worker.accept(jobs, queued, "migration out", labels=route)
+        lease = keep(jobs.begin_async(stalled, "migration out", labels=route))
+        with monkeypatch.context() as patch:
+            dated, earlier = async_job.with_progress_time, clock.wall() - 90
+            patch.setattr(async_job, "with_progress_time", lambda *args: dated(*args[:2], earlier))
+            lease.set_progress(1, 4, "GiB")
+            until(lambda: jobs.status(stalled).long.progress)
+        set_screen(browser, 1400, 600)
+        browser.get(server.url)
+        until(lambda: texts(browser, "#vms h2") == ["web-2", "web-1"])
+        until(lambda: f"placement release {claimed} --host host-b" in text(browser, "#conflicts"))
+        assert text(browser, ".stalled:not([hidden])").startswith("unchanged for ")
+        assert texts(browser, ".name .badge") == ["waiting for a worker"]
+        assert texts(browser, "#vms > .lost, .ownerless") == []
+        assert browser.execute_script(FIND_LOW_CONTRAST) == []
+        save_screenshot(browser, "serve-drain")
+        browser.get("about:blank")
 
 
 def test_page_shows_connecting_until_the_first_read_ends(browser: Any, tmp_path: Path) -> None:

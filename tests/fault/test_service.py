@@ -23,6 +23,7 @@ import pytest
 import yaml
 
 import distjob
+from distjob.worker import accept, outcome
 from support.servers import free_port, sql, wait_for
 from support.sql_recipes import recipe
 
@@ -133,7 +134,7 @@ class Service:
     def freeze_before_the_last_write(self, worker):
         """Freeze ``worker`` while the hypervisor tells it that its transfers are complete.
 
-        When it resumes, it writes the new host without another look at its lease.
+        When it resumes, its handler writes the new host, unless it is cancelled first.
         """
         polls = (
             "SELECT 1 FROM pg_stat_activity"
@@ -174,6 +175,7 @@ class Service:
 def service(start, tmp_path, redis_server, fresh_namespace):
     limits = yaml.safe_load((EXAMPLE / "distjob.yaml").read_text())["limits"]
     settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url}, "limits": limits}
+    settings["history"] = True
     (tmp_path / "distjob.yaml").write_text(json.dumps(settings))
     with sql.postgresql() as server, distjob.connect(settings) as jobs:
         database = server.create()
@@ -212,10 +214,11 @@ def test_migrations_survive_a_deploy_a_crash_a_redis_restart_and_a_freeze(servic
         wait_for(lambda: service.host(vm) == "host-c", "the second migration")
         offset = len(service.log.read_text())
         worker.send_signal(signal.SIGCONT)
-        interrupted = f"the migration of {vm} was interrupted"
-        wait_for(lambda: interrupted in service.log.read_text()[offset:], "the late write")
+        lost = f"VM {vm!r}: the lease of async migration out is lost"
+        wait_for(lambda: lost in service.log.read_text()[offset:], "the loss of the lease")
+        worker.terminate()
+        assert worker.wait(60) == 0  # its handlers have ended, so no write is still to come
         assert service.host(vm) == "host-c", "the frozen worker overwrote a newer host"
-        assert f"StaleToken: {vm} has a newer holder" in service.log.read_text()[offset:]
         wait_for(lambda: all(counts[200] for counts in answers.values()), "a resize of each VM")
 
     transfers = db.query("SELECT vm, target, cancelled FROM transfers ORDER BY target, vm")
@@ -244,8 +247,9 @@ def test_cancel_stops_a_waiting_a_running_and_an_orphaned_migration(service):
     service.oldest()
     tickets["vm-3"] = api.migrate("vm-3", "host-b")
     wait_for(lambda: service.jobs.resource("host-a/out").waiters, "a wait for a permit")
-    waiting = {"job": "async migration out", "phase": "", "percent": None}
-    assert api("POST", "vm-3/resize?add=1") == (409, {"error": "JobTimeout", "jobs": [waiting]})
+    status, body = api("POST", "vm-3/resize?add=1")
+    assert (status, body["error"]) == (409, "JobTimeout")
+    assert [(job["job"], job["phase"]) for job in body["jobs"]] == [("async migration out", None)]
     assert api("GET", "vm-1")[1]["jobs"][0]["phase"] == "copy"
 
     for vm in ("vm-3", "vm-2", "vm-1"):
@@ -255,7 +259,8 @@ def test_cancel_stops_a_waiting_a_running_and_an_orphaned_migration(service):
             owner.wait(60)
         assert api("DELETE", f"{vm}/migrations/{tickets[vm]}")[0] == 202
         service.jobs.wait_idle(vm, wait=60)
-        assert api("GET", vm) == (200, {"host": "host-a", "memory": 1024, "jobs": []})
+        assert api("GET", vm) == (200, {"host": "host-a", "memory": 1024, "idle": True, "jobs": []})
+        assert api("GET", f"{vm}/migrations/{tickets[vm]}")[1]["state"] == "aborted"
     transfers = service.db.query("SELECT vm, cancelled FROM transfers ORDER BY vm")
     assert transfers == [("vm-1", True), ("vm-2", True)]
 
@@ -266,12 +271,31 @@ def test_cancel_stops_a_waiting_a_running_and_an_orphaned_migration(service):
 
 @pytest.mark.timeout(240)
 def test_worker_ends_the_migration_of_a_deleted_vm(service):
-    labels = {"target": "host-b"}
-    service.jobs.begin_async(
-        "vm-0", "migration out", on_owner_loss="orphan", labels=labels
-    ).detach()
-    service.jobs.wait_idle("vm-0", wait=60)
+    ticket = accept(service.jobs, "vm-0", "migration out", labels={"target": "host-b"})
+    assert outcome(service.jobs, "vm-0", ticket, wait=60).reason == "the VM was deleted"
     assert service.db.query("SELECT vm FROM transfers") == []
+
+
+def test_database_refuses_the_late_write_of_an_earlier_holder(monkeypatch, fresh_namespace):
+    fenced = runpy.run_path(str(EXAMPLE / "database.py"))["fenced"]
+
+    async def write(lease, host):
+        async with fenced(lease) as db:
+            await db.execute("UPDATE vms SET host = %s WHERE name = 'vm-1'", (host,))
+
+    with sql.postgresql() as server, distjob.connect(f"memory://{fresh_namespace}") as jobs:
+        database = server.create()
+        database.query((EXAMPLE / "schema.sql").read_text())
+        env = {"HOST": "127.0.0.1", "PORT": database.port, "USER": "test"}
+        for name, value in (env | {"DATABASE": database.name}).items():
+            monkeypatch.setenv(f"PG{name}", str(value))
+        frozen = jobs.begin_async("vm-1", "migration out")
+        frozen.detach()
+        with jobs.adopt("vm-1", "migration out") as successor:
+            asyncio.run(write(successor, "host-c"))
+        with pytest.raises(distjob.StaleToken, match="vm-1 has a newer holder"):
+            asyncio.run(write(frozen, "host-b"))
+        assert database.query("SELECT host FROM vms WHERE name = 'vm-1'") == [("host-c",)]
 
 
 @pytest.mark.timeout(240)
@@ -316,8 +340,7 @@ def test_statuses_of_the_guide_are_those_of_the_example_and_cover_every_error(ap
     }
     public = [getattr(distjob.errors, name, None) for name in distjob.__all__]
     assert {*documented, distjob.DistjobError, None} == {*public}
-    handled = {error: status for error, status in documented.items() if status != 500}
-    assert api_module["STATUS"] == handled
+    assert {error: answer(api_module, error(""))[0] for error in documented} == documented
     assert answer(api_module, distjob.JobTimeout("", paused=True))[0] == 503
 
 
@@ -339,10 +362,10 @@ def test_guide_says_which_jobs_are_granted_during_a_migration(tmp_path):
         jobs.begin_async("vm", "migration out"),
     ):
         for method, job, documented in rows:
-            outcome = "waits"
+            result = "waits"
             with suppress(distjob.JobTimeout), getattr(jobs, method)("vm", job, wait=0):
-                outcome = "granted"
-            assert outcome == documented, job
+                result = "granted"
+            assert result == documented, job
 
 
 def test_code_of_the_guide_is_in_the_example_which_uses_the_sql_recipe():
@@ -350,6 +373,7 @@ def test_code_of_the_guide_is_in_the_example_which_uses_the_sql_recipe():
     postgresql = recipe("PostgreSQL")
     blocks = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
     assert blocks
+    drain = (EXAMPLE.with_name("drain") / "service.py").read_text()
     for text in (*blocks, postgresql.create, postgresql.upsert):
-        assert text in code
+        assert text in code + drain
     assert code.count("\n") < 250

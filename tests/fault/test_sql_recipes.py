@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from psycopg.errors import SerializationFailure
+from pymysql import OperationalError
 
 import distjob
 from distjob import Fence, Slot, StaleToken
@@ -73,8 +74,7 @@ def server(request):
         yield database
 
 
-@pytest.fixture
-def resource(server):
+def create_resource(server):
     resource = Resource(server.create())
     for statement in (
         resource.recipe.create,
@@ -83,6 +83,11 @@ def resource(server):
     ):
         resource.database.query(statement)
     return resource
+
+
+@pytest.fixture
+def resource(server):
+    return create_resource(server)
 
 
 def refusal(admit, *arguments):
@@ -196,7 +201,6 @@ connection = Database(server, int(port), name).connect()
 cursor = connection.cursor()
 if setting == "timeout":
     cursor.execute(recipe(server).timeout)
-    connection.commit()
 recipe(server).admit(cursor, "vm", sync(1))
 cursor.execute("UPDATE counter SET n = 100")
 os.kill(os.getpid(), signal.SIGSTOP)
@@ -246,3 +250,79 @@ def test_timeout_rolls_a_frozen_holder_back_and_admits_the_next_one(resource, fr
     holder.send_signal(signal.SIGCONT)
     assert holder.communicate(timeout=60)[0] == "disconnected\n"
     assert resource.counter == 1
+
+
+@pytest.mark.parametrize("server", [sql.postgresql], indirect=True)
+def test_timeout_behind_pgbouncer_applies_to_the_fenced_transaction_alone(resource):
+    show = "SHOW idle_in_transaction_session_timeout"
+    with sql.pgbouncer(resource.database) as pooled, pooled.connect() as connection:
+        with resource.transaction(connection) as cursor:
+            cursor.execute(resource.recipe.timeout)
+            resource.recipe.admit(cursor, "vm", sync(1))
+            assert cursor.execute(show).fetchone() == ("5s",)
+        assert pooled.query(show) == [("0",)]  # another program gets the same server connection
+
+
+OLD_TABLE = """CREATE TABLE marks (
+    kind varbinary(8), name varbinary(255), PRIMARY KEY (kind, name),
+    sync_mark bigint NOT NULL, agent_mark bigint NOT NULL, async_mark bigint NOT NULL
+) ENGINE = InnoDB"""
+OLD_UPSERT = """INSERT INTO marks VALUES (%s, %s, %s, %s, %s)
+ON DUPLICATE KEY UPDATE
+    sync_mark = greatest(sync_mark, VALUES(sync_mark)),
+    agent_mark = greatest(agent_mark, VALUES(agent_mark)),
+    async_mark = greatest(async_mark, VALUES(async_mark))
+RETURNING sync_mark, agent_mark, async_mark"""
+"""The MariaDB recipe of 0.4.0."""
+
+
+@pytest.fixture(scope="module")
+def galera():
+    with sql.galera() as nodes:
+        yield nodes
+
+
+def create_old_table(resource):
+    resource.database.query("DROP TABLE marks")
+    resource.database.query(OLD_TABLE)
+
+
+def upgrade(resource):
+    for statement in resource.recipe.upgrade:
+        resource.database.query(statement)
+
+
+@pytest.mark.parametrize("server", [sql.mariadb], indirect=True)
+def test_upgraded_table_keeps_its_marks_and_serves_both_statements(resource):
+    query = resource.database.query
+    expected = query("SHOW CREATE TABLE marks")
+    create_old_table(resource)
+    query(OLD_UPSERT, "vm", "vm", 5, 5, 5)
+    upgrade(resource)
+    upgrade(resource)
+    assert query("SHOW CREATE TABLE marks") == expected
+    with resource.database.connect() as connection:
+        assert refusal(resource.admit, connection, "vm", sync(4))
+        resource.admit(connection, "vm", sync(6))
+    assert query(OLD_UPSERT, "vm", "vm", 5, 5, 5) == [(6, 5, 5)]
+
+
+@pytest.mark.parametrize("table", ["new", "upgraded"])
+def test_galera_node_that_lags_commits_no_write_of_a_stale_holder(galera, table):
+    resource = create_resource(galera[0])
+    if table == "upgraded":
+        create_old_table(resource)
+        upgrade(resource)
+    other = galera[1]._replace(name=resource.database.name)
+    # Without a key, the other node scans the table for each changed row, and falls behind.
+    resource.database.query("CREATE TABLE slow (n int)")
+    resource.database.query("INSERT INTO slow SELECT seq FROM seq_1_to_3000")
+    with resource.database.connect() as old, other.connect() as new:
+        resource.admit(old, "vm", sync(1))
+        with resource.transaction(new) as cursor:
+            cursor.execute("SET wsrep_sync_wait = 7")  # until this node has all of the above
+            cursor.execute("UPDATE slow SET n = n + 1 ORDER BY n DESC")
+        resource.admit(new, "vm", sync(2))
+        with pytest.raises((StaleToken, OperationalError), match=r"newer holder|1213"):
+            resource.increment(old, sync(1))
+    assert resource.counter == 0

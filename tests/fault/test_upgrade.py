@@ -197,6 +197,7 @@ def test_release_neither_shows_nor_changes_a_resource(
         waiting.result(TIMEOUT).end()
 
 
+@pytest.mark.parametrize("released", SAME_FORMAT[:2], ids=lambda r: r.version, indirect=True)
 @pytest.mark.parametrize("kind", STORES)
 def test_release_tolerates_a_waiter_that_joins_a_resource_by_a_log_entry(
     kind, released, request, tmp_path, fresh_namespace, pool, monkeypatch

@@ -83,7 +83,10 @@ def test_error_after_timers_delay_a_renewal_past_the_deadline_is_no_violation() 
     lines: list[str] = []
     for first in steps_with_timers((), lines):
         for second in [n for n in steps_with_timers(((first, early),), lines) if n > first][:6]:
-            steps_with_timers(((first, early), (second, early)), lines)
+            plan = (first, early), (second, early)
+            later = [n for n in steps_with_timers(plan, lines) if n > second]
+            if later and first < 4:
+                steps_with_timers((*plan, (later[0], early)), lines)
     # `Gone` is the store's reply to a commit that involves an ended session.
     assert any("Gone(" in line for line in lines)
 

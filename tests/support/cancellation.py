@@ -55,7 +55,6 @@ async def cancel_at_each_step(
     *,
     after: bool,
     blocker: Callable[[], Awaitable[Callable[[], Awaitable[None]]]] | None = None,
-    ttl: float = 1.0,
 ) -> int:
     """Run ``work`` repeatedly, cancelling it at its first await, its second, and so on.
 
@@ -68,7 +67,6 @@ async def cancel_at_each_step(
         connect: Opens the store for each new client.
         after: Whether to cancel after each awaited call instead of before it.
         blocker: Begins a job that blocks ``work``, and returns a function that ends it.
-        ttl: The session TTL of each new client, in seconds.
 
     Returns:
         The number of runs that were cancelled.
@@ -77,7 +75,7 @@ async def cancel_at_each_step(
     while cancelled == k:
         k += 1
         store = Cancelling(await connect())
-        async with AsyncClient(store, ttl=ttl) as jobs:
+        async with AsyncClient(store) as jobs:
             unblock = await blocker() if blocker else None
             store.k, store.after = k, after
             store.count_waits_of(jobs)

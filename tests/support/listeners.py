@@ -10,6 +10,7 @@ from distjob import Client
 from distjob.hooks import Event, JobEvent
 from distjob.store import Reply
 from distjob.testing.memory import MemoryServer, MemoryStore
+from support.sessions import renew_now
 
 TIMEOUT = 10.0
 
@@ -94,8 +95,9 @@ class Clients:
         return client, listener, store
 
     def end_session(self, client: Client) -> None:
-        """End the client's session in the store without notifying the client."""
+        """End the client's session in the store, and let the client's next renewal find out."""
         session = client._state.session
         assert session
         with self.server.changed:
             self.server.close_session(session.id)
+        renew_now(client)

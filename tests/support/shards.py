@@ -12,7 +12,6 @@ from distjob.rules.shards import shard_of
 from distjob.store import AsyncStore, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 
-TTL = 0.5
 VMS = [f"vm-{number}" for number in range(60)]
 _DEFAULT_OPTIONS = {"controller": "", "ttl": 10.0, "wait": 30.0, "max_queued": 0, "hooks": ()}
 

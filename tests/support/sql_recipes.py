@@ -15,15 +15,18 @@ class Recipe(NamedTuple):
     timeout: str
     upsert: str
     admit: Callable[..., None]
+    upgrade: list[str]
+    """The statements that upgrade the table of an earlier release."""
 
 
 def recipe(server: str) -> Recipe:
     """Return the statements under the heading ``server``, and the page's function ``admit``."""
     text = PAGE.read_text()
-    sql = re.findall(r"```sql\n(.*?)```", text.partition(f"### {server}\n")[2], re.DOTALL)[0]
+    section = text.partition(f"### {server}\n")[2].partition("\n#")[0]
+    sql, *upgrade = re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
     create, timeout, upsert = map(str.strip, re.sub(r" *--.*", "", sql).split(";")[:-1])
     blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     [code] = [block for block in blocks if "def admit(" in block]
     names: dict[str, Any] = {"RAISE_MARKS": upsert}
     exec(compile(code, str(PAGE), "exec"), names)
-    return Recipe(create, timeout, upsert, names["admit"])
+    return Recipe(create, timeout, upsert, names["admit"], upgrade)

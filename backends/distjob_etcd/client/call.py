@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import struct
 import threading
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from distjob_etcd.faults import Failure
 
 _PREFIX = struct.Struct(">BI")
 """The prefix of a gRPC message: whether it is compressed, and its length."""
+_positions = itertools.count()
 
 
 class Call:
@@ -33,12 +35,14 @@ class Call:
         "headers",
         "incoming",
         "outgoing",
+        "position",
         "request",
         "response_headers",
         "stays_open",
         "stream_id",
         "unary",
         "urgent",
+        "wire",
     )
 
     def __init__(
@@ -58,6 +62,10 @@ class Call:
         self.unary = request is not None
         self.stays_open = False
         """Whether a unary call ends its request side only after the response has arrived."""
+        self.position = next(_positions)
+        """Calls with a lower position get a stream first. A repeated call takes its old one."""
+        self.wire: object = None
+        """The wire that took the call from its queue. It is set before the wire's `claim`."""
         self.stream_id = 0
         self.outgoing = bytearray(b"" if request is None else framed(request))
         self.incoming = bytearray()

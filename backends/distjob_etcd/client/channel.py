@@ -29,7 +29,7 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.call import Call
 from distjob_etcd.client.connection import Connection, LoopConnection, ThreadConnection
 from distjob_etcd.client.dial import Dialer
-from distjob_etcd.client.group import SEND_ALONE
+from distjob_etcd.client.group import SEND_ALONE, GroupingQueue
 from distjob_etcd.client.http2 import Headers
 from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, GroupKey, Metadata, Watch
 from distjob_etcd.client.results import TaskResults, ThreadResults, Timeouts
@@ -74,7 +74,7 @@ class Http2Channel:
         deadline = clock.monotonic() + timeout
         headers, message = self._headers(method, metadata), request.SerializeToString()
         result: bytes | Failure = REFUSED
-        attempts = 0
+        attempts, position = 0, None
         while attempts < _ATTEMPTS:
             separate = result is BUSY  # a renewal must not wait for a stream
             if (connection := self._connection(separate=separate)) is None:
@@ -82,13 +82,14 @@ class Http2Channel:
             results = self._new_results()
             call = Call(headers, results.put, message, urgent=method != TXN, group_key=group_key)
             call.stays_open = method == KEEP_ALIVE
+            call.position = position = call.position if position is None else position
             outcome = None
             try:
                 connection.post(partial(connection.wire.start, call), gather=group_key is not None)
                 outcome = await results.get(max(0.0, deadline - clock.monotonic()))
             finally:
                 if outcome is None:
-                    sent = _cancel(connection, call)
+                    connection, sent = self._cancel(connection, call)
                 if separate:
                     connection.close()
             if outcome is None:
@@ -138,10 +139,33 @@ class Http2Channel:
                 return self._shared
             connection = self._connection_class(self._dialer)
             self._connections = [*(old for old in self._connections if not old.ended), connection]
+            connection.wire.hand_over = self._hand_over
             connection.open()
             if not separate:
                 self._shared = connection
             return connection
+
+    def _hand_over(self, queue: GroupingQueue) -> None:
+        """Move the waiting calls of a connection that the server has closed to the next one."""
+        if (connection := self._connection(separate=False)) is not None:
+            connection.post(partial(connection.wire.adopt, queue))
+            return
+        for call in queue.drain():
+            call.deliver(_CLOSED)
+
+    def _cancel(self, connection: Connection, call: Call) -> tuple[Connection, bool]:
+        """Give up a ``call`` that was started on ``connection``, and may have moved since.
+
+        Returns:
+            The connection that has the call now, and whether the call may have been sent.
+        """
+        if sent := not call.claim():
+            connection = next((c for c in self._connections if c.wire is call.wire), connection)
+            if call.wire in (None, connection.wire):  # otherwise its connection has ended
+                connection.post(partial(connection.wire.cancel, call))
+        elif connection.wire.refusal is ROTATED:
+            connection = self._shared or connection
+        return connection, sent
 
     def _timed_out(self, connection: Connection, timeout: float, *, sent: bool) -> Failure:
         """Return the failure of a call that timed out, and retire connections that may be dead.
@@ -185,14 +209,8 @@ class _Http2Watch:
         connection, self._connection = self._connection, None
         if connection is not None:
             self._results.put(CANCELLED)
-            _cancel(connection, self._call)
-
-
-def _cancel(connection: Connection, call: Call) -> bool:
-    """Give up ``call``, and return whether it may have been sent."""
-    if sent := not call.claim():
-        connection.post(partial(connection.wire.cancel, call))
-    return sent
+            if not self._call.claim():
+                connection.post(partial(connection.wire.cancel, self._call))
 
 
 def _decode(response_type: Any, result: bytes | Failure | None) -> Any:

@@ -9,15 +9,18 @@ This module knows nothing about keys or values. It can be used from many threads
 
 from __future__ import annotations
 
+import importlib.util
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from distjob._util.deadline import left
+from distjob._util.extras import missing_extra
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.runtime import Runtime
 from distjob.backend.transport import stays_here, tls_context
+from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import (
@@ -82,6 +85,8 @@ class Cluster:
         if recipe.client is None and recipe.make is None:
             members = [Member(name, Http2Channel(name, settings, runtime)) for name in names]
             return cls(members, settings, runtime)
+        if importlib.util.find_spec("grpc") is None:
+            raise ConfigError(missing_extra("an EtcdRecipe with make or client", "etcd"))
         from distjob_etcd.client import supplied  # imports grpcio
 
         if recipe.client is None and (make := recipe.make) is not None:

@@ -14,19 +14,20 @@ not trusted, because it may be the placeholder of a proxy that has not found its
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import select
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 import msgspec
 
 from distjob._util import clock
 from distjob.backend import tls
+from distjob.backend._dialing import Dialed, dial
+from distjob.backend._names import Address, Resolver
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import faults
@@ -39,6 +40,8 @@ Wait: TypeAlias = Callable[[socket.socket, int, float], object]
 
 READ_SIZE = 1 << 16
 """More than a TLS record, so that no decrypted data remains where `select.poll` cannot see it."""
+_POLL_INTERVAL = 0.01
+"""Seconds between two checks of the earlier attempts, while several addresses are being tried."""
 _SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
 """Bytes 3 to 8 of the first frame of every HTTP/2 server."""
 _PLACEHOLDERS = (b"TRAEFIK DEFAULT CERT", b"Kubernetes Ingress Controller Fake Certificate")
@@ -69,8 +72,9 @@ class Dialer:
         self._host, self._port = host.strip("[]"), int(port)
         self._settings = settings
         self._server_name = settings.server_name or self._host.partition("%")[0]
-        self._tried: list[Any] = []
-        """The addresses that were tried, the most recent one last."""
+        self._resolver = Resolver(self._host, self._port)
+        self._tried: list[Address] = []
+        """The addresses that accepted a connection, the most recent one last."""
         self.step = "connecting"
         """The step of the latest attempt, for the message after a timeout."""
 
@@ -91,19 +95,28 @@ class Dialer:
         addresses = self._resolve()
         deadline = clock.monotonic() + self._settings.timeout
         errors: list[DialError | TimeoutError] = []
-        # A silent address leaves time for one more. The next attempt begins with the others.
+        # A silent server leaves time for one more. The next attempt begins with the others.
         share = self._settings.timeout / min(len(addresses), 2)
-        for address in addresses:
+        while addresses and (seconds := deadline - clock.monotonic()) > 0:
+            self.step = "connecting"
+            try:
+                sock, address = _connect(addresses, seconds, wait)
+            except TimeoutError as error:
+                errors.append(error)
+                break
+            except OSError as error:
+                text = f"cannot connect ({error.strerror})"
+                errors.insert(0, DialError(text, faults.UNREACHABLE_ADVICE))
+                break
+            addresses.remove(address)
             self._tried = [*(old for old in self._tried[-20:] if old != address), address]
             try:
-                return self._dial(_Attempt(address, preface, wait, share), context)
+                return self._greet(_Attempt(sock, address, preface, wait, share), context)
             except (DialError, TimeoutError) as error:
                 errors.append(error)
-            if clock.monotonic() >= deadline:
-                break
         # "localhost" may be refused on IPv6 and show the real problem on IPv4.
         permanent = (e for e in errors if isinstance(e, DialError) and e.failure.permanent)
-        raise next(permanent, errors[-1])
+        raise next(permanent, errors[-1] if errors else TimeoutError())
 
     def _context(self) -> ssl.SSLContext:
         settings = self._settings
@@ -118,11 +131,11 @@ class Dialer:
         context.set_alpn_protocols(["h2"])
         return context
 
-    def _resolve(self) -> list[Any]:
+    def _resolve(self) -> list[Address]:
         """Return the addresses of the name. Those that were tried most recently come last."""
         self.step = "resolving the name"
         try:
-            found = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+            found = self._resolver.resolve(self._settings.timeout)
         except UnicodeError:
             text = f"{self._host!r} is not a valid host name"
             raise DialError(text, "correct etcd.endpoints", permanent=True) from None
@@ -132,19 +145,11 @@ class Dialer:
         order = {address: index for index, address in enumerate(self._tried)}
         return sorted(found, key=lambda address: order.get(address, -1))
 
-    def _dial(
+    def _greet(
         self, attempt: _Attempt, context: ssl.SSLContext | None
     ) -> tuple[socket.socket, bytes]:
         with contextlib.ExitStack() as closing:
             closing.callback(attempt.close)
-            self.step = "connecting"
-            try:
-                attempt.connect()
-            except TimeoutError:
-                raise
-            except OSError as error:
-                text = f"cannot connect ({error.strerror})"
-                raise DialError(text, faults.UNREACHABLE_ADVICE) from None
             try:
                 if context is not None:
                     self.step = "in the TLS handshake"
@@ -176,8 +181,7 @@ class Dialer:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with contextlib.suppress(OSError):
-            attempt.close()
-            attempt.connect()
+            attempt.reconnect()
             secure = attempt.start_tls(context, self._server_name)
             certificate = secure.getpeercert(binary_form=True) or b""
             if any(name in certificate for name in _PLACEHOLDERS):
@@ -188,8 +192,7 @@ class Dialer:
         """Return the cause of a connection that was closed without a reply."""
         secure = self._settings.secure
         with contextlib.suppress(OSError):
-            attempt.close()
-            attempt.connect()
+            attempt.reconnect()
             if secure and attempt.greet()[3:9] == _SETTINGS_FRAME:
                 return _TLS.mismatch(server_uses_tls=False)
             if not secure and tls.speaks_tls(partial(attempt.start_tls, name=self._server_name)):
@@ -197,22 +200,31 @@ class Dialer:
         return tls.Cause(f"the connection was closed while {self.step}", faults.CUT_ADVICE)
 
 
+def _connect(addresses: Sequence[Address], timeout: float, wait: Wait) -> Dialed:
+    """Connect to one of ``addresses``. Raises `OSError`."""
+
+    def wait_for_latest(sockets: Sequence[socket.socket], seconds: float) -> None:
+        limit = seconds if len(sockets) == 1 else _POLL_INTERVAL
+        wait(sockets[-1], select.POLLOUT, min(seconds, limit))
+
+    return dial(addresses, timeout, wait_for_latest)
+
+
 class _Attempt:
-    """The steps of connecting to one address, which must all finish within ``seconds``."""
+    """The steps on a new TCP connection, which must all finish within ``seconds``."""
 
-    socket: socket.socket
-
-    def __init__(self, address: Any, preface: bytes, wait: Wait, seconds: float) -> None:
-        self._family, _, _, _, self._address = address
+    def __init__(
+        self, sock: socket.socket, address: Address, preface: bytes, wait: Wait, seconds: float
+    ) -> None:
+        self.socket = sock
+        self._address = address
         self._preface = preface
         self._wait = wait
         self._deadline = clock.monotonic() + seconds
 
-    def connect(self) -> None:
-        self.socket = socket.socket(self._family)
-        self.socket.settimeout(0)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._finish(self._try_connect, select.POLLOUT)
+    def reconnect(self) -> None:
+        self.close()
+        self.socket, _ = _connect([self._address], self._deadline - clock.monotonic(), self._wait)
 
     def start_tls(self, context: ssl.SSLContext, name: str) -> ssl.SSLSocket:
         self.socket = secure = context.wrap_socket(
@@ -233,13 +245,7 @@ class _Attempt:
         return reply
 
     def close(self) -> None:
-        if hasattr(self, "socket"):
-            self.socket.close()
-
-    def _try_connect(self) -> None:
-        """Start connecting, or report the progress of the first call."""
-        if (code := self.socket.connect_ex(self._address)) not in (0, errno.EISCONN):
-            raise OSError(code, os.strerror(code))
+        self.socket.close()
 
     def _finish(self, operation: Callable[[], T], event: int) -> T:
         """Repeat a non-blocking ``operation`` until it succeeds or the deadline passes."""

@@ -14,7 +14,7 @@ This module does no I/O and is not thread-safe.
 
 from __future__ import annotations
 
-from collections import deque
+import heapq
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
@@ -45,33 +45,37 @@ An etcd that is out of space still accepts deletions, unless the request also ha
 
 
 class GroupingQueue:
-    """A queue of calls, in which a call joins an earlier one of its kind if it can."""
+    """A queue of calls by `Call.position`. A call joins an earlier one of its kind if it can."""
 
     def __init__(self) -> None:
-        self.batches: deque[tuple[_Kind | None, dict[str, Call]]] = deque()
-        """The calls of each future request, by `GroupKey.name`."""
+        self.batches: list[tuple[int, _Kind | None, dict[str, Call]]] = []
+        """A heap of the future requests: the first position, and the calls by `GroupKey.name`."""
         self.max_members = MAX_MEMBERS
         """Reduced whenever the server rejects a group because of its size."""
-        self._joinable: dict[_Kind | None, dict[str, Call]] = {}
-        """The last batch of each kind."""
+        self._joinable: dict[_Kind | None, tuple[int, dict[str, Call]]] = {}
+        """The last batch of each kind, with its position."""
 
     def append(self, call: Call) -> None:
         """Queue ``call``."""
         if (key := call.group_key) is None or len(call.request) > MAX_MEMBER_BYTES:
-            self.batches.append((None, {"": call}))
+            heapq.heappush(self.batches, (call.position, None, {"": call}))
             return
         kind = call.headers, key.puts
-        batch = self._joinable.get(kind)
-        if batch is None or len(batch) >= self.max_members or key.name in batch:
-            batch = self._joinable[kind] = {}
-            self.batches.append((kind, batch))
+        position, batch = self._joinable.get(kind, (0, {}))
+        is_open = 0 < len(batch) < self.max_members and key.name not in batch
+        if not is_open or call.position < position:
+            batch = {}
+            self._joinable[kind] = call.position, batch
+            heapq.heappush(self.batches, (call.position, kind, batch))
         batch[key.name] = call
 
-    def take(self) -> Call | None:
+    def take(self, wire: object) -> Call | None:
         """Claim the first batch, and return it as one call; None if all its callers gave up."""
-        kind, batch = self.batches.popleft()
-        if self._joinable.get(kind) is batch:
+        position, kind, batch = heapq.heappop(self.batches)
+        if kind in self._joinable and self._joinable[kind][0] == position:
             del self._joinable[kind]
+        for call in batch.values():
+            call.wire = wire
         calls = list(filter(Call.claim, batch.values()))
         if kind is not None and len(calls) > 1:
             return Group(calls, self, puts=kind[1])
@@ -81,7 +85,7 @@ class GroupingQueue:
         """Remove and yield all calls."""
         self._joinable.clear()
         while self.batches:
-            yield from self.batches.popleft()[1].values()
+            yield from heapq.heappop(self.batches)[2].values()
 
 
 class Group(Call):

@@ -6,6 +6,9 @@ only if no stream was opened for it, or if a GOAWAY without an error excludes it
 RFC 9113, REFUSED_STREAM also proves that a request was not processed. But HAProxy refuses streams
 whose requests it has already forwarded. The tests check GOAWAY on real proxies.
 
+nginx sends such a GOAWAY after every 1,000 requests. The queue then moves to the next connection as
+a whole, so the cost does not depend on its length, and the order is kept.
+
 No PING is ever sent, so etcd's limit on keep-alive pings does not apply. Renewals keep the
 connection in use, and their timeouts detect a dead one.
 
@@ -15,7 +18,7 @@ A `Wire` is not thread-safe.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from operator import attrgetter
 from urllib.parse import unquote
 
@@ -44,6 +47,8 @@ class Wire:
         self.http = Http2()
         self.refusal: Failure | None = None
         """The result of every new call, once the connection accepts no more."""
+        self.hand_over: Callable[[GroupingQueue], None] | None = None
+        """Gets the queue when the refusal is `ROTATED`. Without it, the calls get that result."""
         self._urgent: deque[Call] = deque()
         """Urgent calls without a stream."""
         self._waiting = GroupingQueue()
@@ -72,6 +77,15 @@ class Wire:
             call.deliver(BUSY)
         else:
             self._urgent.append(call)
+
+    def adopt(self, queue: GroupingQueue) -> None:
+        """Take over the waiting calls of an earlier connection."""
+        if self.refusal is not None:
+            self._give_up(queue, self.refusal)
+            return
+        for call in self._waiting.drain():
+            queue.append(call)
+        self._waiting = queue
 
     def send(self, call: Call, message: bytes) -> None:
         """Queue a message of a streaming call."""
@@ -116,7 +130,7 @@ class Wire:
             if self.http.next_stream_id > MAX_STREAM_ID:  # after 2**30 calls
                 self.retire()
             elif not self._urgent:
-                if (call := self._waiting.take()) is not None:
+                if (call := self._waiting.take(self)) is not None:
                     self._open(call)
             elif (call := self._urgent.popleft()).claim():
                 self._open(call)
@@ -146,8 +160,16 @@ class Wire:
         self.refusal = self.refusal or refusal
         while self._urgent:
             self._urgent.popleft().deliver(self.refusal)
-        for call in self._waiting.drain():
-            call.deliver(self.refusal)
+        if self._waiting.batches:
+            queue, self._waiting = self._waiting, GroupingQueue()
+            self._give_up(queue, self.refusal)
+
+    def _give_up(self, queue: GroupingQueue, refusal: Failure) -> None:
+        if refusal is ROTATED and self.hand_over is not None:
+            self.hand_over(queue)
+            return
+        for call in queue.drain():
+            call.deliver(refusal)
 
     # -- The `distjob_etcd.client.http2.Listener` interface ---------------------------------------
 

@@ -12,8 +12,10 @@ has its own connection and reader task.
 from __future__ import annotations
 
 import asyncio
+import builtins
 from collections import deque
 from collections.abc import Sequence
+from math import inf
 from typing import Any
 
 import msgspec
@@ -24,9 +26,9 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
-from distjob._util.deadline import left
+from distjob._util.deadline import left, wait_until
 from distjob.backend.connection import StoreError
-from distjob_redis.client.server import Command, Server
+from distjob_redis.client.server import TOO_LATE, Command, Server
 from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
 from distjob_redis.subscription import Channel
 
@@ -67,8 +69,12 @@ class AsyncChannel(Channel):
             await asyncio.wait([task])
 
     async def _connect(self) -> None:
+        seconds = left(inf)
         try:
-            wire = self._wire = await self._server.open_connection()
+            async with asyncio.timeout(None if seconds == inf else seconds):
+                wire = self._wire = await self._server.open_connection()
+        except builtins.TimeoutError as error:
+            raise self._server.to_fault(TimeoutError(TOO_LATE)) from error
         except (RedisError, OSError) as error:
             raise self._server.to_fault(error) from error
         self._unread, self._unread_bytes = [], 0
@@ -162,7 +168,9 @@ class AsyncServer(Server):
             self._loop.call_soon(self._flush)
         self._outbox.append(request)
         timer = None
-        if (seconds := left(self.timeout)) < self.timeout:  # the caller's deadline is earlier
+        # The watchdog limits only the wait for a reply. Connecting has several steps before that.
+        is_connected = self._wire is not None and not self._draining
+        if (seconds := left(inf)) < (self.timeout if is_connected else inf):
             timer = self._loop.call_later(max(0.0, seconds), self._expire_request, request, seconds)
         try:
             await finished
@@ -295,6 +303,7 @@ class AsyncServer(Server):
 
     async def _run_connection(self) -> None:
         """Connect and read replies. Reconnect if requests are queued when the connection ends."""
+        wait_until(inf)  # this task has inherited the deadline of the call that started it
         while self._outbox:
             try:
                 wire = await self.open_connection()

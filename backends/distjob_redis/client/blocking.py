@@ -1,10 +1,14 @@
-"""The blocking connections to one Redis server. All I/O happens in the calling thread."""
+"""The blocking connections to one Redis server. Commands are sent in the calling thread.
+
+redis-py knows nothing of a call's deadline while it connects, and a credential provider can block
+for any time. So a call with a deadline opens a connection in another thread, and waits for that.
+"""
 
 from __future__ import annotations
 
-import contextlib
-from collections import deque
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from math import inf
 from typing import Any
 
@@ -15,19 +19,20 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
-from distjob._util.deadline import left
-from distjob_redis.client.server import Command, Server
+from distjob._util.deadline import left, wait_until
+from distjob.backend.connection import StoreError
+from distjob.backend.interrupts import ThreadEvent, start_thread
+from distjob.backend.runtime import run_sync
+from distjob_redis.client.pool import Pool, Slot
+from distjob_redis.client.server import TOO_LATE, Command, Server
 from distjob_redis.client.wire import pack_command, socket_of
 from distjob_redis.subscription import Channel
 
 FULL_WAIT_FRACTION = 0.9
 """If at least this fraction of the timeout remains, rely on the socket timeout instead of polling.
 """
-CONNECT_FRACTION = 0.5
-"""The fraction of the timeout that must remain to open a connection.
-
-redis-py ignores the caller's deadline while it connects.
-"""
+SHORT_WAIT_FRACTION = 0.5
+"""A timeout after less than this fraction of the timeout says nothing about other connections."""
 POLL_INTERVAL = 0.01
 """Seconds between polls of a subscription whose socket redis-py does not expose."""
 
@@ -87,21 +92,70 @@ class BlockingChannel(Channel):
             raise self._server.to_fault(error) from error
 
 
-class BlockingServer(Server):
-    """A thread-safe server that reuses idle connections, the most recently used first.
+class _Opening:
+    """An attempt to connect, in a thread of its own. ``on_late`` gets a result that came late."""
 
-    With redis-py's pool, a begin and end take 10 to 11 % more CPU time (redis-py 8.2; medians of
-    150 alternating rounds). That pool would also reconnect without our checks of the server.
-    """
+    def __init__(self, connect: Callable[[], Any], on_late: Callable[[Any], None]) -> None:
+        self._connect, self._on_late = connect, on_late
+        self._finished = ThreadEvent()
+        self._outcome: Any = None
+        self._claim = threading.Lock()
+        """Taken by the side that ends first: the attempt, or the caller's wait."""
+
+    def wait(self, seconds: float) -> Any:
+        """Return the connection, or None after ``seconds``. Raise the attempt's error."""
+        context = copy_context()
+
+        def run() -> None:
+            context.run(self._run)
+
+        try:
+            try:
+                start_thread(threading.Thread(target=run, name="distjob-connect", daemon=True))
+            except RuntimeError:  # too many threads, or the interpreter is exiting: run it inline
+                run()
+            self._finished.wait(seconds)
+        finally:
+            gave_up = self._claim.acquire(blocking=False)
+        if gave_up:
+            return None
+        outcome, self._outcome = self._outcome, None
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    def _run(self) -> None:
+        wait_until(inf)  # each step has its own timeout
+        try:
+            outcome = self._connect()
+        except BaseException as error:  # noqa: BLE001  `wait` raises it
+            outcome = error
+        self._outcome = outcome
+        if self._claim.acquire(blocking=False):
+            self._finished.set()
+        else:
+            self._on_late(None if isinstance(outcome, BaseException) else outcome)
+
+
+class BlockingServer(Server):
+    """A thread-safe server with a bounded pool of connections."""
 
     channel = BlockingChannel
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._idle: deque[Any] = deque()
+        self._slots = Pool(self.discard_connection)
+        self._drop_count = 0
+        self._closed = False
 
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
-        connection = self._take_idle() or await self._open_in_time()
+        if self._main is not self:  # a renewal, the only thing that an idle client sends
+            for server in self._group.servers.copy() if self._group else (self._main,):
+                server.close_spare_connections()
+        slot = self._slots.take(self.timeout)
+        if slot is None or not self._is_usable(slot):
+            slot = await self._connect(slot)
+        connection = slot.connection
         reset_count, seconds = self._main.reset_count, self.timeout
         replies, has_error = [], False
         try:
@@ -118,29 +172,45 @@ class BlockingServer(Server):
                     replies.append(error)
                     has_error = True
         except BaseException as error:  # a late reply must not be read as the next command's
-            self.discard_connection(connection)
+            self._slots.remove(slot)
             if isinstance(error, RedisError | OSError):
                 timed_out = isinstance(error, TimeoutError)
-                # A caller's short deadline says nothing about the other connections.
-                was_cut_short = timed_out and seconds < self.timeout * CONNECT_FRACTION
+                was_cut_short = timed_out and seconds < self.timeout * SHORT_WAIT_FRACTION
                 if not was_cut_short and reset_count == self._main.reset_count:
                     self.connection_lost(timed_out=timed_out)
                 raise self.to_fault(error, is_write=is_write) from error
             raise
-        self._idle.append(connection)
+        self._slots.give_back(slot)
         return self.convert_errors(replies, is_write=is_write) if has_error else replies
 
     def drop_own_connections(self) -> None:
-        with contextlib.suppress(IndexError):  # another thread may take the last one
-            while True:
-                self.discard_connection(self._idle.pop())
+        self._drop_count += 1
+        self._slots.close_idle()
 
     async def close_own_connections(self) -> None:
+        self._closed = True
         self.drop_own_connections()
         self._pool.disconnect()
 
     async def open_connection(self) -> Any:
-        """Open and check a new connection. Raises `StoreError`."""
+        """Open and check a new connection before the call's deadline. Raises `StoreError`."""
+        if (connection := await self._open_in_time(self.discard_connection)) is None:
+            raise self.to_fault(TimeoutError(TOO_LATE))
+        return connection
+
+    def close_spare_connections(self) -> None:
+        self._slots.close_spare()
+
+    async def _open_in_time(self, on_late: Callable[[Any], None]) -> Any:
+        """Return a new connection, or None at the call's deadline. Raises `StoreError`.
+
+        The attempt then goes on, and ``on_late`` gets the connection, or None after a failure.
+        """
+        if (seconds := left(inf)) == inf:
+            return await self._open()
+        return _Opening(lambda: run_sync(self._open()), on_late).wait(seconds)
+
+    async def _open(self) -> Any:
         connection = None
         try:
             connection = self._pool.get_connection()
@@ -151,6 +221,8 @@ class BlockingServer(Server):
 
             if self._check_connection is not None:
                 await self._check_connection(self.address, execute)
+            if self._closed:  # while this connection was being opened
+                raise ConnectionError("the client is closed")
         except BaseException as error:
             if connection is not None:
                 self.discard_connection(connection)
@@ -165,26 +237,45 @@ class BlockingServer(Server):
 
     def discard_connection(self, connection: Any) -> None:
         """Close a connection from `open_connection`."""
-        connection.disconnect()
-        self._pool.release(connection)
+        if connection is not None:
+            connection.disconnect()
+            self._pool.release(connection)
 
-    def _take_idle(self) -> Any:
-        """Return a checked idle connection, or None. Pending input means EOF."""
-        try:
-            connection = self._idle.pop()
-        except IndexError:
-            return None
+    def _is_usable(self, slot: Slot) -> bool:
+        """Return whether ``slot`` has a connection without pending input, which would mean EOF."""
+        if (connection := slot.connection) is None:
+            return False
         try:
             if not connection.can_read(timeout=0):
                 connection.re_auth()  # does nothing unless redis-py was given new credentials
-                return connection
+                return True
         except (RedisError, OSError):
             pass
         self.discard_connection(connection)
+        self._slots.fill(slot, None)
         self.connection_lost(timed_out=False)
-        return None
+        return False
 
-    async def _open_in_time(self) -> Any:
-        if left(self.timeout) < self.timeout * CONNECT_FRACTION:
-            raise self.to_fault(ConnectionError("too little time is left to open a new connection"))
-        return await self.open_connection()
+    async def _connect(self, slot: Slot | None) -> Slot:
+        """Open a connection in ``slot``, which is None if none became free. Raises `StoreError`."""
+        if slot is None:
+            raise self.to_fault(TimeoutError("no reply on any of the client's connections"))
+        drop_count = self._drop_count
+
+        def keep(connection: Any) -> None:
+            """Keep a late connection. Otherwise short calls could never get one."""
+            self._slots.fill(slot, connection)
+            if connection is not None and drop_count == self._drop_count:
+                self._slots.give_back(slot)
+            else:
+                self._slots.remove(slot)
+
+        try:
+            connection = await self._open_in_time(keep)
+        except StoreError:
+            self._slots.remove(slot)
+            raise
+        if connection is None:
+            raise self.to_fault(TimeoutError(TOO_LATE))
+        self._slots.fill(slot, connection)
+        return slot

@@ -16,6 +16,7 @@ from typing import Any
 
 from redis.credentials import StreamingCredentialProvider
 
+from distjob_redis.client.dialing import Destination, Route, with_dialer
 from distjob_redis.client.wire import avoid_hiredis_packer
 
 
@@ -46,6 +47,7 @@ class _Connector:
     def __init__(self, pool: Any, login: Callable[[], Mapping[str, Any]]) -> None:
         self._pool = pool
         self._login = login
+        self._destination = Destination()
         self._token_receivers: set[Any] = set()
         """The open connections. With a streaming provider, the pool's relay has the same set."""
         provider = pool.connection_kwargs.get("credential_provider")
@@ -54,10 +56,11 @@ class _Connector:
                 pool.re_auth_callback = _TokenRelay(pool.re_auth_callback)
             self._token_receivers = pool.re_auth_callback.connections
 
-    def _create(self) -> Any:
+    def _create(self, route: Route) -> Any:
         # After a failed health check, redis-py would reconnect without our checks of the server.
         options = {**self._pool.connection_kwargs, **self._login(), "health_check_interval": 0}
-        connection = self._pool.connection_class(**options)
+        connection = with_dialer(self._pool.connection_class)(**options)
+        connection.route = route
         avoid_hiredis_packer(connection)
         self._token_receivers.add(connection)
         return connection
@@ -72,15 +75,18 @@ class BlockingConnector(_Connector):
 
     def get_connection(self) -> Any:
         """Open and authenticate a connection."""
-        connection = self._create()
-        try:
-            self._open.add(connection)
-            connection.connect()
-        except BaseException:
-            connection.disconnect()
-            self.release(connection)
-            raise
-        return connection
+        route = Route(self._destination)
+        while True:
+            connection = self._create(route)
+            try:
+                self._open.add(connection)
+                connection.connect()
+            except BaseException as error:  # noqa: BLE001  `fail` raises it
+                connection.disconnect()
+                self.release(connection)
+                route.fail(error)
+            else:
+                return connection
 
     def release(self, connection: Any) -> None:
         """Forget a connection that has been closed."""
@@ -105,19 +111,22 @@ class AsyncConnector(_Connector):
 
     async def get_connection(self) -> Any:
         """Open and authenticate a connection."""
-        connection = self._create()
-        if hasattr(connection, "ssl_context"):
-            # Loading the CAs blocks the event loop, so the context is kept until a file changes.
-            if (files := self._stat_tls_files()) != self._tls_files:
-                self._tls_context, self._tls_files = connection.ssl_context, files
-            connection.ssl_context = self._tls_context
-        try:
-            await connection.connect()
-        except BaseException:
-            await self.release(connection)
-            await connection.disconnect(nowait=True)
-            raise
-        return connection
+        route = Route(self._destination)
+        while True:
+            connection = self._create(route)
+            if hasattr(connection, "ssl_context"):
+                # Loading the CAs blocks the event loop, so keep the context until a file changes.
+                if (files := self._stat_tls_files()) != self._tls_files:
+                    self._tls_context, self._tls_files = connection.ssl_context, files
+                connection.ssl_context = self._tls_context
+            try:
+                await connection.connect()
+            except BaseException as error:  # noqa: BLE001  `fail` raises it
+                await self.release(connection)
+                await connection.disconnect(nowait=True)
+                route.fail(error)
+            else:
+                return connection
 
     async def release(self, connection: Any) -> None:
         """Forget a connection that has been closed."""

@@ -14,6 +14,8 @@ import ssl
 
 from redis.exceptions import InvalidResponse, ResponseError
 
+from distjob.backend._dialing import dial
+from distjob.backend._names import Resolver
 from distjob.backend.connection import StoreError
 from distjob.backend.tls import speaks_tls
 from distjob.backend.transport import proxy_outage
@@ -75,11 +77,17 @@ def _handshake(address: Address, url: Url, timeout: float) -> OSError | None:
 def _connect(address: Address, timeout: float, tls: Url | None) -> socket.socket:
     """Open a connection. With ``tls``, use its client certificate and do not verify the server."""
     if tls is None:
-        return socket.create_connection(address, timeout)
+        return _open_socket(address, timeout)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if tls.cert_file:
         password = tls.tls_options.get("ssl_password", "")
         context.load_cert_chain(tls.cert_file, tls.key_file or None, lambda: password)
-    with socket.create_connection(address, timeout) as sock:
+    with _open_socket(address, timeout) as sock:
         return context.wrap_socket(sock, server_hostname=address[0])  # takes over the descriptor
+
+
+def _open_socket(address: Address, timeout: float) -> socket.socket:
+    sock, _ = dial(Resolver(*address).resolve(timeout), timeout)
+    sock.settimeout(timeout)
+    return sock

@@ -38,6 +38,7 @@ ConnectionCheck: TypeAlias = Callable[[Address, Execute], Coroutine[Any, Any, No
 
 FALLBACK_TIMEOUT = 3600.0
 """The timeout in seconds for a client from a `RedisRecipe` that has no socket timeout."""
+TOO_LATE = "the call's time ran out while connecting"
 _RENEWING = ContextVar("distjob_redis_renewing", default=False)
 
 
@@ -205,6 +206,9 @@ class Server(Router):
     @abstractmethod
     async def close_own_connections(self) -> None:
         """Close this object's connections now."""
+
+    def close_spare_connections(self) -> None:
+        """Close the connections that a past burst of calls has left idle."""
 
     def drop_connections(self) -> None:
         """Close the command connections, so that a replaced server cannot reply on them later."""

@@ -1,4 +1,4 @@
-"""Low-level access to redis-py connections. This is the only module that uses its private names.
+"""Low-level access to redis-py connections. Only this module and `dialing` use private names.
 
 redis-py waits for each write and parses one reply at a time. So `StreamWire` writes to the
 connection's stream directly and reads it with its own hiredis parser. On the public API, a begin
@@ -11,7 +11,7 @@ of CPU time a minute, not 0.05. ``_re_auth_token`` is not for speed: it reveals 
 tests/unit/backends/test_private_names.py checks each private name. If one is missing,
 `PublicApiWire` is used instead, and `socket_of` returns None.
 
-redis-py still opens the connection (settings, TLS, credentials), and authenticates.
+redis-py still sets up the connection (settings, TLS, credentials), and authenticates.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -158,7 +159,8 @@ class Connection(Requester):
             advice = CLOSED_BY_SERVER_ADVICE
         elif logger.last_message.endswith("during the login"):
             advice = "check the network; ZooKeeper 3.5 also does this after a wrong SASL password"
-        advice = f"{advice} ({logger.last_message or 'no answer'})"
+        silence = "no answer while resolving the name" if self.sockets.resolving else "no answer"
+        advice = f"{advice} ({logger.last_message or silence})"
         return StoreError(f"{self.where}: no connection within {seconds:g} s", advice)
 
     async def stop(self, *, end_session: bool) -> None:
@@ -232,13 +234,18 @@ class Connection(Requester):
         # kazoo waits for the server to confirm the close. Abort the socket if the server is silent.
         abort_timer = threading.Timer(self.timeout, client.handler.abort)
         abort_timer.daemon = True
-        abort_timer.start()
+        try:
+            abort_timer.start()
+        except RuntimeError:  # too many threads; the ZooKeeper session then expires
+            client.handler.abort()
         try:
             with self._stop_lock:
-                client.stop()
+                # After a failed start, kazoo lacks the socket with which it wakes its thread.
+                with suppress(AttributeError):
+                    client.stop()
                 client.close()
         except WriterNotClosedException:
-            log.warning("%s: cannot stop a kazoo thread that hangs in a name lookup", self.where)
+            log.warning("%s: a kazoo thread has not stopped in time", self.where)
         finally:
             abort_timer.cancel()
 

@@ -69,6 +69,8 @@ def client_factory(
             raise ConfigError("ZookeeperRecipe.make must not start the client")
         if client.chroot:
             raise ConfigError("ZookeeperRecipe.make must not set a chroot; use zookeeper.hosts")
+        list_addresses = partial(sockets.list_addresses, client)
+        client._connection._expand_client_hosts = list_addresses  # noqa: SLF001
         sockets.before_connect = partial(login.refresh, client)
         return client
 

@@ -12,6 +12,7 @@ import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from distjob.backend._names import Address, Answer
 from distjob.backend.tls import ALERT, Cause, TlsDiagnosis, speaks_tls
 from distjob.backend.transport import proxy_outage
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE
@@ -50,11 +51,8 @@ def list_servers(client: KazooClient) -> list[Server]:
     """
     uses_ipv6 = client.handler.transport.family == socket.AF_INET6
     servers = []
-    for host, port in client.hosts:
-        try:
-            found = _resolve(host, port)
-        except OSError:
-            found = [Server(host, (host, port))]
+    for (host, port), answer in _resolve(client).items():
+        found = _servers(host, answer) if isinstance(answer, list) else [Server(host, (host, port))]
         servers += [server for server in found if (":" in server.address[0]) == uses_ipv6] or found
     return servers
 
@@ -74,7 +72,10 @@ def diagnose(client: KazooClient, timeout: float) -> Cause | None:
     every entry of ``zookeeper.hosts`` has such a cause: one server that recovers is enough to
     connect.
     """
-    causes = {host: _diagnose_host(client, host[0], host[1], timeout) for host in client.hosts}
+    causes = {
+        host: _diagnose_host(client, host[0], answer, timeout)
+        for host, answer in _resolve(client).items()
+    }
     found = {host: cause for host, cause in causes.items() if cause}
     if not found:
         return None
@@ -88,19 +89,22 @@ def diagnose(client: KazooClient, timeout: float) -> Cause | None:
     )
 
 
-def _resolve(host: str, port: int) -> list[Server]:
-    """Return the distinct addresses of ``host``. Raises OSError."""
-    found = socket.getaddrinfo(host, port, 0, 0, socket.IPPROTO_TCP)
-    return list(dict.fromkeys(Server(host, (str(info[4][0]), int(info[4][1]))) for info in found))
+def _resolve(client: KazooClient) -> dict[tuple[str, int], Answer]:
+    """Return the addresses of each configured host, or the error of its lookup."""
+    return dict(zip(client.hosts, client.handler.resolve(client.hosts), strict=True))
 
 
-def _diagnose_host(client: KazooClient, host: str, port: int, timeout: float) -> Cause | None:
+def _servers(host: str, addresses: list[Address]) -> list[Server]:
+    return [Server(host, (str(address[0]), int(address[1]))) for _, address in addresses]
+
+
+def _diagnose_host(client: KazooClient, host: str, answer: Answer, timeout: float) -> Cause | None:
     """Return the most specific cause among the addresses of one host."""
-    try:
-        servers = _resolve(host, port)
-    except OSError as error:
+    if isinstance(answer, Exception):
+        reason = getattr(answer, "strerror", answer)
         advice = "check zookeeper.hosts and this host's DNS"
-        return Cause(f"the name cannot be resolved ({error.strerror})", advice)
+        return Cause(f"the name cannot be resolved ({reason})", advice)
+    servers = _servers(host, answer)
     causes = [cause for server in servers if (cause := _diagnose_server(client, server, timeout))]
     # A name such as localhost often has a second address at which nothing listens.
     return max(causes, key=lambda c: (c.permanent, c.advice != UNREACHABLE_ADVICE), default=None)

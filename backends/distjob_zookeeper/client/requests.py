@@ -27,6 +27,7 @@ from distjob._util.deadline import left
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime
 from distjob_zookeeper import faults
+from distjob_zookeeper.layout import ELECTION_ZXID_STEP
 
 MAX_IN_FLIGHT = 200
 """The limit on requests in flight. Urgent requests are exempt, and a single batch may be larger.
@@ -127,8 +128,25 @@ def get_acls(path: str) -> Request:
 
 
 def sync(path: str) -> Request:
-    """Build a request that makes the server catch up with the leader before later reads."""
+    """Build a request that makes the server catch up with its leader, which may be deposed."""
     return lambda client: client.sync_async(path)
+
+
+def barrier(path: str) -> Request:
+    """Build a request after which the reads of its batch see every write that was acknowledged.
+
+    A `sync` is not enough in an ensemble: a deposed leader answers it alone until syncLimit has
+    passed. A transaction needs a quorum, even if it only checks ``path``, and even if that fails.
+    A standalone server is spared that write to its log. Only an election raises the upper half of
+    the zxid, which is 0 until the first reply.
+    """
+
+    def send(client: KazooClient) -> RequestResult:
+        if 0 < client.last_zxid < ELECTION_ZXID_STEP:
+            return sync(path)(client)
+        return multi(lambda txn: txn.check(path, -1))(client)
+
+    return send
 
 
 def multi(build: Callable[[Any], object]) -> Request:

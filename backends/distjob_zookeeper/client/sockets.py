@@ -2,7 +2,7 @@
 
 kazoo lets its handler open connections and wait for them. `SocketHandler` uses that to add:
 
-- A timeout for connecting, for the handshake and for the login.
+- A timeout for looking up the names, for connecting, for the handshake and for the login.
 - Certificates and passwords that are read again for each connection.
 - Retries after a failed login. kazoo would give up its ZooKeeper session and never reconnect, even
   if the connection was only interrupted, or the password file is about to be replaced.
@@ -21,20 +21,25 @@ import contextlib
 import errno
 import logging
 import os
+import random
 import select
 import selectors
 import socket
 import ssl
 import struct
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
 
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
 from distjob._util.clock import monotonic
+from distjob.backend._names import Answer, Resolver, addresses_of, resolve_all
 from distjob.backend.tls import Cause
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
+
+if TYPE_CHECKING:
+    from kazoo.client import KazooClient
 
 log = logging.getLogger("distjob.zookeeper")
 
@@ -179,6 +184,13 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         self.on_progress: Callable[[], None] = lambda: None
         """Called in kazoo's thread when a login is complete, and when `tried_all` is set."""
         self._connect_timeout = connect_timeout
+        self.resolving = False
+        """Whether kazoo is waiting for the addresses of the servers."""
+        self._resolvers: dict[tuple[str, int], Resolver] = {}
+        self._attempt: tuple[tuple[str, int], float] | None = None
+        """The address and the start of the current attempt or connection."""
+        self._slow: set[tuple[str, int]] = set()
+        """The addresses whose last attempt did not fail at once. A round tries them last."""
         self._pid = os.getpid()
         self._aborted = False
 
@@ -187,8 +199,27 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
     def async_result(self) -> RequestResult:
         return RequestResult(self)
 
+    def list_addresses(self, client: KazooClient) -> list[tuple[str, str, int]]:
+        """Return the name, IP address and port of each server, for one round of attempts.
+
+        This replaces kazoo's own lookups. They have no timeout, so one name that gets no answer
+        would keep the client from all servers, and from stopping.
+        """
+        found, self.resolving = [], True
+        for (host, _), answer in zip(client.hosts, self.resolve(client.hosts), strict=True):
+            if isinstance(answer, Exception):
+                client.logger.warning("Cannot resolve %s: %s", host, answer)
+            else:
+                found += [(host, *address[:2]) for _, address in answer]
+        self.resolving = False
+        if client.randomize_hosts:
+            random.shuffle(found)
+        # An attempt on a silent server costs a whole timeout. Two in a row can cost all leases.
+        return sorted(found, key=lambda server: server[1:] in self._slow)
+
     def sleep_func(self, seconds: float) -> None:
         """Sleep between two rounds of connection attempts."""
+        self._end_attempt()
         if not self.tried_all:
             self.tried_all = True
             self.on_progress()
@@ -198,7 +229,9 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         """Open a connection for kazoo. Raises OSError or `KazooTimeoutError`."""
         self.attempts += 1
         self.before_connect()
+        self._end_attempt()
         started_at = monotonic()
+        self._attempt = address, started_at
         try:
             sock = self.connect(self.only_address or address, **kwargs)
         except TimeoutError as error:  # kazoo would log its `strerror`, which is None
@@ -207,6 +240,14 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         if self._aborted:  # aborted while connecting
             transport.abort()
         return transport
+
+    def _end_attempt(self) -> None:
+        """Note how long kazoo has spent on the address that it is leaving."""
+        if self._attempt is not None:
+            (address, started_at), self._attempt = self._attempt, None
+            self._slow.discard(address)
+            if monotonic() - started_at >= self._connect_timeout / 2:
+                self._slow.add(address)
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:
         """Wait like `select.select`, and count a socket with buffered data as readable."""
@@ -241,6 +282,15 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         ready = [files[fd] for fd, _ in poll.poll(timeout and max(0.0, 1000 * timeout))]
         return (ready, [], []) if rlist else ([], ready, [])
 
+    def start(self) -> None:
+        """Start kazoo's two worker threads, or none."""
+        try:
+            super().start()
+        except RuntimeError:  # too many threads
+            self._running = True  # otherwise kazoo does not stop the first one
+            self.stop()
+            raise
+
     def stop(self) -> None:
         """Stop kazoo's threads, except in a forked child.
 
@@ -250,6 +300,11 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             super().stop()
 
     # -- Called by distjob -----------------------------------------------------------------------
+
+    def resolve(self, hosts: Sequence[tuple[str, int]]) -> list[Answer]:
+        """Look up ``hosts`` within the connect timeout, and return an answer for each."""
+        resolvers = [self._resolvers.setdefault(host, Resolver(*host)) for host in hosts]
+        return resolve_all(resolvers, self._connect_timeout)
 
     def connect(
         self,
@@ -265,6 +320,8 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         connect_timeout = (
             self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
         )
+        # A probe passes a name if its lookup has failed before.
+        address = addresses_of(self.resolve([address])[0])[0][1][:2]
         if self.tls is None:
             return super().create_connection(
                 address, hostname=hostname, timeout=connect_timeout, **kwargs

@@ -11,6 +11,7 @@ from __future__ import annotations
 import codecs
 import logging
 import os
+import re
 import signal
 import sys
 from collections import deque
@@ -49,6 +50,8 @@ EX_EVICTED = 77
 EX_CONFIG = 78
 
 _PREFIX = "distjob: "
+_GUEST_NAMES = "distjob.guest_names"
+_VM_IN_MESSAGE = re.compile(r"VM '([0-9a-f-]{36})'")
 _VERBOSE_FORMAT = "%(asctime)s %(name)s %(levelname)s %(message)s"
 _handler: logging.Handler = logging.NullHandler()
 _deferred: deque[str] = deque(maxlen=100)
@@ -79,12 +82,32 @@ def fail(text: str, code: int) -> NoReturn:
 def print_message(text: str) -> None:
     """Print one escaped line on stderr, prefixed with ``distjob:``."""
     _print_deferred()
-    click.echo(f"{_PREFIX}{printable(text)}", err=True)
+    click.echo(f"{_PREFIX}{printable(_with_names(text))}", err=True)
 
 
 def print_note(text: str) -> None:
     """Print a note such as "all VMs are idle" on stderr, so that stdout contains only data."""
-    click.echo(printable(text), err=True)
+    click.echo(printable(_with_names(text)), err=True)
+
+
+def print_result(text: str) -> None:
+    """Print one escaped line on stdout that says what a command has done."""
+    click.echo(printable(_with_names(text)))
+
+
+def known_names() -> dict[str, str]:
+    """Return the names of the guests that this command has come across, by UUID. Add to it."""
+    context = click.get_current_context(silent=True)
+    names: dict[str, str] = {} if context is None else context.meta.setdefault(_GUEST_NAMES, {})
+    return names
+
+
+def _with_names(text: str) -> str:
+    """Add the guest's name to each ``VM 'UUID'`` in a message."""
+    names = known_names()
+    return _VM_IN_MESSAGE.sub(
+        lambda match: f"{match[0]} ({names[match[1]]})" if names.get(match[1]) else match[0], text
+    )
 
 
 class StdoutError(OSError):

@@ -16,9 +16,11 @@ import msgspec
 from distjob._util.status_json import ResourceData, VMData, resource_data, vm_data
 from distjob.backend.findings import Finding
 from distjob.cli.output import stdout_encoding
+from distjob.cli.output.rows import domain_name, name_of
 from distjob.history.json_form import HistoryData, history_data
 from distjob.history.rules import History
 from distjob.limits.status import ResourceStatus
+from distjob.placement.conflicts import Conflict
 from distjob.rules.status import VMStatus
 
 VERSION = "1.0"
@@ -31,6 +33,8 @@ class StatusData(msgspec.Struct, frozen=True, kw_only=True):
     format_version: _Version = VERSION
     vms: list[VMData]
     resources: list[ResourceData] = []
+    names: Annotated[dict[str, str], msgspec.Meta(description="Guests' names, by VM.")] = {}
+    conflicts: list[Conflict] = []
 
 
 class FindingData(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,12 +65,19 @@ def output_schema(output: str) -> dict[str, Any]:
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
 
 
-def status_json(statuses: Sequence[VMStatus | ResourceStatus], *, indent: int | None = 2) -> str:
+def status_json(
+    statuses: Sequence[VMStatus | ResourceStatus],
+    conflicts: Sequence[Conflict] = (),
+    *,
+    indent: int | None = 2,
+) -> str:
     """Return the statuses as JSON. Names are escaped only as JSON requires."""
     # Unlike the text output, this does not pass names through `output.printable`.
     data = StatusData(
         vms=[vm_data(each) for each in statuses if isinstance(each, VMStatus)],
         resources=[resource_data(each) for each in statuses if isinstance(each, ResourceStatus)],
+        names={name_of(each): name for each in statuses if (name := domain_name(each))},
+        conflicts=list(conflicts),
     )
     return _encode(data, indent)
 

@@ -16,10 +16,11 @@ from datetime import datetime
 from itertools import groupby
 
 from distjob._util import clock
-from distjob.cli.output import printable
+from distjob.cli.output import known_names, printable
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
 from distjob.limits.status import ResourceStatus
+from distjob.placement.names import name_in_labels
 from distjob.rules.jobs import Slot
 from distjob.rules.messages import owner_name
 from distjob.rules.status import JobStatus, VMStatus
@@ -29,7 +30,8 @@ Status = VMStatus | ResourceStatus
 Row = Mapping[str, str]
 """One job as text, keyed by column name. An empty value is ``-``.
 
-The keys ``amount`` and ``percent`` are not columns: they hold the progress for terminal tables.
+The keys ``amount``, ``percent`` and ``guests`` are not columns. For terminal tables, they hold the
+progress, and ``vms`` with the guests' names.
 """
 
 COLUMNS = (
@@ -70,9 +72,11 @@ EXTRA_COLUMNS = (
 """The columns that tab-separated output has only if ``--columns`` names them."""
 ON_HOLD = "held by a person"
 """The value of ``left`` for a manual hold: an ownerless job made by ``distjob hold``."""
+AWAITS_WORKER, GIVEN_UP = "waiting for a worker", "given up"
+"""The values of ``left`` for an accepted job."""
 STALE_PROGRESS = 10.0
 """Seconds without a change after which a table, like the web page, shows the progress's age."""
-_EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent"), "-")
+_EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent", "guests"), "-")
 _SIZE_UNITS = (("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
 _TIME_UNITS = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
 
@@ -97,11 +101,10 @@ def describe_subject(status: Status) -> str:
 
 
 def domain_name(status: Status) -> str:
-    """Return the ``name`` label of the VM's first job that has one, or ""."""
+    """Return the guest's name from the VM's jobs or from its placement, or ""."""
     if isinstance(status, ResourceStatus):
         return ""
-    names = (job.labels.get("name") for job in (*status.holders, *status.waiters))
-    return next(filter(None, names), "")
+    return name_in_labels(status) or known_names().get(status.vm, "")
 
 
 def describe_job(job: JobStatus) -> str:
@@ -111,7 +114,7 @@ def describe_job(job: JobStatus) -> str:
         where = "holds a permit" + "".join(f" for VM {vm!r}" for vm in job.vms)
     elif isinstance(job, PermitWaiter):
         where = f"waits for resource {job.resource!r}"
-    state = job.left or ("session alive" if job.alive else "session ended")
+    state = _format_left(job) or ("session alive" if job.alive else "session ended")
     return (
         f"{job.job} of {job.controller} ({job.host}, pid {job.pid}), api {job.api}, {where},"
         f" {job.seconds:.1f} s, token {job.token or '-'}, {state}, ticket {job.ticket}"
@@ -130,7 +133,8 @@ def _resource_rows(status: ResourceStatus) -> list[Row]:
 
     def row(job: PermitStatus, **values: str) -> Row:
         limit, vms = str(job.limit or ""), ", ".join(job.vms)
-        return _job_row(status, job, **common, limit=limit, vms=vms, **values)
+        guests = ", ".join(known_names().get(vm) or vm for vm in job.vms)
+        return _job_row(status, job, **common, limit=limit, vms=vms, guests=guests, **values)
 
     of_limit = f" of {status.limit}" if status.limit else ""
     names = [f"{job.controller}'s {job.api}" for job in status.holders]
@@ -186,7 +190,7 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "phase": job.phase,
         "progress": _format_progress(progress),
         "abort": _format_abort(job),
-        "left": ON_HOLD if job.on_hold else job.left or "",
+        "left": ON_HOLD if job.on_hold else _format_left(job),
         "on_owner_loss": job.on_owner_loss or "",
         "ticket": job.ticket,
         "name": domain_name(status),
@@ -198,6 +202,12 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "percent": _format_percent(progress),
     }
     return _EMPTY_ROW | {name: printable(value) for name, value in (values | more).items() if value}
+
+
+def _format_left(job: JobStatus) -> str:
+    if job.left and job.accepted:
+        return AWAITS_WORKER if job.awaits_worker else GIVEN_UP
+    return job.left or ""
 
 
 def _format_progress(progress: Progress | None) -> str:
@@ -251,6 +261,8 @@ def row_color(row: Row) -> str:
     """Return red for a job without a live owner, yellow for a manual hold, and dim for a waiter."""
     if row["left"] == ON_HOLD:
         return "yellow"
+    if row["left"] == AWAITS_WORKER:
+        return "dim"
     if row["unreadable"] != "-" or row["left"] != "-" or row["session"] == "ended":
         return "red"
     return "dim" if row["state"] == "waits" else ""

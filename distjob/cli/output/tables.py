@@ -112,7 +112,7 @@ _NOTES = (  # the label and the column of each note
     ("source ", "source"),
     ("target ", "target"),
     ("api ", "api"),
-    ("for VM ", "vms"),
+    ("for VM ", "guests"),
     ("waits for ", "waits_for"),
     ("allows ", "lets_in"),
     ("phase ", "phase"),
@@ -297,7 +297,7 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
     if row["taken"] not in ("-", "all"):
         yield f"permit {row['taken']}"
     if row["vms"] != "-":
-        yield f"for {row['vms']}"
+        yield f"for {row['guests']}"
     if row["left"] != "-":
         yield row["left"]
     if row["session"] == "ended":

@@ -50,7 +50,7 @@ from distjob.rules.jobs import (
     Job,
     OnOwnerLoss,
 )
-from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label
+from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label, with_own_labels
 
 
 @click.command(cls=WrapperCommand)
@@ -199,12 +199,12 @@ def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
     They are read after the grant, because the request may have waited behind another migration.
     """
     try:
-        labels = {**lease.labels, CALL: program}
+        labels = {CALL: program}
         if host := idle_host_of(lease.vm):
             labels[SOURCE], labels[SOURCE_ID] = host
         if len(placed := client.placement(lease.vm).hosts) == 1:
             labels[SOURCE] = labels[PLACED] = as_label(placed[0])
-        lease.set_labels(labels)
+        lease.set_labels(with_own_labels(lease.labels, labels))
     except BaseException:
         with suppress(DistjobError):
             lease.end()  # the command has not run, so no orphan must stay

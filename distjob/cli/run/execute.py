@@ -29,7 +29,7 @@ from distjob.limits.kind import MAX_NAMED_HOLDERS
 from distjob.rules.messages import owner_name
 
 _JOB_VARIABLES = re.compile(
-    r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TOKEN|FENCE)(_\d+)?)"
+    r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TICKET|TOKEN|FENCE)(_\d+)?)"
 )
 """Variables that an enclosing ``run`` or ``adopt`` sets for its own job. They are not inherited."""
 _PERMIT_VARIABLES = re.compile(r"DISTJOB_RESOURCE(_TOKEN|_FENCE)?")
@@ -161,6 +161,7 @@ def _job_variables(leases: Sequence[Lease]) -> dict[str, str]:
             job_variables[f"DISTJOB_VM{suffix}"] = lease.vm
             job_variables[f"DISTJOB_JOB{suffix}"] = lease.job
             job_variables[f"DISTJOB_SLOT{suffix}"] = lease.slot.value
+            job_variables[f"DISTJOB_TICKET{suffix}"] = lease.ticket
             job_variables[f"DISTJOB_TOKEN{suffix}"] = str(lease.token)
             job_variables[f"DISTJOB_FENCE{suffix}"] = str(lease.fence)
     return job_variables

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from distjob.protocol.effects import Signal
 from distjob.rules.keys import Key
+from distjob.rules.ticket import Eviction
 
 
 class PendingCleanup(NamedTuple):
@@ -41,6 +42,8 @@ class Cleanup:
         """
         self.dropped: deque[tuple[Key, str]] = deque()
         """Tickets in `in_flight` whose calls were interrupted. Any thread appends, unlocked."""
+        self.aborted: deque[Eviction] = deque(maxlen=1000)
+        """The latest removed tickets that were aborted or evicted; see protocol/aborts.py."""
         self.interrupt_needed = False
         """There is new work that the loop does not notice while it is blocked in a receive."""
         self.sweep_at = inf
@@ -83,6 +86,10 @@ class Cleanup:
         """Forget tickets that are no longer in the record of ``key``."""
         for ticket_id in ticket_ids:
             self.pending.pop((key, ticket_id), None)
+
+    def note_aborted(self, notices: Iterable[Eviction | None]) -> None:
+        """Add to `aborted` the notices of tickets that are about to be removed."""
+        self.aborted.extend([each for each in notices if each and each not in self.aborted])
 
     def keep_only_orphans(self) -> None:
         """Forget the tickets that ended with the session, and make the others due now."""

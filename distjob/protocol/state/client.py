@@ -119,6 +119,7 @@ class ClientState:
         self.outbox.emit(SessionOpened(session=session_id, ttl=self.ttl, seconds=seconds))
         self.sessions.ready.set()
         self.cleanup.housekeeping_wakeup.set()
+        self.outbox.callback_wakeup.set()  # that loop watches the session's deadline
         return session
 
     def lose_session(self, session: Session, reason: str, cause: How = "session") -> None:

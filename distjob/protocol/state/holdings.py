@@ -6,14 +6,18 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
-from distjob.hooks import Ended, How, Lost
+from distjob.hooks import AbortRequested, Ended, How, Lost, Stalled
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.held import HeldJob
 from distjob.protocol.state.outbox import Outbox
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.ticket import Progress
+
+STALL_AFTER = 60.0
+"""Seconds without a change after which a job's progress is reported as stalled."""
 
 
 class Holdings:
@@ -32,6 +36,8 @@ class Holdings:
         """VMs whose record must be read: a job there may have been evicted or asked to abort."""
         self.with_pending_progress: set[HeldJob] = set()
         """Async jobs whose progress has not been written yet."""
+        self._progress_changed_at: dict[HeldJob, float] = {}
+        """When the progress of each job last changed, until it is reported as stalled."""
         self.next_limit = math.inf
         """No hold limit needs attention before this time, on the local clock."""
         self.dropped: deque[HeldJob] = deque()
@@ -150,6 +156,7 @@ class Holdings:
         self.by_key.clear()
         self.needs_read.clear()
         self.with_pending_progress.clear()
+        self._progress_changed_at.clear()
         for held in lost:
             if held.ended or held.loss_cause is not None:
                 held.wake_watchers()
@@ -166,6 +173,8 @@ class Holdings:
                 self.mark_missing(held)
             elif held.abort is None and (owned := record.owned(held.ticket.id)) and owned.abort:
                 held.abort = owned.abort
+                by, reason = owned.abort.by, owned.abort.reason
+                self._outbox.emit(AbortRequested(**_event_fields(held), by=by, reason=reason))
                 self._outbox.add_callbacks(
                     partial(callback, owned.abort) for callback in held.abort_callbacks
                 )
@@ -189,6 +198,8 @@ class Holdings:
 
     def queue_progress(self, held: HeldJob, progress: Progress) -> None:
         """Set a job's progress locally, and have housekeeping write it when it is due."""
+        if held.progress is None or progress.done != held.progress.done or not held.progress_due:
+            self._progress_changed_at[held] = self._clock.monotonic()
         held.progress = held.pending_progress = progress
         if held not in self.with_pending_progress:
             self.with_pending_progress.add(held)
@@ -197,6 +208,13 @@ class Holdings:
     def unqueue_progress(self, held: HeldJob) -> None:
         """Stop housekeeping from writing the job's progress."""
         self.with_pending_progress.discard(held)
+
+    def report_stalls(self, now: float) -> None:
+        """Report the jobs whose progress has not changed for `STALL_AFTER` seconds."""
+        for held, changed_at in tuple(self._progress_changed_at.items()):
+            if now - changed_at >= STALL_AFTER:
+                del self._progress_changed_at[held]
+                self._outbox.emit(Stalled(**_event_fields(held), seconds=now - changed_at))
 
     def set_hold_limit(self, held: HeldJob, deadline: float) -> None:
         """Make the job expire at ``deadline``, on the local clock, unless it expires earlier."""
@@ -231,4 +249,16 @@ class Holdings:
             del self.by_key[held.key]
             self.needs_read.discard(held.key)
         self.with_pending_progress.discard(held)
+        self._progress_changed_at.pop(held, None)
         return True
+
+
+def _event_fields(held: HeldJob) -> dict[str, Any]:
+    ticket = held.ticket
+    return {
+        **held.key.fields,
+        "job": held.name,
+        "ticket": ticket.id,
+        "api": str(ticket.api),
+        "controller": ticket.owner.controller,
+    }

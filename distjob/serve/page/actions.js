@@ -1,7 +1,7 @@
 // Sign-in, and the dialogs for abort, discard and evict. The token is kept until the tab is closed.
 
 import { element } from "./dom.js";
-import { asyncJob, displayName, isResource, uniqueJobs } from "./row.js";
+import { asyncJob, displayName, guestName, isResource, uniqueJobs } from "./row.js";
 
 const $ = (id) => document.getElementById(id);
 const TOKEN_KEY = "distjob token";
@@ -81,8 +81,9 @@ function signIn() {
 }
 
 async function runAction(path, body, resultPrefix, noResult = "the selected jobs had already ended") {
+  const name = guestName(body.vm); // before the VM becomes idle
   const { jobs } = await callApi(path, sessionStorage.getItem(TOKEN_KEY), body);
-  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${body.vm}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : noResult}`);
+  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${name}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : noResult}`);
 }
 
 function abort(vm, job) {
@@ -106,7 +107,7 @@ function evict(vm) {
   const jobs = [...uniqueJobs(vm.holders), ...vm.waiters];
   const boxes = jobs.map((job) => element("input", { type: "checkbox", value: job.ticket }));
   const labels = jobs.map((job, index) =>
-    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : job.resource ? `waits for resource ${job.resource}` : "waits"}`),
+    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.map(guestName).join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : job.resource ? `waits for resource ${job.resource}` : "waits"}`),
   );
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const [title, risk] = isResource(vm)

@@ -72,6 +72,8 @@ export function ageElement(timestamp) {
 
 const STALE_SECONDS = 10; // must match STALE_PROGRESS in cli/output/rows.py
 
+export const isStale = (timestamp) => timestamp != null && now() - timestamp >= STALE_SECONDS;
+
 // Create a note with the time since the progress changed. It is hidden until the progress is stale.
 export function staleElement(timestamp) {
   const hidden = now() - timestamp < STALE_SECONDS;

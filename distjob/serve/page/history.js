@@ -52,7 +52,7 @@ function show(body) {
     body.removed_until !== null && `Entries up to ${dateTime(body.removed_until)} were removed as too old or too many.`,
     ...body.gaps.map(describeGap),
   ];
-  $("name").textContent = `History of ${body.vm}`;
+  $("name").textContent = `History of ${body.name ? `${body.name} (${body.vm})` : body.vm}`;
   $("count").textContent = `${plural(entries.length, "entry", "entries")}${scope}, as of ${dateTime(body.now)}`;
   $("notes").replaceChildren(...notes.filter(Boolean).map((text) => element("li", {}, text)));
   $("empty").textContent = scope ? "No job is recorded in this period." : "No job is recorded under this exact name.";

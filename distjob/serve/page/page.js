@@ -1,11 +1,12 @@
 // The page's entry point: receives the server's event stream, and renders the list of busy resources and VMs.
 
 import * as actions from "./actions.js";
-import { asyncJob, displayName, historyUrl, isResource, renderHistory, renderRow, rowKey, uniqueJobs, vmState } from "./row.js";
-import { now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
+import { asyncJob, displayName, guestName, guestNames, historyUrl, isResource, renderHistory, renderRow, rowKey, uniqueJobs, vmState } from "./row.js";
+import { element, isStale, now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
 
 const $ = (id) => document.getElementById(id);
 const PAGE_SIZE = 100; // rows shown at first, and added by each click on "more"
+const MAX_CONFLICTS = 5;
 const STREAM_TIMEOUT_MS = 15_000; // the server sends a message at least every 5 s
 
 const vms = new Map(); // the status of each busy VM and resource, by rowKey
@@ -41,6 +42,8 @@ function connect() {
     for (const vm of [...message.vms, ...message.resources]) vms.set(rowKey(vm), vm);
     for (const vm of message.gone) vms.delete(rowKey({ vm }));
     for (const resource of message.gone_resources) vms.delete(rowKey({ resource }));
+    updateNames(message);
+    renderConflicts(message.conflicts);
     renderStatus();
     scheduleRender();
   };
@@ -48,6 +51,24 @@ function connect() {
     streamFailed = true;
     renderStatus();
   };
+}
+
+function updateNames(message) {
+  if (message.whole) guestNames.clear();
+  for (const key of message.gone) guestNames.delete(key);
+  const renamed = message.vms.filter((vm) => vm.name && guestNames.get(vm.vm) !== vm.name);
+  for (const vm of renamed) guestNames.set(vm.vm, vm.name);
+  // The row of a resource shows the names of its VMs, so a copy makes it render again.
+  if (renamed.length) for (const [key, vm] of vms) if (isResource(vm)) vms.set(key, { ...vm, searchText: undefined });
+}
+
+// List the guests that several hosts claim. An unchanged list is kept, so that a selection stays.
+function renderConflicts(conflicts) {
+  const lines = conflicts.slice(0, MAX_CONFLICTS).map(({ message }) => message.replace(/^guest/, "Guest"));
+  if (conflicts.length > lines.length) lines.push(`${conflicts.length - lines.length} more: see distjob ls`);
+  const list = $("conflicts");
+  if (list.textContent !== lines.join("")) list.replaceChildren(...lines.map((line) => element("li", {}, line)));
+  list.hidden = lines.length === 0;
 }
 
 function disconnect() {
@@ -102,8 +123,9 @@ const FILTERS = {
 const oldest = (jobs) => Math.min(Infinity, ...jobs.map((job) => job.since));
 const byName = new Intl.Collator(undefined, { numeric: true }).compare;
 const compare = (a, b) => (a === b ? 0 : a < b ? -1 : 1);
+const isStalled = (vm) => vm.holders.some((job) => isStale(job.progress_since));
 const SORTS = {
-  name: () => 0,
+  name: (a, b) => isStalled(b) - isStalled(a),
   held: (a, b) => compare(oldest(a.holders), oldest(b.holders)),
   waiting: (a, b) => compare(oldest(a.waiters), oldest(b.waiters)),
   crowd: (a, b) => b.waiters.length - a.waiters.length,
@@ -113,7 +135,7 @@ const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => j
 
 // Return the lower-case text that the filter searches, cached on the VM.
 function searchText(vm) {
-  vm.searchText ??= [vm.vm, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target, job.resource, ...(job.vms ?? [])])]
+  vm.searchText ??= [vm.vm, vm.name, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.labels.name, job.labels.source, job.labels.target, job.resource, ...(job.vms ?? []).flatMap((key) => [key, guestName(key)])])]
     .join("\n")
     .toLowerCase();
   return vm.searchText;
@@ -208,7 +230,14 @@ $("more").addEventListener("click", () => {
   next?.setAttribute("tabindex", "-1");
   next?.focus();
 });
-setInterval(() => updateAges($("vms")), 1_000);
+let stalledRows = "";
+setInterval(() => {
+  updateAges($("vms"));
+  // A job stalls without an update from the server.
+  const stalled = [...vms.values()].filter(isStalled).map(rowKey).join();
+  if (stalled !== stalledRows) scheduleRender();
+  stalledRows = stalled;
+}, 1_000);
 setInterval(() => {
   for (const item of items.values()) if (item.vm) renderHistory(item, item.vm, span);
 }, 5_000);

@@ -9,7 +9,10 @@ const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", 
 const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 10, "KiB"]];
 
 // A job that was detached or orphaned is not alive. A manual hold has no owner on purpose.
-const isLost = (job) => !job.alive && !job.on_hold;
+const isLost = (job) => !job.alive && !job.on_hold && !job.awaits_worker;
+
+// Return why an async job has no owner, or null.
+const leftText = (job) => (job.left && job.accepted ? (job.awaits_worker ? "waiting for a worker" : "given up") : job.left);
 
 export const isResource = (vm) => "resource" in vm;
 
@@ -18,8 +21,12 @@ export const rowKey = (vm) => (isResource(vm) ? `resource ${vm.resource}` : `vm 
 
 export const historyUrl = (name) => `history?${new URLSearchParams({ vm: name })}`;
 
-// Return the domain's name if a job has it as a label, and otherwise the VM's key.
-export const displayName = (vm) => (vm.displayName ??= vm.resource ?? [...vm.holders, ...vm.waiters].find((job) => job.labels.name)?.labels.name ?? vm.vm);
+// Return the guest's name if the server knows it, and otherwise the VM's key.
+export const displayName = (vm) => vm.resource ?? vm.name ?? vm.vm;
+
+// The names of the busy guests, by VM. The page's event stream fills it.
+export const guestNames = new Map();
+export const guestName = (key) => guestNames.get(key) ?? key;
 
 // Return the most severe state of a busy VM. Must match vm_state in snapshot.py.
 export function vmState(vm) {
@@ -88,7 +95,7 @@ export function renderHistory(item, vm, span) {
 function badge(vm) {
   if (vm.unreadable) return element("span", { class: "badge" }, "unreadable");
   const ownerless = vm.holders.find((job) => job.left);
-  const ownerlessReason = ownerless?.on_hold ? "on hold" : ownerless?.left;
+  const ownerlessReason = ownerless?.on_hold ? "on hold" : ownerless && leftText(ownerless);
   const text =
     ownerlessReason ?? (vmState(vm) === "lost" ? "session ended" : vm.waiters.length ? plural(vm.waiters.length, "waiter") : "");
   return text && element("span", { class: "badge" }, text);
@@ -107,6 +114,7 @@ function holder(vm, job) {
     hosts(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job),
+    job.accepted?.error && element("p", {}, `attempt ${job.accepted.attempts}: ${job.accepted.error}`),
     job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
     maskText && element("p", {}, note(maskText)),
   );
@@ -114,7 +122,7 @@ function holder(vm, job) {
 
 // Show the VMs for whose jobs a permit is held or requested.
 function permitVms({ vms }) {
-  return vms?.length > 0 && element("p", { class: "hosts" }, "for ", ...vms.flatMap((name, index) => [index > 0 && ", ", element("a", { href: historyUrl(name) }, name)]));
+  return vms?.length > 0 && element("p", { class: "hosts" }, "for ", ...vms.flatMap((name, index) => [index > 0 && ", ", element("a", { href: historyUrl(name) }, guestName(name))]));
 }
 
 // Show where libvirt does the work: the source and target of a migration, or a single host.
@@ -125,7 +133,7 @@ function hosts({ labels: { source, target } }) {
 
 function owner(job) {
   if (job.on_hold) return [element("b", {}, job.api), " ", note(job.host)];
-  const state = job.left ?? (job.alive ? "" : "session ended");
+  const state = leftText(job) ?? (job.alive ? "" : "session ended");
   const api = job.api && job.api !== job.job ? ` · ${job.api}` : "";
   return [job.left ? "last owner " : "", element("b", {}, job.controller), " ", note(`${job.host}, pid ${job.pid}${api}`), state && " ", state && element("span", { class: "badge" }, state)];
 }

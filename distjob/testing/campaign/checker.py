@@ -5,8 +5,7 @@ history is therefore checked in segments: up to the gap, and again after it, sta
 state that the VM could be in. The check restarts in the same way after a violation, so that it also
 finds later ones.
 
-A VM has three slots (sync, agent and async), each for one job. A token is the number of a job's
-grant, and 0 marks a free slot. `distjob.testing.campaign.model.Op` lists the kinds of operation.
+A token of 0 marks a free slot. `distjob.testing.campaign.model.Op` lists the kinds of operation.
 One kind, ``void``, is not a call: it marks that a job may expire at any time from then on.
 """
 

@@ -3,9 +3,7 @@
 Each history is then checked for linearizability against `distjob.testing.campaign.model`, the
 sequential model of one VM. `distjob.testing.campaign.journal` describes the journal format.
 
-A begin is a call that requests a job, and its ticket is its entry in the VM's queue. A token is the
-number of a grant. A token of 0 means that the caller received none. A VM has three slots, each for
-one job: sync (a short job), agent (a guest agent job) and async (a long-running job).
+A token of 0 means that the caller received none.
 
 The conversion allows for outcomes that no worker observed:
 

@@ -11,8 +11,6 @@ Workers of earlier releases write the same format, so the keys must not change. 
 - The session was lost: ``lost`` (the reason).
 - Grants are paused: ``paused`` (seconds).
 - The fencing guard refused a write: ``refused`` (the message).
-
-A token is the number of a job's grant.
 """
 
 from __future__ import annotations
@@ -28,6 +26,7 @@ from typing import Any
 import distjob
 from distjob import DistjobError
 from distjob._util import clock
+from distjob.backend import wrappers
 from distjob.hooks import Event, SessionLost
 
 
@@ -80,6 +79,11 @@ class Journal:
             return None
         self.write(n=number, vm=vm, at=clock.monotonic(), **(describe or _describe_result)(result))
         return result
+
+    def record_pauses(self) -> None:
+        """From now on, record each `Paused` reply that any store gives to this process."""
+        wrappers.log.setLevel(logging.DEBUG)
+        wrappers.log.addFilter(self.note_pause)
 
     def note_pause(self, record: logging.LogRecord) -> bool:
         """Record that the store pauses grants after a possible data loss, even for idle VMs.

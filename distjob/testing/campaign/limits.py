@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 
 import distjob
-from distjob._compat.renamed import renamed_function
 from distjob._util import clock
+from distjob.backend._renamed import old_function
 from distjob.testing.campaign.history import read_calls
 from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.limits_worker import IDLE, Caller
@@ -145,4 +145,4 @@ def check_limits(folder: Path, played: Played) -> LimitsOutcome:
     return LimitsOutcome(played=played, violations=violations, stats=observed.stats)
 
 
-judged_limits = renamed_function("judged_limits", check_limits)
+judged_limits = old_function("judged_limits", check_limits)

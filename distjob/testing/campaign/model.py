@@ -3,9 +3,6 @@
 The model has no queue; the simulation and the explorer check first-come-first-served order. A job
 is identified by its slot and its token, because two grants in one commit have the same token. A
 grant that no worker observed gets `UNKNOWN_TOKEN`, and serves only to explain a refused begin.
-
-A slot is a place for one job, and a VM has three: sync, agent and async. A token is the number of a
-grant. The mask lists the types of sync jobs that the async job allows.
 """
 
 from __future__ import annotations

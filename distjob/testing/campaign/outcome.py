@@ -1,7 +1,7 @@
 """Check the journals and registers of a finished campaign, and collect the results.
 
 A journal is a worker's log of its calls. A register is a counter that job holders increment through
-a fencing guard. A slot is a VM's place for one job, and a token is the number of a grant.
+a fencing guard.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from distjob._compat.renamed import renamed_attribute, renamed_function
+from distjob.backend._renamed import old_attribute, old_function
 from distjob.testing.campaign import register
 from distjob.testing.campaign.checker import CheckResult, check_history
 from distjob.testing.campaign.history import Entry, build_histories, read_calls, read_refused_writes
@@ -48,7 +48,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     all VMs together.
     """
 
-    judged = renamed_attribute("judged", "linearizability")
+    judged = old_attribute("judged", "linearizability")
 
     @property
     def verdict(self) -> str:
@@ -121,4 +121,4 @@ def _longest_without_grant(
     return longest
 
 
-judged = renamed_function("judged", check)
+judged = old_function("judged", check)

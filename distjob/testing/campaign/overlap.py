@@ -3,9 +3,8 @@
 Unlike the linearizability check, this check also covers the time around a fail-over. All workers
 run on one host, so their monotonic clocks can be compared.
 
-A slot is a VM's place for one job: sync, agent or async. In the journals, ``holds`` is a lease
-check, ``step`` begins a nested job, ``several`` begins jobs on several VMs, and ``took`` lists
-evicted jobs.
+In the journals, ``holds`` is a lease check, ``step`` begins a nested job, ``several`` begins jobs
+on several VMs, and ``took`` lists evicted jobs.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@ between its read and its write while its job went to another holder.
 Each VM has one register for each slot, and the register `SHARED` for jobs that exclude each other
 although they use different slots. Each write appends a line with the value that was read before, so
 that `lost_updates` can check the sequence.
-
-A slot is a VM's place for one job: sync, agent or async. A fence comes with each grant, and tells
-the guard which earlier holders to refuse.
 """
 
 from __future__ import annotations

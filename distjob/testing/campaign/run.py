@@ -18,8 +18,8 @@ from typing import Any
 import msgspec
 
 import distjob
-from distjob._compat.renamed import renamed_attribute, renamed_keywords
 from distjob._util import clock
+from distjob.backend._renamed import old_attribute, old_keywords
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, WrongJob
 from distjob.testing.campaign.checker import Gap
 from distjob.testing.campaign.history import vms_granted_since
@@ -91,9 +91,9 @@ class Campaign:
     worker_args: Sequence[str] = ("-m", "distjob.testing.campaign.worker")
     """The arguments with which Python starts a worker. A `WorkerConfig` is appended."""
 
-    ground = renamed_attribute("ground", "target")
+    ground = old_attribute("ground", "target")
 
-    @renamed_keywords(ground="target", players="workers", hands="threads")
+    @old_keywords(ground="target", players="workers", hands="threads")
     def __init__(
         self,
         target: Target,

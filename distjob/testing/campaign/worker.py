@@ -4,12 +4,11 @@ Several threads share one blocking or asyncio client. When its standard input is
 ends its jobs, closes the client and exits. So it also exits if its parent process dies.
 
 While it holds a job, a thread increments registers (counters behind a fencing guard), so that lost
-updates can be detected. An async job's mask lists the sync jobs that may run alongside it.
+updates can be detected.
 """
 
 from __future__ import annotations
 
-import logging
 import random
 import socket
 import sys
@@ -313,8 +312,7 @@ def main(run: Callable[[Any, Journal, WorkerConfig, threading.Event], None] = ru
     folder, stop = Path(config.folder), threading.Event()
     threading.Thread(target=_stop_at_eof, args=(stop,), daemon=True).start()
     journal = Journal(folder / f"{config.name}.jsonl")
-    logging.getLogger("distjob.redis").setLevel(logging.DEBUG)
-    logging.getLogger("distjob.redis").addFilter(journal.note_pause)
+    journal.record_pauses()
     loop_thread = LoopThread() if config.asyncio else None
     jobs = _connect(config, journal, loop_thread, stop)
     if jobs is None:

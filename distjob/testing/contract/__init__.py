@@ -6,22 +6,16 @@ about jobs. To use a suite, subclass it::
 
     class TestMyStore(StoreContract):
         @pytest.fixture
-        def connect(self, tmp_path):
-            stores = []
-            def connect():
-                stores.append(backends.connect("mystore", settings, namespace, 10.0))
-                return stores[-1]
-            yield connect
-            for store in stores:
-                store.close()
+        def connect(self, settings):
+            with ExitStack() as stack:
+                yield lambda: stack.enter_context(closing(open_backend(load(settings))))
 
 Each call of ``connect`` must return a new store on the same namespace, as a separate client would
-get. Each test must get an empty namespace. Every claim in the store's `Guarantees` is tested, and
-some claims need one of the fixtures ``settings``, ``restart``, ``lose``, ``fail_over``, ``entries``
-and ``asked``.
+get. Each test must get an empty namespace. Every field of the store's `Guarantees` is tested, or is
+reported by a skipped test with the reason. Some need one of the fixtures ``settings``, ``restart``,
+``lose``, ``fail_over``, ``losing_writes``, ``entries`` and ``asked``.
 
-    store.py    `StoreContract` and its fixtures
-    values.py, appending.py, sessions.py, settling.py, wakeups.py, ranges.py, claims.py   its tests
+    store.py    `StoreContract` and its fixtures; the other modules have its tests
     faults/     `FaultContract` and its tests
     helpers.py  shared helpers, which a backend's own tests may also use
 """

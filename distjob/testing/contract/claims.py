@@ -22,7 +22,7 @@ import pytest
 
 from distjob._util import clock
 from distjob.errors import RecordError
-from distjob.store import ABSENT, Committed, Ended, Store, Versioned
+from distjob.store import ABSENT, Committed, Ended, Guarantees, Store, Versioned
 from distjob.testing.contract.helpers import (
     EVENT_TIMEOUT,
     TTL,
@@ -30,8 +30,8 @@ from distjob.testing.contract.helpers import (
     Receiving,
     committed,
     increment,
+    last_seen_alive,
     try_until,
-    wait_until_ended,
 )
 
 _READ_VERSION_SCRIPT = """
@@ -43,27 +43,63 @@ store.close()
 """
 _OPEN_SESSION_SCRIPT = """
 import json, os, sys
+from distjob._util import clock
 from distjob.config import load, open_backend
 store = open_backend(load(json.loads(sys.argv[1])))
-print(store.open_session(float(sys.argv[2]), "dies"), flush=True)
+print(clock.monotonic(), store.open_session(float(sys.argv[2]), "dies"), flush=True)
 sys.stdin.read()
 os._exit(0)
 """
 
 
+TESTED_BY = {
+    "reach": "test_value_is_visible_to_another_process",
+    "wakes": "test_push_store_delivers_wake_ups_without_polling",
+    "ends": "test_watcher_receives_ended_when_session_is_closed",
+    "durable": "test_durable_store_keeps_values_and_versions_after_restart",
+    "versions_survive_loss": "test_versions_keep_increasing_after_data_loss",
+    "versions": "test_versions_increase_across_vms_clients_and_removals",
+    "failover": "test_store_keeps_working_after_failover",
+    "pauses": "test_lost_writes_pause_grants_and_do_not_lower_versions",
+    "shortest_ttl": "test_session_without_renewal_expires_permanently",
+    "grace": "test_session_of_killed_process_expires_within_ttl_plus_grace",
+    "idle": "test_idle_vm_leaves_only_the_declared_entries",
+    "largest_value": "test_value_above_size_limit_is_refused",
+    "placement": "test_all_clients_get_the_same_placement",
+    "ranges": "test_range_commit_compares_the_version",
+}
+"""The main test of each field of `Guarantees`."""
+NOT_TESTED = {
+    "durable_with": "it is text for operators; the fixture `restart` must apply that setting",
+    "keeps_entries": "it has no effect",
+}
+"""The reason for each other field."""
+
+
 class Claims:
-    """Tests for the fields of `Guarantees`. A test passes trivially if its claim is not made.
+    """Tests for the fields of `Guarantees`. A test is skipped if its claim is not made.
 
     The fixtures come from `StoreContract`. ``own_session`` is the id of a live session on
     ``store``, and ``asked`` counts the server's requests.
     """
+
+    @pytest.mark.parametrize(
+        "field", [f for f in Guarantees.__struct_fields__ if f not in TESTED_BY]
+    )
+    def test_guarantee_without_a_test_is_reported(self, field: str) -> None:
+        assert field in NOT_TESTED, "add a test for this field of Guarantees, or a reason"
+        pytest.skip(f"`{field}` has no test: {NOT_TESTED[field]}")
+
+    def test_all_clients_get_the_same_placement(self, store: Store, connect: Connect) -> None:
+        """Otherwise two clients would look for one VM in different shards."""
+        assert connect().guarantees.placement == store.guarantees.placement
 
     def test_value_is_visible_to_another_process(
         self, store: Store, own_session: str, settings: Mapping[str, Any] | None
     ) -> None:
         """Access from other hosts depends on the server's setup and is not tested."""
         if store.guarantees.reach == "process":
-            return
+            pytest.skip("the store's `reach` is one process")
         assert settings is not None, "the store claims reach: override the fixture `settings`"
         version = committed(store, "vm", b"x", own_session)
         command = [sys.executable, "-c", _READ_VERSION_SCRIPT, json.dumps(settings)]
@@ -75,7 +111,7 @@ class Claims:
     ) -> None:
         store = connect()
         if not store.guarantees.durable:
-            return
+            pytest.skip("the store does not claim `durable`")
         assert restart is not None, "the store claims `durable`: override the fixture `restart`"
         own_session = store.open_session(TTL, "me")
         versions = {
@@ -94,7 +130,7 @@ class Claims:
     ) -> None:
         store = connect()
         if not store.guarantees.versions_survive_loss:
-            return
+            pytest.skip("the store does not claim `versions_survive_loss`")
         assert lose is not None, "the store claims `versions_survive_loss`: override `lose`"
         own_session = store.open_session(TTL, "me")
         last = max(increment(store, "vm", own_session, 50))
@@ -112,7 +148,7 @@ class Claims:
         store = connect()
         claimed = store.guarantees.failover
         if claimed == "none":
-            return
+            pytest.skip("the store claims no `failover`")
         assert fail_over is not None, "the store claims `failover`: override `fail_over`"
         own_session = store.open_session(3 * TTL, "me")
         versions = {
@@ -133,7 +169,7 @@ class Claims:
     def test_watcher_receives_ended_when_session_is_closed(self, connect: Connect) -> None:
         store, other = connect(), connect()
         if store.guarantees.ends != "told":  # "told": the store sends `Ended` events
-            return
+            pytest.skip("the store's `ends` are timed")
         session, watched = store.open_session(TTL, "me"), other.open_session(TTL, "watched")
         assert list(store.receive(session, 0.0)) == []
         assert store.remaining([watched])[watched] > 0
@@ -147,29 +183,37 @@ class Claims:
         self, store: Store, short: float, settings: Mapping[str, Any] | None
     ) -> None:
         if store.guarantees.reach == "process":
-            return
+            pytest.skip("the store's `reach` is one process")
         assert settings is not None, "the store claims reach: override the fixture `settings`"
         settings = {"session": {"ttl": max(short, 2.0)}, **settings}
-        command = [sys.executable, "-c", _OPEN_SESSION_SCRIPT, json.dumps(settings), str(short)]
-        with subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        ) as process:
-            assert process.stdout is not None
-            try:
-                session = process.stdout.readline().strip()
-                assert store.remaining([session])[session] > 0
-            finally:
-                killed_at = clock.monotonic()
-                process.kill()
-        wait_until_ended(store, session, EVENT_TIMEOUT + short + store.guarantees.grace)
-        assert clock.monotonic() - killed_at < short + store.guarantees.grace + 1
+        # On a busy machine the session may expire before the kill; then retry with a longer TTL.
+        for ttl in (short, 4 * short, 16 * short):
+            command = [sys.executable, "-c", _OPEN_SESSION_SCRIPT, json.dumps(settings), str(ttl)]
+            with subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            ) as process:
+                assert process.stdout is not None
+                try:
+                    before_open, _, session = process.stdout.readline().strip().partition(" ")
+                    is_alive = store.remaining([session])[session] > 0
+                finally:
+                    process.kill()
+            killed_at = clock.monotonic()
+            if is_alive:
+                limit = ttl + store.guarantees.grace
+                assert (
+                    last_seen_alive(store, session, EVENT_TIMEOUT + limit) < killed_at + limit + 1
+                )
+                return
+            assert killed_at - float(before_open) > 0.9 * ttl, "the session ended early"
+        raise AssertionError("the machine is too busy: the session expired for every TTL tried")
 
     def test_idle_vm_leaves_only_the_declared_entries(
         self, store: Store, own_session: str, entries: Callable[[], int] | None
     ) -> None:
         if entries is None:
             assert store.guarantees.reach == "process", "override the fixture `entries`"
-            return
+            pytest.skip("`idle` has no test without the fixture `entries`")
         committed(store, "vm", None, own_session)
         before = entries()
         for number in range(20):
@@ -180,7 +224,7 @@ class Claims:
 
     def test_value_above_size_limit_is_refused(self, store: Store, own_session: str) -> None:
         if (largest := store.guarantees.largest_value) is None:
-            return
+            pytest.skip("the store claims no `largest_value`")
         reply = store.commit("vm", ABSENT, b"x" * largest, own_session, (own_session,))
         assert isinstance(reply, Committed)
         with pytest.raises(RecordError, match="'vm'"):
@@ -193,7 +237,7 @@ class Claims:
         self, store: Store, own_session: str, asked: Callable[[], int] | None
     ) -> None:
         if store.guarantees.wakes != "push" or store.guarantees.reach == "process":
-            return
+            pytest.skip("the store polls for `wakes`, or has no server whose requests count")
         assert asked is not None, "the store claims `push`: override the fixture `asked`"
         assert list(store.receive(own_session, 0.0)) == []
         before = asked()

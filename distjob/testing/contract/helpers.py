@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 from typing import TypeVar
 
 from distjob._util import clock
@@ -102,11 +103,21 @@ def wait_until_ended(store: Store, session: str, patience: float = EVENT_TIMEOUT
     Raises:
         AssertionError: The session is still alive after the timeout.
     """
-    deadline = clock.monotonic() + patience
-    pause = threading.Event()
+    last_seen_alive(store, session, patience)
+
+
+def last_seen_alive(store: Store, session: str, patience: float = EVENT_TIMEOUT) -> float:
+    """Wait like `wait_until_ended`. Return when the last poll that found the session was sent.
+
+    The session was certainly alive at that time, however slow this process is.
+    """
+    alive_at, asked_at = -inf, clock.monotonic()
+    deadline, pause = asked_at + patience, threading.Event()
     while (left := store.remaining([session])[session]) > 0:
-        assert clock.monotonic() < deadline, "the session never ended"
+        assert asked_at < deadline, "the session never ended"
         pause.wait(min(left + 0.005, 0.1))
+        alive_at, asked_at = asked_at, clock.monotonic()
+    return alive_at
 
 
 def try_until(call: Callable[[], T]) -> T:

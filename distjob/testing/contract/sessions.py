@@ -22,6 +22,7 @@ from distjob.testing.contract.helpers import (
     TTL,
     Connect,
     committed,
+    last_seen_alive,
     receive_woken,
     wait_until_ended,
 )
@@ -46,11 +47,12 @@ class Sessions:
         assert len(set(ids)) == 50
 
     def test_remaining_counts_down_from_the_ttl(self, store: Store, connect: Connect) -> None:
+        before_open = clock.monotonic()
         session = store.open_session(TTL, "me")
         for reader in (store, connect()):
             assert 0 < reader.remaining([session])[session] <= TTL
         if store.guarantees.ends == "timed":  # the store reports exact expiry times
-            assert store.remaining([session])[session] > TTL - 5
+            assert store.remaining([session])[session] > TTL - (clock.monotonic() - before_open) - 1
 
     def test_remaining_returns_exactly_the_requested_sessions(
         self, store: Store, own_session: str
@@ -78,10 +80,8 @@ class Sessions:
         before_open = clock.monotonic()
         session = store.open_session(short, "me")
         opened_at = clock.monotonic()
-        wait_until_ended(other, session)
-        ended = clock.monotonic()
-        assert 0.9 * short < ended - before_open
-        assert ended - opened_at < short + store.guarantees.grace + 2
+        assert last_seen_alive(other, session) < opened_at + short + store.guarantees.grace + 2
+        assert 0.9 * short < clock.monotonic() - before_open
         for _ in range(2):
             assert not store.keep_alive(session)
             assert store.remaining([session]) == {session: 0.0}

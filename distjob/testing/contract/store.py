@@ -11,6 +11,7 @@ from distjob.store import Store
 from distjob.testing.contract.appending import Appending
 from distjob.testing.contract.claims import Claims
 from distjob.testing.contract.helpers import SHORT, TTL, Connect
+from distjob.testing.contract.losses import Losses
 from distjob.testing.contract.ranges import RangeValues
 from distjob.testing.contract.sessions import Sessions
 from distjob.testing.contract.settling import Settling
@@ -18,12 +19,12 @@ from distjob.testing.contract.values import Values
 from distjob.testing.contract.wakeups import WakeUps
 
 
-class StoreContract(Claims, RangeValues, WakeUps, Settling, Sessions, Appending, Values):
+class StoreContract(Claims, Losses, RangeValues, WakeUps, Settling, Sessions, Appending, Values):
     """The tests that every store must pass while its servers are healthy.
 
     Subclass it, override the `connect` fixture, and let pytest collect the subclass. Override the
-    fixtures that return None if the store's `Guarantees` require them; a failing test names the
-    fixture.
+    fixtures that return None if the store's `Guarantees` require them; a failing or skipped test
+    names the fixture.
     """
 
     @pytest.fixture

@@ -3,14 +3,6 @@
 The model shares no code with `distjob.rules` and reads stored values as plain JSON, so a mistake
 there is not repeated here. It is simple, slow and mutable. It knows nothing about stores, time, or
 which sessions are alive.
-
-A VM's record has a queue and three slots, each for one job: sync (short), agent (uses the guest
-agent) and async (long). A commit is one compare-and-set of the record. A ticket is one request for
-a sync job, an agent job, both of these, or an async job.
-
-A running async job admits only the sync jobs in its mask, and nested jobs: steps of the async job
-that its owner runs in the sync slot. The async job loses its owner if the owner gives it up
-(detached) or the owner's session ends (orphaned).
 """
 
 from __future__ import annotations
@@ -257,12 +249,15 @@ class ModelRecord:
         """Remove tickets by force, with all their nested jobs, and leave notices for waiters.
 
         One commit can combine several changes. A ticket that an earlier change in this commit
-        granted also gets a notice, because its client still believes that it waits.
+        granted also gets a notice, because its client still believes that it waits. So does a
+        job that was asked to abort.
         """
         evicted = {t["id"] for t in self.tickets() if t["id"] in ids or t.get("parent", "") in ids}
-        just_granted = [t for t in self.slots.values() if t["id"] in self.newly_granted]
+        holders = [t for t in self.slots.values() if t["id"] in self.newly_granted]
+        if self.async_job and self.async_state["abort"] and not self.owner_gone:
+            holders.append(self.async_job)
         self.eviction_notices |= {
-            t["id"]: t["session"] for t in (*just_granted, *self.queue) if t["id"] in evicted
+            t["id"]: t["session"] for t in (*holders, *self.queue) if t["id"] in evicted
         }
         self.remove(evicted)
 

@@ -18,10 +18,7 @@ name on the left if it finds the problem on the right:
     no unexpected error   an operation raised an error without a cause, or one of a foreign type
     termination           the run exceeded its step limit (raised by the schedule)
 
-A ticket is a request's entry in a VM's record, and a slot (sync, agent or async) holds one granted
-ticket. A token is the number of a grant. A mask lists the sync jobs that an async job admits. An
-orphan is an async job that has outlived its owner's session. A step is the scheduler's unit of
-work.
+Here, a step is the scheduler's unit of work.
 """
 
 from __future__ import annotations
@@ -49,6 +46,8 @@ class Checker:
         self.history = History()
         self._scheduler = scheduler
         self._server = server
+        self._has_abort = False
+        """Whether an abort request has been stored."""
         self._records: dict[str, ModelRecord] = {}
         """The current record of each VM."""
         self._last_token: dict[str, int] = {}
@@ -102,6 +101,8 @@ class Checker:
             return
         if kind in ("NotOwner", "WrongJob", "LeaseLost") and controller.first_fault:
             return  # The fault may have ended the async job that the operation refers to.
+        if kind == "JobEvicted" and controller.first_fault and self._has_abort:
+            return  # The job was aborted, and then lost before its call could return.
         # The target is empty for a discard, and a ticket id for an evict.
         evict_called = any(target for _, target in self.history.force_calls)
         if kind in ("LeaseLost", "JobEvicted") and evict_called:
@@ -114,6 +115,7 @@ class Checker:
         """Check that the session ``author`` was right to replace the VM's record with ``value``."""
         old, new = self._records.get(vm) or ModelRecord(), ModelRecord(value)
         self._records[vm] = new
+        self._has_abort |= bool(new.async_state["abort"])
         self._check_tokens(vm, version, old, new)
         self._check_grants(vm, old, new)
         self._check_removals(vm, author, old, new)

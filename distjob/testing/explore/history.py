@@ -1,8 +1,4 @@
-"""The history of an explorer run: the calls that users made and the leases that they received.
-
-A ticket is a request's entry in a VM's record. An eviction removes another controller's ticket, and
-a discard ends an async (long) job that has no owner. A slot is a VM's place for one job.
-"""
+"""The history of an explorer run: the calls that users made and the leases that they received."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The explorer's network: delivers requests, replies and events, and fails them on demand.
 
 A step is the unit of scheduling: a task runs, or a request or an event is delivered. A write's
-author is the session that sent it. A client settles its session to make the store reject the
-session's writes that are still in transit.
+author is the session that sent it.
 """
 
 from __future__ import annotations

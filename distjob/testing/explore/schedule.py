@@ -4,8 +4,7 @@ By default, the pending steps run in the order in which they were queued. When n
 clock advances to the next timer. The plan names the steps at which something else happens. The same
 script and plan always give the same run.
 
-A step is the unit of scheduling: a task runs, or a request or an event is delivered. Housekeeping
-is a client's background task, which removes leftover requests (tickets) from the store.
+A step is the unit of scheduling: a task runs, or a request or an event is delivered.
 """
 
 from __future__ import annotations

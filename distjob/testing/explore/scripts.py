@@ -1,7 +1,7 @@
 """The explorer's scripts: scenarios of a few users, short enough to run all their schedules.
 
-A schedule is one order of the users' requests and replies, possibly with faults. An async job is a
-long job, and a nested job is a short job of its owner. Times are in virtual seconds.
+A schedule is one order of the users' requests and replies, possibly with faults. Times are in
+virtual seconds.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Each method of `User` runs a real protocol operation and reports its outcome to the checker. The
 methods do not raise when the operation fails or is cancelled, and they accept None for a lease that
 was not granted. A script therefore needs no error handling.
-
-A sync job is short. An async job is long, and its holder is called its owner.
 """
 
 from __future__ import annotations

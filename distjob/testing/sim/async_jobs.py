@@ -1,10 +1,8 @@
-"""A simulated user thread that also operates on async jobs (long jobs, such as a migration).
+"""A simulated user thread that also operates on async jobs.
 
-As the owner of such a job, it sets the phase, the progress and the mask (the types of sync jobs
-that may run meanwhile). It runs nested jobs (the owner's own sync jobs), waits for abort requests,
-and ends the job or detaches it (gives it up without ending it). It also acts on the jobs of other
-workers: it aborts them (asks the owner to stop), adopts (takes over) or discards (ends) ownerless
-ones, and evicts them (removes them by force).
+As the owner of such a job, it sets the phase, the progress and the mask, runs nested jobs, waits
+for abort requests, and ends or detaches the job. It also aborts, adopts, discards and evicts the
+jobs of other workers.
 """
 
 from __future__ import annotations

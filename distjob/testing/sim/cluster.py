@@ -1,7 +1,4 @@
-"""The state of a simulation run that the network, the checkers and the workload all read.
-
-A controller is a process that uses a client. A ticket is one request for a job, as stored.
-"""
+"""The state of a simulation run that the network, the checkers and the workload all read."""
 
 from __future__ import annotations
 

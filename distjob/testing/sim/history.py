@@ -3,11 +3,6 @@
 The checkers compare this history with the contents of the store. A refusal is valid if its reason
 was true at any moment during the call, so each call has ``saw_...`` fields that collect the states
 of the VM's record while the call was running.
-
-A ticket is a request's entry in the record. An async job is a long job, and its holder is called
-its owner. Its mask lists the sync jobs that it admits. Evict removes another controller's ticket,
-and discard ends an async job that has no owner. An owner can detach its job (give it up without
-ending it), and another user can then adopt it. A token is the number of a grant.
 """
 
 from __future__ import annotations

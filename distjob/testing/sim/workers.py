@@ -4,8 +4,6 @@ A worker runs the real protocol operations and cancels some of them. It reports 
 result to the checker, which decides whether the result is correct. The subclass in `async_jobs`
 adds the operations on async jobs.
 
-An async job is a long job, such as a migration. To detach it is to give it up without ending it, so
-that another worker can adopt it. An orphan is an async job that has outlived its owner's session.
 The guarded resource stands for a VM's disk, and rejects writes from superseded holders.
 """
 

@@ -1,8 +1,4 @@
-"""Starts and closes the controllers of a simulation run, with their workers and other tasks.
-
-A controller is a process with one client. Housekeeping is the client's background cleanup task. A
-VM has three slots, one each for a short (sync), a guest agent and a long (async) job.
-"""
+"""Starts and closes the controllers of a simulation run, with their workers and other tasks."""
 
 from __future__ import annotations
 

@@ -2,22 +2,14 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Literal
+from typing import Annotated, Literal
 
 from database import fenced, read
-from fastapi import Depends, FastAPI, HTTPException, Request
+from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import JSONResponse
 
 import distjob
-
-STATUS = {
-    distjob.BadRequest: 400,
-    **dict.fromkeys([distjob.JobTimeout, distjob.JobEvicted, distjob.StaleToken], 409),
-    **dict.fromkeys([distjob.WrongJob, distjob.NotOwner, distjob.WrongHost], 409),
-    distjob.QueueFull: 429,
-    **dict.fromkeys([distjob.BackendUnavailable, distjob.ClientClosed, distjob.JobCancelled], 503),
-    **dict.fromkeys([distjob.OutcomeUnknown, distjob.LeaseLost], 504),
-}
+from distjob.worker import aio as worker
 
 
 @asynccontextmanager
@@ -33,16 +25,10 @@ async def require_vm(vm: str) -> None:
 
 async def refuse(_: Request, error: distjob.DistjobError) -> JSONResponse:
     """Answer without the error's text, which can name hosts and other customers' VMs."""
-    status = 503 if getattr(error, "paused", False) else STATUS[type(error)]
-    holders = () if getattr(error, "resource", False) else getattr(error, "holders", ())
-    return JSONResponse({"error": type(error).__name__, "jobs": [*map(describe, holders)]}, status)
+    return JSONResponse(error.public(), error.http_status)
 
 
-def describe(job: distjob.JobStatus) -> dict:
-    return {"job": job.job, "phase": job.phase, "percent": job.progress and int(job.progress.done)}
-
-
-handlers = dict.fromkeys(STATUS, refuse)
+handlers = {distjob.DistjobError: refuse}
 app = FastAPI(lifespan=lifespan, dependencies=[Depends(require_vm)], exception_handlers=handlers)
 
 
@@ -50,7 +36,7 @@ app = FastAPI(lifespan=lifespan, dependencies=[Depends(require_vm)], exception_h
 async def show(vm: str) -> dict:
     status = await app.state.jobs.status(vm)
     row = await read("SELECT host, memory FROM vms WHERE name = %s", vm)
-    return row._asdict() | {"jobs": [*map(describe, status.holders)]}
+    return row._asdict() | status.public()
 
 
 @app.post("/vms/{vm}/resize")
@@ -63,12 +49,19 @@ async def resize(vm: str, add: int) -> dict:
 
 
 @app.post("/vms/{vm}/migrations", status_code=202)
-async def migrate(vm: str, target: Literal["host-a", "host-b", "host-c"]) -> dict:
-    job = await app.state.jobs.begin_async(
-        vm, "migration out", on_owner_loss="orphan", labels={"target": target}, wait=2
-    )
-    await job.detach()
-    return {"ticket": job.ticket}
+async def migrate(
+    vm: str,
+    target: Literal["host-a", "host-b", "host-c"],
+    key: Annotated[str | None, Header(alias="Idempotency-Key")] = None,
+) -> dict:
+    jobs, labels = app.state.jobs, {"target": target}
+    ticket = await worker.accept(jobs, vm, "migration out", labels=labels, key=key, wait=2)
+    return {"ticket": ticket}
+
+
+@app.get("/vms/{vm}/migrations/{ticket}")
+async def outcome(vm: str, ticket: str) -> dict:
+    return (await worker.outcome(app.state.jobs, vm, ticket)).public()
 
 
 @app.delete("/vms/{vm}/migrations/{ticket}", status_code=202)

@@ -9,7 +9,8 @@ from psycopg.rows import namedtuple_row
 
 from distjob import Slot, StaleToken, aio
 
-OPTIONS = "-c idle_in_transaction_session_timeout=5s"  # a frozen holder loses its row locks
+# A frozen holder loses its row locks. LOCAL keeps the setting from other users of a pooler.
+TIMEOUT = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
 RAISE_MARKS = """INSERT INTO marks VALUES (%s, %s, %s, %s, %s)
 ON CONFLICT (kind, name) DO UPDATE SET
     sync_mark = greatest(marks.sync_mark, excluded.sync_mark),
@@ -28,7 +29,9 @@ async def read(query: str, *values: object) -> Any:
 async def fenced(lease: aio.Lease) -> AsyncIterator[Any]:
     """Yield the cursor of a transaction. Raise StaleToken if the VM has a newer holder."""
     fence = lease.fence
-    async with await AsyncConnection.connect(options=OPTIONS, row_factory=namedtuple_row) as db:
+    async with await AsyncConnection.connect(row_factory=namedtuple_row) as db:
+        db.prepare_threshold = None  # PgBouncer before 1.21 cannot share prepared statements
+        await db.execute(TIMEOUT)
         cursor = await db.execute(RAISE_MARKS, ("vm", lease.vm, *fence.floors.values()))
         if fence.passed(dict(zip(Slot, await cursor.fetchone(), strict=True))):
             raise StaleToken(f"{lease.vm} has a newer holder", vm=lease.vm, token=fence.token)

@@ -1,16 +1,14 @@
-"""A worker. It adopts every migration that has no owner, and carries it out."""
+"""A worker. It carries out the migrations that the API has accepted."""
 
 import asyncio
-import logging
 import signal
 from contextlib import suppress
 
 import hypervisor
 from database import fenced
 
-from distjob import BackendUnavailable, JobEvicted, NotOwner, WrongJob, aio
-
-log = logging.getLogger("worker")
+from distjob import JobEvicted, JobFailed, aio
+from distjob.worker import aio as worker
 
 
 async def migrate(job: aio.AsyncJobLease) -> None:
@@ -19,7 +17,9 @@ async def migrate(job: aio.AsyncJobLease) -> None:
     async with fenced(job) as db:  # the fence comes before the first read
         await db.execute("SELECT host FROM vms WHERE name = %s", (job.vm,))
         row = await db.fetchone()
-    if row is None or (source := row.host) == target:  # the VM was deleted, or has arrived
+    if row is None:
+        raise JobFailed("the VM was deleted")
+    if (source := row.host) == target:
         return
     with suppress(JobEvicted):  # the migration was cancelled
         await job.add_limits([f"{source}/out", f"{target}/in"], wait=3600)
@@ -31,35 +31,17 @@ async def migrate(job: aio.AsyncJobLease) -> None:
     if done < 100:
         await hypervisor.cancel(job)
         done = await hypervisor.progress(job.vm, target)  # the cancel may have come too late
-    if done == 100:
-        async with fenced(job) as db:
-            await db.execute("UPDATE vms SET host = %s WHERE name = %s", (target, job.vm))
-
-
-async def work(jobs: aio.AsyncClient) -> None:
-    async with asyncio.TaskGroup() as tasks:  # when cancelled, this cancels the migrations
-        while True:
-            with suppress(BackendUnavailable):
-                for status in await jobs.orphans():
-                    tasks.create_task(adopt(jobs, status.vm))
-            await asyncio.sleep(1)
-
-
-async def adopt(jobs: aio.AsyncClient, vm: str) -> None:
-    try:
-        async with jobs.adopt(vm, "migration out", on_error="detach", hold=7200) as job:
-            await migrate(job)
-    except (NotOwner, WrongJob):
-        pass  # another worker was faster, or the job is not a migration
-    except Exception:
-        log.exception("the migration of %s was interrupted", vm)
+    if done < 100:
+        raise JobFailed("the transfer was cancelled")
+    async with fenced(job) as db:
+        await db.execute("UPDATE vms SET host = %s WHERE name = %s", (target, job.vm))
 
 
 async def main() -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     async with aio.connect("distjob.yaml") as jobs:
         print("the worker is ready", flush=True)
-        await work(jobs)
+        await worker.run(jobs, {"migration out": migrate})
 
 
 with suppress(asyncio.CancelledError, KeyboardInterrupt):

@@ -43,6 +43,12 @@ class Controller:
         self.leases.append(self.client.try_begin(vm, "modify"))
         return self.leases[-1] is not None
 
+    def placements(self):
+        return {one.name: one.hosts for one in self.client.placements()}
+
+    def release_claim(self, vm, host):
+        return self.client.release_claim(vm, host, powered_off=True)
+
     def write_jobs(self):
         """Begin the jobs of the recordings. Return their status and the fences of the guard."""
         client = self.client

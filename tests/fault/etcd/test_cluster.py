@@ -309,3 +309,16 @@ def test_store_switches_from_a_partitioned_member(
     reply = direct.commit("vm", ABSENT, b"x", session, (session,))
     assert isinstance(reply, Committed)
     assert received(store, session, Woken("vm", reply.version, b"x"))
+
+
+@pytest.mark.parametrize(("ttl", "level"), [(10.0, "ok"), (7.0, "warning")])
+def test_doctor_compares_the_ttl_with_an_election(
+    etcd_cluster: EtcdCluster, fresh_namespace: str, ttl: float, level: str
+) -> None:
+    section = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints))
+    with contextlib.closing(retry(lambda: open_etcd(section, fresh_namespace, ttl))) as store:
+        findings = list(backend.examine(store))
+    [election] = [finding for finding in findings if "silent leader" in finding.what]
+    assert election.level == level
+    assert ("raise session.ttl to 8" in election.advice) == (level == "warning")
+    assert any("after a pause" in f.what and "may end live sessions" in f.what for f in findings)

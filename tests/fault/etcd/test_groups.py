@@ -95,7 +95,7 @@ class Batch:
 
     def _waiting(self) -> int:
         connection = self._channel._shared
-        queued = sum(len(calls) for _, calls in list(connection.wire._waiting.batches))
+        queued = sum(len(calls) for *_, calls in list(connection.wire._waiting.batches))
         return queued + len(getattr(connection, "_commands", ()))
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -16,9 +17,14 @@ from typing import Any
 import pytest
 
 import distjob.aio
+from distjob.backend.runtime import run_sync
+from distjob.backend.tasks import Tasks
+from distjob.backend.threads import Threads
 from distjob.store import ABSENT, Committed, Store, Versioned, Woken
+from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.call import Call
+from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import TXN, WATCH
 from distjob_etcd.client.wire import Wire
 from support.backends.etcd import commit_waking, received
@@ -40,6 +46,49 @@ def test_burst_of_reads_outlasts_many_connections(
 
     with nginx(etcd_server.address, "keepalive_requests 50;") as front:
         assert [status.idle for status in asyncio.run(burst(front.address))] == [True] * 1000
+
+
+@pytest.mark.parametrize("runtime", [Threads, Tasks], ids=["threads", "asyncio"])
+def test_waiting_calls_keep_their_order_and_are_queued_once(
+    etcd_server: EtcdNode, monkeypatch: pytest.MonkeyPatch, runtime: Any
+) -> None:
+    """Only a call that was in flight at a GOAWAY, at most 4 of every 50, is started again."""
+    calls, streams, started, sent = 500, 4, [], []
+    start, open_stream, all_queued = Wire.start, Wire._open, threading.Event()
+    data_to_send = Wire.data_to_send
+
+    def note_start(wire: Wire, call: Call) -> None:
+        started.append(call.request)
+        start(wire, call)
+        if len(started) == calls:
+            all_queued.set()
+
+    def send_when_all_are_queued(wire: Wire) -> bytes:
+        return data_to_send(wire) if all_queued.is_set() else wire.http.data_to_send()
+
+    monkeypatch.setattr(Wire, "start", note_start)
+    monkeypatch.setattr(Wire, "data_to_send", send_when_all_are_queued)
+    monkeypatch.setattr(Wire, "_open", lambda w, c: (sent.append(c.request), open_stream(w, c)))
+
+    async def burst(address: str) -> list[Any]:
+        channel = Http2Channel(address, EtcdSettings(timeout=TTL), runtime())
+        reads = [rpc.RequestOp(request_range={"key": b"%d" % n}) for n in range(calls)]
+        todo = [channel.call(TXN, rpc.TxnRequest(success=[read]), TTL, ()) for read in reads]
+        try:
+            if runtime is Tasks:
+                return await asyncio.gather(*todo)
+            with ThreadPoolExecutor(calls) as pool:
+                return list(pool.map(run_sync, todo))
+        finally:
+            await channel.close()
+
+    limits = f"keepalive_requests 50; http2_max_concurrent_streams {streams};"
+    with nginx(etcd_server.address, limits) as front:
+        assert all(response.succeeded for response in asyncio.run(burst(front.address)))
+    assert len(started) <= calls + streams * (calls // 50 + 1)
+    accepted = {request: place for place, request in enumerate(sent)}  # the last attempt counts
+    delays = [accepted[request] - sent.index(request) for request in started[:calls]]
+    assert max(delays) < calls / 2
 
 
 @pytest.mark.parametrize("wakes", [False, True], ids=["in groups", "alone"])

@@ -262,3 +262,19 @@ def test_unreadable_wakeup_is_reported_as_missed(
     key = f"distjob/{fresh_namespace}/session/{session}"
     etcd_server.cli("put", "--ignore-lease", key, "by hand")
     assert list(store.receive(session, 5.0)) == [Missed()]
+
+
+def test_revoked_session_is_reported_without_another_request(
+    connect: Connect, etcd_server: EtcdNode
+) -> None:
+    """A leader that resumes after a pause revokes live leases in the same way."""
+    store = connect()
+    revoked, alive = store.open_session(TTL, "me"), store.open_session(TTL, "me")
+    etcd_server.cli("lease", "revoke", f"{lease_of(revoked):x}")
+    received(store, revoked, Ended(revoked))
+    assert store.keep_alive(alive)
+    etcd_server.pause()
+    try:
+        assert store.keep_alive(revoked) is False
+    finally:
+        etcd_server.resume()

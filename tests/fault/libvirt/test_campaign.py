@@ -1,4 +1,4 @@
-"""Random starts, stops, migrations and faults on two real daemons never run a guest twice.
+"""Random starts, stops, migrations and faults on real daemons never run a guest twice.
 
 `make libvirt-campaign OPERATIONS=200 SEED=7` runs these tests for longer. It passes its options in
 the environment variable DISTJOB_LIBVIRT_CAMPAIGN.
@@ -16,7 +16,9 @@ import pytest
 from distjob.testing.campaign.target import Target
 from support.backends.campaigns import open_target
 from support.libvirt_campaign.operations import KINDS, TOOLS
+from support.libvirt_campaign.resumes import ResumeCampaign
 from support.libvirt_campaign.run import Campaign
+from support.lock_driver import Fleet, started_fleet
 
 OPTIONS = dict(pair.split("=") for pair in os.environ.get("DISTJOB_LIBVIRT_CAMPAIGN", "").split())
 OPERATIONS = int(OPTIONS.get("OPERATIONS", "20"))
@@ -30,6 +32,12 @@ pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(900 + 15 *
 def target(request, tmp_path, fresh_namespace) -> Iterator[Target]:
     with open_target(STORE, request, tmp_path, fresh_namespace) as opened:
         yield opened
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[Fleet]:
+    with started_fleet(3) as started:
+        yield started
 
 
 def print_report(campaign: Campaign, completed: list[str]) -> None:
@@ -64,3 +72,35 @@ def test_without_placement_the_campaign_finds_a_second_copy(hooked_hosts, target
             campaign.settle()
         print_report(campaign, campaign.complete())
         assert campaign.observer.second_copies()
+
+
+def print_resume_report(campaign: ResumeCampaign) -> None:
+    outcomes = {f"{kind}, {outcome}": n for (kind, outcome), n in campaign.outcomes.items()}
+    print(f"\n{campaign.outcomes.total()} random operations on {STORE}, seed {SEED}")
+    for title, counts in (
+        ("operations", outcomes),
+        ("migrations that reached their moment", campaign.phases),
+        ("random resumes", campaign.resumes),
+        ("events", campaign.events),
+    ):
+        print(f"{title}:", *(f"{n:5} {name}" for name, n in sorted(counts.items())), sep="\n")
+    print("QEMU processes observed:", len(campaign.observer.processes))
+    print("second copies:", "; ".join(campaign.observer.second_copies()) or "none")
+    print("outdated copies that ran:", "; ".join(campaign.observer.outdated_runs()) or "none")
+
+
+def test_with_the_lock_driver_no_guest_runs_twice_and_all_come_back(fleet, target) -> None:
+    with closing(ResumeCampaign(fleet, target, SEED, driver=True)) as campaign:
+        campaign.run(OPERATIONS)
+        wrong_placements = campaign.finish()
+        print_resume_report(campaign)
+    assert campaign.observer.second_copies() == []
+    assert campaign.observer.outdated_runs() == []
+    assert wrong_placements == []
+
+
+def test_without_the_lock_driver_the_campaign_finds_a_second_copy(fleet, target) -> None:
+    with closing(ResumeCampaign(fleet, target, SEED, driver=False)) as campaign:
+        campaign.run(max(OPERATIONS, 100))  # it stops at the first one
+        print_resume_report(campaign)
+    assert campaign.observer.second_copies()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import copy
 import fcntl
+import json
 import re
 import shlex
 import shutil
 import socket
 import subprocess
 import sys
+import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -336,7 +338,7 @@ def test_settings_from_a_windows_editor_work(libvirtd, tmp_path, config, jobs, m
 def test_a_line_of_the_settings_that_fails_is_not_skipped(libvirtd, tmp_path, config) -> None:
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
     file = tmp_path / "distjob.conf"
-    file.write_text(file.read_text().replace("DISTJOB_HOST=", "DISTJOB_HOST = "))
+    file.write_text(file.read_text().replace("DISTJOB_HOST=", "DISTJOB_HOST: "))
     status, stderr = hook.run("prepare begin")
     assert (status != 0, "DISTJOB_HOST" in stderr) == (True, True)
     assert hook.run("reconnect begin")[0] == 0
@@ -448,3 +450,119 @@ def test_sync_releases_nothing_if_libvirt_is_unreachable(tmp_path, config, jobs)
     options = ("--connect", f"test://{tmp_path}/missing.xml", "--hook-settings", settings)
     assert invoke("libvirt", "sync", *options, "--config", config).exit_code == 75
     assert jobs.placement("vm").hosts == ("host-b",)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("#DISTJOB_CONFIG={config}", "DISTJOB_CONFIG is not set"),
+        ("distjob_config={config}", "did you mean DISTJOB_CONFIG?"),
+        ("DISTJOB_CONFIG=/dev/null", "names none"),
+        ("DISTJOB_CONFIG={config}.redis", "names none. Add redis.url"),
+        ("DISTJOB_CONFIG={config}\nDISTJOB_HOOK_NO_STORE=alow", "must be allow or refuse"),
+        ("DISTJOB_CONFIG={config}\nDISTJOB_HOOK_HOST=a", "did you mean DISTJOB_HOST?"),
+    ],
+)
+def test_a_typo_stops_the_hook_and_sync(libvirtd, tmp_path, config, monkeypatch, line, cause):
+    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+    Path(f"{config}.redis").write_text("redis:\n  timeout: 1\n  #url: redis://store\n")
+    hook = HookRunner(libvirtd, tmp_path, **UNCHECKED)
+    with (file := tmp_path / "distjob.conf").open("a") as settings:
+        print(line.format(config=config), file=settings)
+    status, stderr = hook.run("prepare begin")
+    assert (status, cause in stderr) == (1, True), stderr
+    result = invoke("libvirt", "sync", "--connect", libvirtd.uri("test"), "--hook-settings", file)
+    assert (result.exit_code, cause in result.stderr) == (78, True)
+
+
+def test_ordinary_spellings_of_the_settings_work(libvirtd, tmp_path, jobs, config) -> None:
+    hook = HookRunner(libvirtd, tmp_path)
+    with (tmp_path / "distjob.conf").open("a") as settings:
+        settings.write(
+            f"DISTJOB_CONFIG_DIR={tmp_path}\nDISTJOB_CONFIG = $DISTJOB_CONFIG_DIR/distjob.yaml\n"
+            "DISTJOB_HOOK_REQUIRE_JOB= False\nDISTJOB_HOOK_NO_STORE=Allow\n"
+            "DISTJOB_HOOK_PLACEMENT= # the default\n"
+            "export DISTJOB_HOOK_PATIENCE = '2 Min'\nDISTJOB_HOOK_MIGRATION_TIMEOUT=500ms\n"
+        )
+    assert hook.run("prepare begin") == (0, "")
+    assert jobs.placement(hook.vm).hosts == ("host-b",)
+
+
+@pytest.mark.parametrize(
+    "command", ["CONFIG SET min-replicas-to-write 1", "CONFIG SET maxclients 1"]
+)
+def test_a_redis_that_refuses_is_not_unreachable(libvirtd, tmp_path, own_redis, command) -> None:
+    config, admin = own_redis
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    admin.execute_command(*command.split())
+    status, stderr = hook.run("prepare begin")
+    assert (status, "NO_STORE" in stderr) == (1, False), stderr
+
+
+@pytest.fixture
+def refusing_store(kind, cause, request, tmp_path) -> dict:
+    """Return the settings of a store with a namespace that answers requests with an error."""
+    if kind == "sqlite":
+        distjob.connect(store := {"sqlite": {"path": str(file := tmp_path / "jobs.db")}}).close()
+        file.write_bytes(file.read_bytes()[:100].ljust(file.stat().st_size, b"\xff"))
+    elif kind == "zookeeper":
+        node = request.getfixturevalue("spawn_zookeeper")(jvm="-Dzookeeper.enforceQuota=true")
+        distjob.connect(store := {"zookeeper": {"hosts": node.hosts}}).close()
+        node.cli("setquota", "-N", "1", "/distjob/default")
+    else:
+        node = request.getfixturevalue("spawn_etcd")("--quota-backend-bytes=200000")
+        distjob.connect(store := {"etcd": {"endpoints": node.endpoints}}).close()
+        if cause == "user":
+            node.cli("user", "add", "root:secret")
+            node.cli("auth", "enable")
+        else:
+            with distjob.connect(store) as jobs, pytest.raises(distjob.DistjobError, match=cause):  # noqa: PT012
+                for number in range(10_000):
+                    Host(jobs, "host-a").start(str(number), "x" * 200)
+    return store
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize(
+    ("kind", "cause"),
+    [("sqlite", "damaged"), ("zookeeper", "quota"), ("etcd", "space"), ("etcd", "user")],
+)
+def test_allow_does_not_apply_to_a_store_that_answers_with_an_error(
+    libvirtd, tmp_path, refusing_store, cause
+) -> None:
+    (config := tmp_path / "distjob.yaml").write_text(json.dumps(refusing_store))
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=str(config), **UNCHECKED)
+    status, stderr = hook.run("prepare begin")
+    assert (status, "NO_STORE" in stderr, cause in stderr) == (1, False, True), stderr
+
+
+def test_a_claim_of_another_daemon_stays_and_one_of_0_4_0_is_released(
+    libvirtd, tmp_path, config, jobs
+) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    other = Host(jobs, "host-b", "/run/user/1234/libvirt")
+    other.start(hook.vm, "test")
+    status, stderr = hook.run("prepare begin")
+    assert (status, "under another libvirt daemon" in stderr) == (1, True)
+    assert (hook.run("release end"), jobs.placement(hook.vm).hosts) == ((0, ""), ("host-b",))
+    Host(jobs, "host-b").start(hook.vm, "test")
+    assert (hook.run("release end"), jobs.placements()) == ((0, ""), [])
+
+
+def test_200_reconnects_run_one_python_at_a_time(libvirtd, tmp_path, config, jobs) -> None:
+    queue, log = tmp_path / "state/reconnect", tmp_path / "log"
+    command = script(tmp_path / "command", f'#!/bin/sh\necho >>{log}\nexec {COMMAND} "$@"\n')
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, DISTJOB=command)
+    guests = [copy.copy(hook) for _ in range(200)]
+    for guest in guests:
+        guest.vm = str(uuid.uuid4())
+        guest.xml = hook.xml.replace(hook.vm, guest.vm)
+    queue.mkdir(parents=True)
+    with ThreadPoolExecutor(len(guests)) as pool, (queue / "lock").open("w") as first_call:
+        fcntl.flock(first_call, fcntl.LOCK_EX)
+        calls = [pool.submit(guest.run, "reconnect begin") for guest in guests]
+        until(lambda: len(list(queue.glob("*.xml"))) == len(guests), 60)
+        assert not log.exists()
+    assert {call.result() for call in calls} == {(0, "")}
+    assert {one.vm for one in jobs.placements()} == {guest.vm for guest in guests}
+    assert len(log.read_text()) < 10

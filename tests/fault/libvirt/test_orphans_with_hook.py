@@ -18,7 +18,7 @@ from support.fixtures.stores import settings_of
 from support.wait import until
 from support.wrappers import Controller
 
-pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.xdist_group("drain"), pytest.mark.timeout(400)]
 TIMEOUT = 120
 CONTROLLER = """
 import sys, libvirt, distjob

@@ -166,3 +166,19 @@ def test_operator_can_look(redis_server, fresh_namespace, fill, tmp_path):
     assert code == 75
     assert "of its maxmemory" in output
     assert "the store is full" in output
+
+
+def test_client_that_connects_to_the_full_server_gets_a_job_that_is_handed_over(client, fill):
+    """Redis 8.8 refuses its subscription, so it must poll."""
+    lease = client().begin("vm", Job.MODIFY)
+    other = client()
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(other.begin, "vm", Job.MODIFY, wait=TIMEOUT)
+        until(lambda: other.status("vm").waiters, TIMEOUT)
+        fill()
+        late = client()
+        last = pool.submit(late.begin, "vm", Job.MODIFY, wait=TIMEOUT)
+        lease.end()
+        with waiter.result():
+            until(lambda: late.status("vm").waiters, TIMEOUT)
+        last.result().end()

@@ -124,6 +124,17 @@ def replica(stack, start, server):
     return Replica(node, link)
 
 
+@pytest.fixture
+def stall_replica(replica, monkeypatch):
+    """A function that stalls the replica, after which clients check it once and give up."""
+
+    def stall_replica():
+        replica.link.stall()
+        monkeypatch.setattr("distjob_redis.epoch.left", lambda _: 0.0)
+
+    return stall_replica
+
+
 def change_replication_id(server):
     """Give the server another replication id, as a promotion does. No data is lost."""
     with Proxy((server.host, server.port)) as stalled_proxy:
@@ -341,15 +352,15 @@ def test_a_surviving_session_loses_only_the_job_that_was_lost(client, server, fr
 
 
 def test_a_new_stage_and_a_marked_range_value_need_the_replicas(
-    store, server, replica, fresh_namespace
+    store, server, replica, stall_replica, fresh_namespace
 ):
     with raw_client(server) as admin:
         create_unmigrated(admin, fresh_namespace)
-    opened = store(RedisSettings(url=server.url, timeout=0.5))
+    opened = store(RedisSettings(url=server.url))
     session, value = opened.open_session(LONG_TTL, "me"), Marked(b"x")
     value.replicated = True
     opened.advance_stage(Stage.MOVING)
-    replica.link.stall()
+    stall_replica()
     for _ in range(2):  # the second call finds the stage raised already
         with pytest.raises(BackendUnavailable, match="not confirmed"):
             opened.advance_stage(Stage.RANGES)
@@ -407,7 +418,9 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
 
 @pytest.mark.long
 @pytest.mark.parametrize("ranges", [False, True])
-def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namespace, ranges):
+def test_a_claim_on_a_vm_needs_the_replicas(
+    stack, server, replica, stall_replica, fresh_namespace, ranges
+):
     if not ranges:
         with raw_client(server) as admin:
             create_unmigrated(admin, fresh_namespace)
@@ -419,7 +432,7 @@ def test_a_claim_on_a_vm_needs_the_replicas(stack, server, replica, fresh_namesp
     # `start` claims the VM: it records, without expiry, that the guest runs on this host.
     host = Host(connect(server.url), "a")
     host.start("confirmed", "web-1")
-    replica.link.stall()
+    stall_replica()
     # With ranges, an index entry is the first write to fail, so the claim is known not to exist.
     with pytest.raises(BackendUnavailable if ranges else OutcomeUnknown, match="not confirmed"):
         host.start("unconfirmed", "web-2")
@@ -460,11 +473,11 @@ def test_a_consumer_of_the_replication_stream_need_not_confirm(client, server):
 
 
 @pytest.mark.long
-def test_a_new_longest_ttl_needs_the_replicas(store, server, replica):
-    opened = store(RedisSettings(url=server.url, timeout=1.0))
+def test_a_new_longest_ttl_needs_the_replicas(store, server, stall_replica):
+    opened = store(RedisSettings(url=server.url))
     try_until(lambda: opened.open_session(LONG_TTL / 10, "me"))
     wait_for_replication(server)
-    replica.link.stall()
+    stall_replica()
     opened.open_session(LONG_TTL / 20, "shorter")
     for _ in range(2):
         with pytest.raises(BackendUnavailable, match="not confirmed"):

@@ -18,6 +18,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy
+from distjob_redis.client.pool import MAX_CONNECTIONS
 from support.aio import EVENT_TIMEOUT
 from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer
@@ -130,7 +131,7 @@ def test_more_than_100_calls_can_wait_for_the_server(
     ):
         admin.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
         calls = [pool.submit(store.read, "vm") for _ in range(count)]
-        waiting = count if api == "threads" else 1  # tasks share a pipeline
+        waiting = MAX_CONNECTIONS if api == "threads" else 1  # tasks share a pipeline
 
         def all_wait() -> bool:
             blocked: int = admin.info("clients")["blocked_clients"]

@@ -41,9 +41,10 @@ def test_clock_step_loses_the_leases_at_the_next_renewal(
         lease.on_lost(lost.set)
         redis_clock.set_offset(offset)
         assert lost.wait(ttl), "the loss was not reported within the TTL"
-        # The slice drops the decimal, because the measured step is not exact.
-        with pytest.raises(LeaseLost, match=re.escape(f"jumped by {offset:+.1f}"[:-2])):
+        with pytest.raises(LeaseLost, match="jumped by") as raised:
             lease.check()
+        measured = re.search(r"jumped by (\S+) s", str(raised.value))[1]
+        assert float(measured) == pytest.approx(offset, abs=0.5)
         jobs.begin("vm", Job.MODIFY, wait=ttl).end()  # the old session was ended explicitly
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from distjob.backend.wrappers import Blocking
 from distjob.testing.contract import try_until
 from distjob_zookeeper import backend
-from distjob_zookeeper.client import connection
+from distjob_zookeeper.client import connection, probes
 from support.backends.zookeeper import Open
 from support.servers import ZookeeperCluster
 
@@ -83,3 +83,20 @@ def test_ensemble_gets_warnings_for_unlisted_and_unreachable_servers(
     levels = run_doctor(store)
     assert level_of(levels, "2 of 3 servers") == "warning"
     assert level_of(levels, f"{node.address} cannot be reached") == "warning"
+
+
+def test_ttl_is_compared_with_the_election_of_an_ensemble(
+    zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_zookeeper(zookeeper_cluster.hosts, ttl=10.0)
+    assert level_of(run_doctor(store), "(tickTime=100, syncLimit=20)") == "ok"
+    short = open_zookeeper(zookeeper_cluster.hosts, ttl=9.0)
+    assert level_of(run_doctor(short), "(tickTime=100, syncLimit=20)") == "warning"
+
+    def refuse_conf(client, server, timeout, command=b"srvr"):
+        if command == b"conf":
+            return "conf is not executed because it is not in the whitelist.\n"
+        return probes.query(client, server, timeout, command)
+
+    monkeypatch.setattr("distjob_zookeeper.doctor.query", refuse_conf)
+    assert level_of(run_doctor(store), "assuming tickTime=2000, syncLimit=5") == "warning"

@@ -267,6 +267,8 @@ class Sentinel(Redis):
             stack.callback(self.heal)
             # A container cannot reach the proxy, so break the replication link instead.
             if isinstance(new.machine, Container):
+                # The promotion saves the wrong password in the file, where a restart finds it.
+                stack.callback(new.ask, "CONFIG", "REWRITE")
                 stack.callback(new.ask, "CONFIG", "SET", "masterauth", '""')
                 new.ask("CONFIG", "SET", "masterauth", "refused")
                 old.ask("CLIENT", "KILL", "TYPE", "replica")
@@ -299,6 +301,12 @@ class Cluster(Redis):
         """Pause writes on the replica of the primary that stores vm-0 or vm-1."""
         shard = shard_of(f"vm-{rng.randrange(2)}", SHARDS)
         old = self.deployment.owner(key_slot(Layout(self.settings["namespace"], shard).prefix))
+        with self.stalled_primary(old) as promote:
+            yield promote
+
+    @contextmanager
+    def stalled_primary(self, old: RedisServer) -> Iterator[Callable[[], str]]:
+        """Pause writes on the replica of ``old``, and yield a function that promotes it."""
         new = self.deployment.replica_of(old)
 
         def promote() -> None:

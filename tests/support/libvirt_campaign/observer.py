@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import combinations
+from itertools import combinations, permutations
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -40,6 +40,8 @@ class Process:
     pid: int
     guest: str
     host: str
+    seen: float = field(default_factory=clock.wall)
+    """When the observer first saw the process."""
     runs: list[Run] = field(default_factory=list)
     running: bool = False
     alive: bool = True
@@ -89,6 +91,16 @@ class Observer:
             if one.guest == other.guest
             and one is not other
             and (seconds := min(first.end, second.end) - max(first.start, second.start)) > 0
+        ]
+
+    def outdated_runs(self) -> list[str]:
+        """Describe each process that has run although another was resumed after it had started."""
+        return [
+            f"{one.guest} ran on {one.host} (pid {one.pid}) after it was resumed on {other.host}"
+            for one, other in permutations(self.processes, 2)
+            if one.guest == other.guest
+            and one.runs
+            and any(one.seen < run.start < one.runs[-1].start for run in other.runs)
         ]
 
     def close(self) -> None:

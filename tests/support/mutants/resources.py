@@ -8,11 +8,14 @@ from msgspec.structs import replace
 
 from distjob.history.rules import Outcome, merge
 from distjob.limits import protocol as limits
+from distjob.limits.announcements import Announcement
 from distjob.limits.binding import find_job
 from distjob.limits.deadlock import is_deadlocked
 from distjob.limits.permit_set import PermitSet
 from distjob.limits.rules import ResourceRecord, terms_of
 from distjob.limits.stale import find_stale
+from distjob.protocol.aborts import AbortCheck
+from distjob.rules.eviction import still_waiting
 from support.mutants.mutation import Mutation
 
 
@@ -113,12 +116,40 @@ def deadlocks_not_broken(patch: Mutation) -> None:
 def permits_kept_while_the_vm_is_busy(patch: Mutation) -> None:
     """Never release the permits, although the job that holds the VM may be adding them."""
     patch.setattr(limits, "JOB_WAIT", inf)
+    patch.setattr(limits, "MAX_JOB_WAIT", inf)
     patch.setattr(limits._JobWait, "_check", lambda *_: iter(()))
 
 
 def turn_lost(patch: Mutation) -> None:
     """Rejoin a queue at its end after giving back a job or a permit."""
     patch.replace(limits._move_to_front, lambda _ticket, _wall, record: (record, None))
+
+
+def abort_evicts_granted_targets(patch: Mutation) -> None:
+    """Remove the ticket of a cancelled request even if it has been granted."""
+    patch.replace(still_waiting, lambda _record, tickets: tickets)
+
+
+def aborted_jobs_requested_again(patch: Mutation) -> None:
+    """Request a job again without looking for an abort request."""
+    patch.setattr(AbortCheck, "track", lambda *_: None)
+
+
+def lost_tickets_trusted(patch: Mutation) -> None:
+    """Assume that a ticket which has ended with its session was not aborted."""
+    patch.setattr(AbortCheck, "_is_accounted_for", lambda *_: True)
+
+
+def lost_announcements_written_again(patch: Mutation) -> None:
+    """Add an announcement again that has been removed with its session."""
+    original = Announcement._write
+
+    def write(self, *args):
+        if self.expired:
+            self._session = None
+        return original(self, *args)
+
+    patch.setattr(Announcement, "_write", write)
 
 
 def history_reports_ends_as_losses(patch: Mutation) -> None:

@@ -29,10 +29,13 @@ to no other.
 """
 FORKS = "forks"
 ORDER = (  # the longest group first
+    "libvirt",
     "zookeeper_server",
     LAST,
     "etcd_server",
     "zookeeper_server+asyncio",
+    "drain",
+    "programs",
     "redis_server",
     "redis_server+asyncio",
     "zookeeper_cluster",
@@ -42,7 +45,6 @@ ORDER = (  # the longest group first
     "simulation",
     "packaging",
     "browser",
-    "libvirt",
     FORKS,
 )
 FOLDERS = ("fault", "sim", "compat", "unit", "contract")

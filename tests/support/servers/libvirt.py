@@ -2,6 +2,8 @@
 
 Each daemon has its own folder and loads only the drivers that it needs. When the tests run as root,
 the daemon runs as the user nobody, because a root daemon would use the host's libvirt directories.
+
+DISTJOB_TEST_LIBVIRT_ROOT names a folder with another libvirt to run; see `make libvirt-newest`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import signal
 import subprocess
 import tempfile
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -30,8 +32,10 @@ from support.servers.reaper import name_of_this_run
 
 DRIVERS = "libvirt/connection-driver"
 QEMU = "libvirt_driver_qemu.so"
-PORTS, MORE_PORTS = range(49152, 49184), range(49184, 49216)
-"""Ports for incoming migrations. The two daemons share one host, so each has its own range."""
+_FIRST_PORT = 49152 + 96 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+PORTS, MORE_PORTS, THIRD_PORTS = (range(_FIRST_PORT + n, _FIRST_PORT + n + 32) for n in (0, 32, 64))
+"""Ports for incoming migrations. All daemons of all workers share one host, so each has its own."""
+OTHER_ROOT = os.environ.get("DISTJOB_TEST_LIBVIRT_ROOT", "")
 INSTALL_HINT = (
     """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
 )
@@ -56,6 +60,8 @@ class Libvirtd:
         self, folder: Path, ports: range, *drivers: Path, mounts: Mapping[Path, Path] | None = None
     ) -> None:
         self.folder = folder
+        self.environment: dict[str, str] = {}
+        """Further variables for the daemon, from its next start on."""
         self._mounts = mounts or {}
         self._log = folder / "log"
         self._ports = ports
@@ -90,23 +96,34 @@ class Libvirtd:
         self._process.wait(TIMEOUT)
         self._launch()
 
+    def send_signal(self, how: signal.Signals) -> None:
+        assert self._process is not None
+        self._process.send_signal(how)
+
+    def beside(self, command: Sequence[str]) -> list[str]:
+        """Return a command that runs ``command`` with the daemon's user and mounts."""
+        command = [*_as_nobody(), *command]
+        if not self._mounts:
+            return command
+        binds = [
+            shlex.join(("mount", "-o", "bind,ro", str(source), str(point)))
+            for point, source in self._mounts.items()
+        ]
+        script = " && ".join((*binds, f"exec {shlex.join(command)}"))
+        return ["unshare", "--mount", "--propagation", "private", "sh", "-c", script]
+
     def _launch(self) -> None:
         home = str(self.folder)
         xdg = {f"XDG_{name.upper()}_HOME": f"{home}/{name}" for name in ("cache", "data")}
         xdg |= {"XDG_CONFIG_HOME": f"{home}/config", "XDG_RUNTIME_DIR": home, "HOME": home}
-        command = [*_as_nobody(), _daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"]
-        if self._mounts:
-            binds = [
-                shlex.join(("mount", "-o", "bind,ro", str(source), str(point)))
-                for point, source in self._mounts.items()
-            ]
-            script = " && ".join((*binds, f"exec {shlex.join(command)}"))
-            command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", script]
+        variables = {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"} | self.environment
+        if OTHER_ROOT:
+            variables["LIBVIRT_STORAGE_FILE_DIR"] = f"{_other_libraries()}/libvirt/storage-file"
+        command = self.beside([*_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"])
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                command, env=os.environ | xdg | {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"},
-                cwd=home, stdout=log, stderr=log,
-            )  # fmt: skip
+                command, env=os.environ | xdg | variables, cwd=home, stdout=log, stderr=log
+            )
         wait_for(self._is_ready, f"libvirtd answers: {self._log}")
 
     def _is_ready(self) -> bool:
@@ -132,11 +149,17 @@ class Libvirtd:
         self._process.wait(TIMEOUT)
 
 
-def _daemon() -> str:
-    path = f"{os.environ['PATH']}:/usr/sbin"
-    return shutil.which("libvirtd", path=path) or skip_missing_libvirt(
-        "no libvirtd: install Debian's libvirt-daemon"
-    )
+def _daemon() -> list[str]:
+    if OTHER_ROOT:  # with its own dynamic linker, so that hooks and QEMU keep the host's libraries
+        libraries = _other_libraries()
+        linker = (str(next(libraries.glob("ld-linux*"))), "--library-path", str(libraries))
+        return [*linker, f"{OTHER_ROOT}/usr/sbin/libvirtd"]
+    found = shutil.which("libvirtd", path=f"{os.environ['PATH']}:/usr/sbin")
+    return [found or skip_missing_libvirt("no libvirtd: install Debian's libvirt-daemon")]
+
+
+def _other_libraries() -> Path:
+    return next(Path(OTHER_ROOT, "usr/lib").glob("*/libvirt.so.0")).parent
 
 
 def _hand_to_nobody(folder: Path) -> None:
@@ -159,6 +182,8 @@ def qemu_driver() -> Path:
     """Return the path of libvirt's QEMU driver; skip or fail the test if it or QEMU is missing."""
     if shutil.which("qemu-system-x86_64") is None:
         skip_missing_libvirt("no qemu-system-x86_64: install Debian's qemu-system-x86")
+    if OTHER_ROOT:
+        return _other_libraries() / DRIVERS / QEMU
     for root in ("/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib"):
         if (path := Path(root, DRIVERS, QEMU)).exists():
             return path

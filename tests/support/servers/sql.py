@@ -1,4 +1,4 @@
-"""PostgreSQL and MariaDB from Debian's packages, on loopback and in a temporary folder.
+"""PostgreSQL, PgBouncer, MariaDB and Galera from Debian's packages, on loopback.
 
 Only the second tier imports this module, because the drivers come with the ``dev`` extra.
 """
@@ -12,9 +12,10 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import psycopg
 import pymysql
@@ -27,6 +28,20 @@ ERRORS = (psycopg.Error, pymysql.Error)
 _IS_ROOT = os.geteuid() == 0
 _AS_NOBODY = ["--reuid=nobody", "--regid=nogroup", "--clear-groups"] if _IS_ROOT else []
 """Options of setpriv. Both servers refuse to run as root."""
+_EMPTY_TRANSFER = """#!/bin/sh
+position=$(dirname "$0")/position
+value() { echo "$arguments" | sed -n "s/.*--$1 \\([^ ]*\\).*/\\1/p"; }
+arguments=$*
+if [ "$(value role)" = joiner ]; then
+    echo "ready $(value address)"
+    timeout 60 sh -c 'until [ -s "$0" ]; do sleep 0.1; done; cat "$0"' "$position"
+else
+    timeout 1 cat >/dev/null  # the server fails if it cannot write its credentials here
+    echo "$(value gtid) 0" >"$position"
+    echo "done $(value gtid)"
+fi
+"""
+"""Galera's state transfer between nodes with the same files: only the position is passed on."""
 
 
 class Database(NamedTuple):
@@ -88,18 +103,84 @@ def postgresql() -> Iterator[Database]:
 @contextmanager
 def mariadb() -> Iterator[Database]:
     """Run a MariaDB server, with the character set of Debian's settings, until the block ends."""
+    with _folder() as folder, _mariadb_in(folder) as database:
+        yield database
+
+
+@contextmanager
+def _mariadb_in(
+    folder: Path, *options: str, stop: signal.Signals = signal.SIGKILL
+) -> Iterator[Database]:
     program = shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
         skip_missing("no MariaDB server; run: sudo apt-get install mariadb-server-core")
+    database = Database("MariaDB", free_port())
+    command = [
+        *(program, "--no-defaults", f"--datadir={folder}", f"--socket={folder}/socket"),
+        *("--bind-address=127.0.0.1", f"--port={database.port}", "--skip-grant-tables"),
+        *("--character-set-server=utf8mb4", "--innodb-flush-log-at-trx-commit=0", *options),
+    ]
+    with _running(command, folder, database.answers, stop=stop):
+        yield database
+
+
+@contextmanager
+def galera() -> Iterator[tuple[Database, Database]]:
+    """Run a cluster of two MariaDB nodes. Skip the test if Galera is not installed."""
+    provider = Path("/usr/lib/galera/libgalera_smm.so")
+    if not provider.exists():
+        skip_missing("no Galera; run: sudo apt-get install galera-4")
+
+    def node(
+        folder: Path, address: str, peer: str, **stop: Any
+    ) -> AbstractContextManager[Database]:
+        tuning = f"gmcast.listen_addr=tcp://{address};ist.recv_addr=127.0.0.1:{free_port()}"
+        tuning += ";gcache.size=16M;evs.suspect_timeout=PT30S;evs.inactive_timeout=PT60S"
+        return _mariadb_in(
+            folder,
+            "--innodb-log-file-size=8M",
+            *("--binlog-format=ROW", "--innodb-autoinc-lock-mode=2", "--wsrep-on=ON"),
+            *(f"--wsrep-provider={provider}", f"--wsrep-provider-options={tuning}"),
+            *(f"--wsrep-cluster-address=gcomm://{peer}", f"--wsrep-node-address={address}"),
+            *("--wsrep-sst-method=empty", f"--wsrep-sst-receive-address=127.0.0.1:{free_port()}"),
+            **stop,
+        )
+
+    one, two = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    with (
+        _folder() as scripts,
+        _folder() as files,
+        _folder() as copy,
+        patch.dict(os.environ, PATH=f"{os.environ['PATH']}:{scripts}"),
+    ):
+        (scripts / "wsrep_sst_empty").write_text(_EMPTY_TRANSFER)
+        (scripts / "wsrep_sst_empty").chmod(0o755)
+        (files / "mysql").mkdir()  # Galera creates its tables there
+        shutil.chown(files / "mysql", files.owner())
+        with node(files, f"127.0.0.1:{free_port()}", "", stop=signal.SIGTERM):
+            pass
+        subprocess.run(["cp", "-a", f"{files}/.", copy], check=True)
+        with node(files, one, "") as first, node(copy, two, one) as second:
+            state = "SHOW STATUS LIKE 'wsrep_local_state_comment'"
+            wait_for_server(lambda: second.query(state)[0][1] == "Synced", "the second Galera node")
+            yield first, second
+
+
+@contextmanager
+def pgbouncer(target: Database) -> Iterator[Database]:
+    """Run PgBouncer in transaction mode, in front of ``target``."""
+    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        skip_missing("no PgBouncer; run: sudo apt-get install pgbouncer")
     with _folder() as folder:
-        database = Database("MariaDB", free_port())
-        command = [
-            *(program, "--no-defaults", f"--datadir={folder}", f"--socket={folder}/socket"),
-            *("--bind-address=127.0.0.1", f"--port={database.port}", "--skip-grant-tables"),
-            *("--character-set-server=utf8mb4", "--innodb-flush-log-at-trx-commit=0"),
-        ]
-        with _running(command, folder, database.answers, stop=signal.SIGKILL):
-            yield database
+        pooled = target._replace(port=free_port())
+        (folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={target.port} user=test\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {pooled.port}\n"
+            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
+        )
+        with _running([program, "pgbouncer.ini"], folder, pooled.answers, stop=signal.SIGKILL):
+            yield pooled
 
 
 @contextmanager

@@ -68,7 +68,7 @@ def test_timeout_in_begin_or_in_the_block_leaves_no_ticket() -> None:
 def test_cancel_if_lost_cancels_the_block_and_raises_lease_lost() -> None:
     async def steps() -> None:
         server = MemoryServer()
-        async with client_of(server, ttl=0.3) as jobs:
+        async with client_of(server) as jobs:
             began = asyncio.Event()
 
             async def body() -> None:
@@ -106,10 +106,25 @@ async def _sleep_in(block: Any) -> None:
 def test_loss_is_raised_at_the_end_of_a_block_that_suppresses_cancellation() -> None:
     async def steps() -> None:
         server = MemoryServer()
-        async with client_of(server, ttl=0.3) as jobs:
+        async with client_of(server) as jobs:
             lease = await jobs.begin("vm", Job.MODIFY)
             with pytest.raises(LeaseLost):
                 await _suppress_cancellation(lease, server)
+            await asyncio.sleep(0)  # No cancellation may be pending.
+            assert asyncio.current_task().cancelling() == 0
+
+    run(steps())
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_loss_is_raised_if_the_block_ends_before_its_cancellation(manual_clock, many) -> None:
+    async def steps() -> None:
+        async with client_of(MemoryServer(), ttl=3600) as jobs:
+            begin = jobs.begin_many({"vm": Job.MODIFY}) if many else jobs.begin("vm", Job.MODIFY)
+            lease = await begin
+            with pytest.raises(LeaseLost):
+                async with lease.cancel_if_lost():
+                    manual_clock.advance(3600)
             await asyncio.sleep(0)  # No cancellation may be pending.
             assert asyncio.current_task().cancelling() == 0
 
@@ -128,9 +143,10 @@ async def _suppress_cancellation(lease: Lease, server: MemoryServer) -> None:
 def test_external_cancellation_during_a_loss_still_cancels_the_task(failing: bool) -> None:
     async def steps() -> None:
         server = MemoryServer()
-        async with client_of(server, ttl=0.3) as jobs:
+        async with client_of(server) as jobs:
             lease = await jobs.begin("vm", Job.MODIFY)
             task = asyncio.create_task(_cancel_at_block_exit(lease, failing=failing))
+            await settle()
             await asyncio.to_thread(end_sessions, server)
             with pytest.raises(asyncio.CancelledError):
                 await task
@@ -210,7 +226,7 @@ def test_cancellation_at_any_await_leaks_nothing(
 
     async def steps() -> None:
         server = MemoryServer()
-        async with client_of(server, ttl=1.0) as other:
+        async with client_of(server) as other:
 
             async def begin_blocker() -> Callable[[], Awaitable[None]]:
                 return (await other.begin("vm", Job.MODIFY)).end
@@ -237,14 +253,14 @@ def test_cancellation_at_any_await_leaks_nothing(
 def test_cancelled_adoption_leaves_the_job_detached_with_its_phase(after: bool) -> None:
     async def steps() -> None:
         server, k, cancelled = MemoryServer(), 0, 0
-        async with client_of(server, ttl=1.0) as other:
+        async with client_of(server) as other:
             job = await other.begin_async("vm", AsyncJob.MIGRATION_OUT)
             await job.set_phase("perform")
             await job.detach()
             while k == 0 or cancelled == k:
                 k += 1
                 store = Cancelling(await AsyncMemoryStore.connect(server))
-                async with AsyncClient(store, ttl=1.0) as jobs:
+                async with AsyncClient(store) as jobs:
                     store.victim = asyncio.create_task(_adopt_and_detach(jobs))
                     # Cancel the victim before or after its k-th store request.
                     store.k, store.after = k, after

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any
 
 import pytest
 
 from distjob import AsyncJob, BadRequest, ClientClosed, Job, LeaseLost, NotOwner
+from distjob._util import deadline
 from distjob.aio import AsyncClient, AsyncJobLease, Lease, Opening
 from distjob.errors import BackendUnavailable
 from distjob.hooks import Begun, Event
-from distjob.protocol import begin as beginning
 from distjob.rules.status import VMStatus
 from distjob.store import Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
 from support.aio import client_of, end_sessions, run, settle, wait_for_waiters
 from support.leases import keep
+from support.sessions import LONG_TTL, expire_soon, renew_now
 
 
 def test_begin_works_with_await_async_with_and_create_task() -> None:
@@ -49,7 +51,7 @@ def test_block_is_not_entered_if_the_lease_ended_or_was_lost_after_begin() -> No
     server = MemoryServer()
 
     async def steps() -> None:
-        async with client_of(server, ttl=0.5) as jobs:
+        async with client_of(server) as jobs:
 
             async def ended() -> Lease:
                 lease = await jobs.begin("vm", Job.MODIFY)
@@ -78,27 +80,26 @@ def test_block_is_not_entered_if_the_lease_ended_or_was_lost_after_begin() -> No
     run(steps())
 
 
-def test_loss_is_reported_on_time_despite_a_cleanup_backlog() -> None:
+def test_loss_is_reported_despite_a_cleanup_backlog() -> None:
     async def steps() -> None:
         server = MemoryServer()
         store = await _UnresponsiveStore.connect(server)
         async with client_of(server) as other:
-            jobs = await AsyncClient(store, ttl=2.0)
+            jobs = await AsyncClient(store, ttl=LONG_TTL)
             lease, lost = await jobs.begin("vm", Job.MODIFY), asyncio.Event()
             lease.on_lost(lost.set)
             keep(await other.begin("line", Job.MODIFY))
             waiting = asyncio.create_task(jobs.begin("line", Job.MODIFY))
             await wait_for_waiters(other, "line")
-            store.silent = True
+            store.answers.clear()
             begins = [asyncio.create_task(jobs.begin(f"vm-{i}", Job.MODIFY)) for i in range(8)]
             await asyncio.sleep(0)
             for begin in begins:
                 begin.cancel()
-            before = asyncio.get_running_loop().time()
+            renew_now(jobs)
+            expire_soon(jobs._router.first)
             await lost.wait()
-            # The loss is reported within the TTL plus one request timeout.
-            assert asyncio.get_running_loop().time() - before < 2.0 + _UnresponsiveStore.TIMEOUT
-            store.silent = False
+            store.answers.set()
             waiting.cancel()
             await asyncio.wait([waiting, *begins])
             await jobs.close()
@@ -107,27 +108,24 @@ def test_loss_is_reported_on_time_despite_a_cleanup_backlog() -> None:
 
 
 class _UnresponsiveStore(AsyncMemoryStore):
-    """A store whose requests time out while ``silent`` is set."""
+    """A store whose requests hang while ``answers`` is cleared."""
 
-    TIMEOUT = 0.4
-    silent = False
+    def __init__(self, server: MemoryServer) -> None:
+        super().__init__(server)
+        self.answers = asyncio.Event()
+        self.answers.set()
 
     async def read(self, vm: str) -> Versioned:
-        await self._time_out_if_silent()
+        await self.answers.wait()
         return await super().read(vm)
 
     async def commit(self, *args: Any) -> Any:
-        await self._time_out_if_silent()
+        await self.answers.wait()
         return await super().commit(*args)
 
     async def keep_alive(self, session: str) -> bool:
-        await self._time_out_if_silent()
+        await self.answers.wait()
         return await super().keep_alive(session)
-
-    async def _time_out_if_silent(self) -> None:
-        if self.silent:
-            await asyncio.sleep(self.TIMEOUT)
-            raise BackendUnavailable("it is silent", unanswered=True)
 
 
 def test_client_refuses_calls_from_another_loop_before_open_and_after_close() -> None:
@@ -224,17 +222,13 @@ def test_store_is_closed_if_the_session_cannot_be_opened() -> None:
     run(steps())
 
 
-def test_task_created_by_a_hook_does_not_inherit_the_deadline_of_the_call(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_task_created_by_a_hook_does_not_inherit_the_deadline_of_the_call() -> None:
     """A new task copies the context of the call that emitted the event, deadline included."""
-    # Shorten the deadline of a begin with wait=0, so that it passes while the task sleeps.
-    monkeypatch.setattr(beginning, "GRACE", 0.02)
     tasks: list[asyncio.Task[VMStatus]] = []
 
     async def steps() -> None:
         async def read_status() -> VMStatus:
-            await asyncio.sleep(0.1)
+            assert deadline.left(inf) == inf
             return await jobs.status("vm")
 
         def hook(event: Event) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import textwrap
 
 import pytest
@@ -13,6 +14,8 @@ import distjob.aio
 from distjob import client, lease
 from distjob.aio import client as aio_client
 from distjob.aio import lease as aio_lease
+from distjob.worker import aio as aio_worker
+from support.docstrings import shared_doc
 
 PAIRS = [
     (client.Client, aio_client.AsyncClient),
@@ -71,7 +74,7 @@ def test_methods_have_the_same_parameters_and_docstrings(
         assert expected == actual, name
         if not name.startswith("__"):
             assert method.__doc__, name
-            assert inspect.getdoc(method) == inspect.getdoc(other), name
+            assert shared_doc(method) == inspect.getdoc(other), name
             compared += 1
     # Guard against a loop that compares almost nothing.
     assert compared >= 3
@@ -80,6 +83,16 @@ def test_methods_have_the_same_parameters_and_docstrings(
 def _arguments(method: object) -> dict[str, tuple[object, object, object]]:
     parameters = inspect.signature(method).parameters.values()
     return {param.name: (param.kind, param.default, param.annotation) for param in parameters}
+
+
+@pytest.mark.parametrize("owner", [*(pair[1] for pair in PAIRS), aio_worker])
+def test_asyncio_docstrings_describe_only_existing_arguments(owner: object) -> None:
+    for name, function in inspect.getmembers(owner, inspect.isfunction):
+        doc = inspect.getdoc(function) or ""
+        section = doc.partition("Args:\n")[2].partition("\n\n")[0]
+        described = set(re.findall(r"^    (\w+): ", section, re.MULTILINE))
+        assert described <= set(_arguments(function)), name
+        assert "JobCancelled: " not in doc, name
 
 
 def test_connect_has_the_same_parameters_and_docstring() -> None:

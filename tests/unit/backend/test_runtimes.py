@@ -8,11 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from math import inf
 
 import pytest
 
+from distjob._util import clock, deadline
+from distjob.backend import time_left
 from distjob.backend.runtime import Runtime
 from distjob.backend.tasks import Tasks
 from distjob.errors import BackendUnavailable
@@ -60,7 +65,9 @@ def test_readable_descriptor_ends_the_wait_even_if_its_number_is_reused(
 
 def test_wait_returns_at_its_timeout(run_scenario: RunScenario) -> None:
     async def scenario(runtime: Runtime) -> None:
-        await runtime.wakeup.wait(0.01)
+        started = runtime.monotonic()
+        await runtime.wakeup.wait(0.05)
+        assert runtime.monotonic() - started >= 0.045  # an event loop rounds to milliseconds
         await runtime.wakeup.wait(0.0)
 
     run_scenario(scenario)
@@ -88,6 +95,59 @@ def test_answered_returns_whether_the_callback_ran_in_time(run_scenario: RunScen
         assert not await runtime.answered(lambda _: None, 0.01)
 
     run_scenario(scenario)
+
+
+def test_sleep_lasts_for_its_duration(run_scenario: RunScenario) -> None:
+    async def scenario(runtime: Runtime) -> None:
+        start = runtime.monotonic()
+        await runtime.sleep(-1.0)
+        await runtime.sleep(0.02)
+        assert runtime.monotonic() - start >= 0.019
+
+    run_scenario(scenario)
+
+
+def test_wait_for_socket_returns_whether_it_became_ready(run_scenario: RunScenario) -> None:
+    async def scenario(runtime: Runtime) -> None:
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            ours.settimeout(0)
+            assert await runtime.wait_for_socket(ours.fileno(), 0.0, write=True)
+            for seconds in (-1.0, 0.01):
+                assert not await runtime.wait_for_socket(ours.fileno(), seconds)
+            sender = threading.Timer(0.02, theirs.send, [b"x"])
+            sender.start()
+            assert await runtime.wait_for_socket(ours.fileno(), LONG_TIMEOUT)
+            sender.join()
+            assert await runtime.wait_for_socket(ours.fileno(), -1.0)
+            with suppress(BlockingIOError):
+                while True:
+                    ours.send(b"x" * 65536)
+            assert not await runtime.wait_for_socket(ours.fileno(), 0.01, write=True)
+
+    run_scenario(scenario)
+
+
+def test_cancelled_wait_for_socket_stops_watching_it() -> None:
+    async def scenario(fd: int) -> None:
+        waiting = asyncio.create_task(Tasks().wait_for_socket(fd, LONG_TIMEOUT))
+        await asyncio.sleep(0)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        assert not asyncio.get_running_loop().remove_reader(fd)
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        asyncio.run(scenario(ours.fileno()))
+
+
+def test_time_left_is_limited_by_the_deadline_of_the_call() -> None:
+    with deadline.suspended():
+        assert time_left(5.0) == 5.0
+        deadline.wait_until(clock.monotonic() + 1000)
+        assert time_left(5.0) == 5.0 < time_left(inf) <= 1000
+        deadline.wait_until(clock.monotonic())
+        assert time_left(5.0) <= 0
 
 
 def test_aside_propagates_result_or_error_and_uses_one_thread_per_lane(

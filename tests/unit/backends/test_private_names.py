@@ -50,6 +50,7 @@ CANARIES: dict[str, dict[str, tuple[Callable[[], Any], ...]]] = {
     "distjob_zookeeper": {
         "_call": (KazooClient,),
         "_connection": (KazooClient,),
+        "_expand_client_hosts": (lambda: KazooClient()._connection,),
         "_write_sock": (lambda: KazooClient()._connection,),
     },
     "distjob_etcd": {},
@@ -81,6 +82,12 @@ def test_private_name_exists_in_the_library(backend: str, name: str) -> None:
         assert hasattr(instance, name), (
             f"{type(instance)} of {LIBRARIES[backend]} has no {name} any more"
         )
+
+
+def test_private_methods_that_the_redis_dialers_override_exist() -> None:
+    assert hasattr(connection(), "_connect")
+    assert hasattr(asyncio_connection(), "_connect")
+    assert hasattr(asyncio_connection(), "_connection_arguments")
 
 
 @pytest.mark.parametrize("backend", [backend for backend in CANARIES if CANARIES[backend]])

@@ -11,11 +11,12 @@ import math
 import msgspec
 import pytest
 from click.testing import CliRunner
+from rich.console import Console
 
 from distjob.bench.comparison import BASELINE_RATIO, Comparison, MeasurementFailed, run_comparison
 from distjob.bench.fairness import Grant, contention_metrics
 from distjob.bench.locks import registry
-from distjob.bench.output import plot
+from distjob.bench.output import plot, terminal_tables
 from distjob.bench.results import OLD_NAMES, Report, ResultRow, Spread
 from distjob.cli.bench import bench
 
@@ -193,3 +194,18 @@ def test_missing_library_is_reported_and_other_locks_are_measured(tmp_path, monk
     assert rows["fasteners InterProcessLock"].figures
     assert rows["distjob"].figures
     assert [file.name for file in tmp_path.glob("jobs.db?*")] == []
+
+
+@pytest.mark.parametrize("width", [50, 80, 200])
+def test_terminal_tables_cut_no_number_and_no_name(width):
+    metrics = ["p50 ms", "p99 ms", "longest wait, fair turns", "grants/s", "/ baseline", "writes"]
+    figures = {name: Spread(12_000 + n, 11_000 + n, 13_000, 3) for n, name in enumerate(metrics)}
+    names = ["python-redis-lock", "Curator's InterProcessMutex, in Java"]
+    rows = [ResultRow("contention", "40 processes", 40, name, figures) for name in names]
+    console = Console(width=width)
+    with console.capture() as output:
+        console.print(*terminal_tables(rows, "title", width))
+    words = output.get().split()
+    assert {word for text in (*names, *metrics) for word in text.split()} <= set(words)
+    for n in range(len(metrics)):
+        assert words.count(f"12,00{n}") == words.count(f"(11,00{n}–13,000)") == len(rows)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,6 +9,7 @@ import pytest
 
 from distjob import errors
 from distjob.client import Client, connect
+from distjob.testing import crash
 from support.cli import invoke, process
 from support.leases import keep
 from support.wait import until
@@ -118,14 +117,8 @@ def test_eviction_is_reported_once_unless_verbose(config: Path, client: Client) 
 
 def test_sweep_removes_only_jobs_of_expired_sessions(config: Path, client: Client) -> None:
     keep(client.begin("living", "modify"))
-    script = (
-        "import distjob, os, sys; jobs = distjob.connect(sys.argv[1]);"
-        " lease = jobs.begin('vm', 'modify'); os.kill(os.getpid(), 9)"
-    )
-    short = config.with_name("short.yaml")
-    short.write_text(config.read_text() + "session: {ttl: 0.2}\n")
-    subprocess.run([sys.executable, "-c", script, str(short)], check=False, timeout=60)
-    until(lambda: not client.status("vm").holders[0].alive)
+    keep((dead := connect(config)).begin("vm", "modify"))
+    crash(dead)
     header, *lines = invoke("ls", "--config", config).stdout.splitlines()
     column = header.split("\t").index("session")
     assert sorted(line.split("\t")[column] for line in lines) == ["alive", "ended"]

@@ -12,8 +12,8 @@ import click
 import pytest
 
 from distjob import Client, ConfigError
-from distjob.cli.libvirt_hook import host_name
 from distjob.cli.options import complete_vms
+from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from support.cli import invoke
 from support.placement import corrupt
@@ -50,9 +50,17 @@ def test_json_has_every_field(client: Client) -> None:
         {
             "vm": UUID,
             "name": "web-1",
-            "claims": [{"host": "a", "since": placement.claims[0].since, "migrating": False}],
+            "claims": [
+                {
+                    "host": "a",
+                    "since": placement.claims[0].since,
+                    "migrating": False,
+                    "daemon": "",
+                }
+            ],
             "version": placement.version,
             "unreadable": "",
+            "token": None,
             "duplicated": False,
         }
     ]
@@ -94,12 +102,12 @@ def test_sync_of_a_remote_daemon_needs_the_hosts_name(tmp_path: Path) -> None:
 
 
 def test_a_host_named_localhost_needs_a_name_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert host_name({"DISTJOB_HOST": "a"}) == "a"
+    assert HostSettings({"DISTJOB_HOST": "a"}).host_name() == "a"
     monkeypatch.setattr(socket, "gethostname", lambda: "host-a.example")
-    assert host_name({}) == "host-a.example"
+    assert HostSettings({}).host_name() == "host-a.example"
     monkeypatch.setattr(socket, "gethostname", lambda: "localhost.localdomain")
     with pytest.raises(ConfigError, match="set DISTJOB_HOST"):
-        host_name({})
+        HostSettings({}).host_name()
 
 
 @pytest.mark.long

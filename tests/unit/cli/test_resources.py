@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import sqlite3
-import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
@@ -16,12 +14,13 @@ import jsonschema
 import pytest
 from msgspec.structs import replace
 
-from distjob import AsyncJobLease, errors
+from distjob import AsyncJobLease, connect, errors
 from distjob._util.keys import RESOURCES
 from distjob.cli.output.rows import job_rows
 from distjob.cli.output.tables import print_table
 from distjob.client import Client
 from distjob.config import load
+from distjob.testing import crash
 from support.cli import invoke, process
 from support.leases import keep
 from support.wait import until
@@ -145,15 +144,9 @@ def test_evict_explains_a_mistake_and_removes_nothing(
 
 
 def test_sweep_reports_the_permit_of_a_dead_controller(config: Path, client: Client) -> None:
-    script = (
-        "import distjob, os, sys; jobs = distjob.connect(sys.argv[1]);"
-        " lease = jobs.acquire('builds', limit=2, api='make'); os.kill(os.getpid(), 9)"
-    )
-    short = config.with_name("short.yaml")
-    short.write_text(config.read_text() + "session: {ttl: 1}\n")
     with client.acquire("builds", limit=2):
-        subprocess.run([sys.executable, "-c", script, str(short)], check=False, timeout=60)
-        until(lambda: not client.resource("builds").holders[1].alive)
+        keep((dead := connect(config)).acquire("builds", limit=2, api="make"))
+        crash(dead)
         result = invoke("sweep")
         assert len(client.resource("builds").holders) == 1
     [line] = result.stdout.splitlines()
@@ -266,16 +259,12 @@ def test_waiting_request_is_found_by_the_name_of_its_domain(client: Client) -> N
         assert isinstance(call.exception(30), errors.JobEvicted)
 
 
-def test_request_of_a_killed_controller_leaves_its_vm_idle(client: Client, config: Path) -> None:
-    script = (
-        "import distjob, sys;"
-        " distjob.connect(sys.argv[1]).begin('vm', 'modify', limits={'out': 1}, wait=60)"
-    )
-    short = config.with_name("short.yaml")
-    short.write_text(config.read_text() + "session: {ttl: 2}\n")
+def test_request_of_a_killed_controller_leaves_its_vm_idle(
+    client: Client, config: Path, pool: ThreadPoolExecutor
+) -> None:
     with client.acquire("out"):
-        with subprocess.Popen([sys.executable, "-c", script, short]) as waiter:
-            until(partial(has_waiters, client, "vm"))
-            waiter.kill()
+        pool.submit((dead := connect(config)).begin, "vm", "modify", limits={"out": 1}, wait=60)
+        until(partial(has_waiters, client, "vm"))
+        crash(dead)
         until(lambda: client.status("vm").idle)
         assert client.list() == []

@@ -18,7 +18,7 @@ from distjob.protocol.status import unreadable_status
 
 
 def _row(vm: str, **values: str) -> dict[str, str]:
-    empty = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent"), "-")
+    empty = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent", "guests"), "-")
     return empty | {"vm": vm, "slot": "sync", "job": "modify"} | values
 
 

@@ -242,7 +242,7 @@ class _SessionLossHook:
 
 
 def test_session_loss_before_the_deadline_acquires_all_jobs_again() -> None:
-    with Client(MemoryStore(MemoryServer()), ttl=0.2, hooks=[hook := _SessionLossHook(2)]) as jobs:
+    with Client(MemoryStore(MemoryServer()), ttl=5, hooks=[hook := _SessionLossHook(2)]) as jobs:
         hook.client = jobs
         with jobs.begin_many(THREE_JOBS, wait=TIMEOUT) as leases:
             leases.check()

@@ -1,4 +1,7 @@
-"""Tests of how the blocking client reports lost leases, store failures and thread failures."""
+"""Tests of how the blocking client reports lost leases, store failures and thread failures.
+
+The clients and the server use `manual_clock`, so sessions expire only while a test runs it.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ import threading
 import pytest
 
 from distjob import BackendUnavailable, Client, ClientClosed, Job, LeaseLost, OutcomeUnknown
-from distjob._util import clock
 from distjob.store import Missed
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.leases import keep
+from support.sessions import LONG_TTL, renew_now
+from support.wait import until
 
 TIMEOUT = 20.0
 
@@ -37,8 +41,8 @@ class FailingStore(MemoryStore):
 
 
 @pytest.fixture
-def server():
-    return MemoryServer()
+def server(manual_clock):
+    return MemoryServer(manual_clock.monotonic)
 
 
 @pytest.fixture
@@ -54,15 +58,13 @@ def disconnect(store):
     )
 
 
-def wait_until_lost(lease):
-    deadline, pause = clock.monotonic() + TIMEOUT, threading.Event()
-    while not lease.lost:
-        assert clock.monotonic() < deadline
-        pause.wait(0.01)
+def wait_until_lost(lease, manual_clock):
+    with manual_clock.running(speed=5):
+        until(lambda: lease.lost)
 
 
 def test_loss_shows_in_lease_state_and_errors_and_calls_back_once(server, store):
-    with Client(store, controller="ctl", ttl=0.5) as client:
+    with Client(store, controller="ctl") as client:
         lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
         calls = []
         lease.on_lost(lambda: (calls.append(threading.current_thread().name), notified.set()))
@@ -70,6 +72,7 @@ def test_loss_shows_in_lease_state_and_errors_and_calls_back_once(server, store)
         ended.on_lost(lambda: calls.append("of a job that was ended"))
         ended.end()
         server.close_session(session_id(client))
+        renew_now(client)
         assert notified.wait(TIMEOUT)
         assert lease.lost
         assert lease.remaining == 0
@@ -92,7 +95,7 @@ def session_id(client):
 
 
 def test_failing_callback_is_logged_and_later_callbacks_still_run(server, store, caplog):
-    with Client(store, ttl=0.5) as client:
+    with Client(store) as client:
         lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
         lease.on_lost(lambda: {}["mine"])
         lease.on_lost(lambda: sys.exit("mine, too"))
@@ -100,6 +103,7 @@ def test_failing_callback_is_logged_and_later_callbacks_still_run(server, store,
         lease.on_lost(notified.set)
         with caplog.at_level(logging.ERROR, "distjob"):
             server.close_session(session_id(client))
+            renew_now(client)
             assert notified.wait(TIMEOUT)
         assert "a lease's callback failed" in caplog.text
         assert "KeyError: 'mine'" in caplog.text
@@ -108,13 +112,13 @@ def test_failing_callback_is_logged_and_later_callbacks_still_run(server, store,
         client.begin("vm", Job.MODIFY).end()
 
 
-def test_lost_lease_does_not_replace_the_exception_of_the_block(store):
+def test_lost_lease_does_not_replace_the_exception_of_the_block(store, manual_clock):
     client = Client(store, ttl=0.5)
 
     def body():
         with client.begin("vm", Job.MODIFY) as lease:
             disconnect(store)
-            wait_until_lost(lease)
+            wait_until_lost(lease, manual_clock)
             raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine") as caught:
@@ -124,13 +128,13 @@ def test_lost_lease_does_not_replace_the_exception_of_the_block(store):
     client.close()
 
 
-def test_lost_lease_raises_at_the_end_of_its_block(store):
+def test_lost_lease_raises_at_the_end_of_its_block(store, manual_clock):
     client = Client(store, ttl=0.5)
 
     def body():
         with client.begin("vm", Job.MODIFY) as lease:
             disconnect(store)
-            wait_until_lost(lease)
+            wait_until_lost(lease, manual_clock)
 
     with pytest.raises(LeaseLost):
         body()
@@ -138,11 +142,11 @@ def test_lost_lease_raises_at_the_end_of_its_block(store):
     client.close()
 
 
-def test_block_is_not_entered_after_the_session_expired(store):
+def test_block_is_not_entered_after_the_session_expired(store, manual_clock):
     client, entered = Client(store, ttl=0.5), []
     lease = client.begin("vm", Job.MODIFY)
     disconnect(store)
-    wait_until_lost(lease)
+    wait_until_lost(lease, manual_clock)
     with pytest.raises(LeaseLost, match=r"'vm'.*modify.*token 1\b"), lease:
         entered.append("a body without a job")
     assert not entered
@@ -170,22 +174,23 @@ def test_close_ends_the_other_jobs_if_one_record_is_corrupt(server, store):
     assert [other.read(f"vm-{number}").value for number in (1, 2)] == [None, None]
 
 
-def test_close_with_an_unavailable_store_raises_and_closes_the_client(store):
-    client = Client(store, ttl=0.6)
+def test_close_with_an_unavailable_store_raises_and_closes_the_client(store, manual_clock):
+    client = Client(store, ttl=60.0)
     lease = client.begin("vm", Job.MODIFY)
     disconnect(store)
-    with pytest.raises(BackendUnavailable, match="cable"):
+    with pytest.raises(BackendUnavailable, match="cable"), manual_clock.running(speed=100):
         client.close()
     assert lease.lost
     assert "closed" in repr(client)
     client.close()
 
 
-def test_failing_close_does_not_replace_the_exception_of_the_block(store):
+def test_failing_close_does_not_replace_the_exception_of_the_block(store, manual_clock):
     def body():
-        with Client(store, ttl=0.6) as client:
+        with Client(store, ttl=60.0) as client:
             keep(client.begin("vm", Job.MODIFY))
             disconnect(store)
+            manual_clock.run(speed=100)
             raise KeyError("mine")
 
     with pytest.raises(KeyError) as caught:
@@ -193,52 +198,60 @@ def test_failing_close_does_not_replace_the_exception_of_the_block(store):
     assert any("closing the client also failed" in note for note in caught.value.__notes__)
 
 
-def test_unanswered_commit_raises_outcome_unknown(store):
-    client = Client(store, ttl=2.0)
+def test_unanswered_commit_raises_outcome_unknown(store, manual_clock):
+    client = Client(store, ttl=LONG_TTL)
     store.failing = {"commit": BackendUnavailable("no answer", unanswered=True)}
-    with pytest.raises(OutcomeUnknown, match=r"'vm': outcome of the modify request is unknown"):
+    unknown = r"'vm': outcome of the modify request is unknown"
+    with pytest.raises(OutcomeUnknown, match=unknown), manual_clock.running(speed=5):
         client.begin("vm", Job.MODIFY, wait=0.2)
     store.failing = {}
     client.begin("vm", Job.MODIFY).end()
     client.close()
 
 
-def test_begin_with_an_unavailable_store_raises_and_changes_nothing(store):
-    client = Client(store, ttl=2.0)
+def test_begin_with_an_unavailable_store_raises_and_changes_nothing(store, manual_clock):
+    client = Client(store, ttl=LONG_TTL)
     store.failing = {"commit": BackendUnavailable("not there"), "read": BackendUnavailable("gone")}
-    with pytest.raises(BackendUnavailable, match="not there"):
+    with pytest.raises(BackendUnavailable, match="not there"), manual_clock.running(speed=5):
         client.begin("vm", Job.MODIFY, wait=0.2)
     store.failing = {}
     assert client.status("vm").idle
     client.close()
 
 
-def test_begin_without_a_session_reports_the_last_store_error(store):
+def test_begin_without_a_session_reports_the_last_store_error(store, manual_clock):
     client = Client(store, ttl=0.5)
     lease = client.begin("vm", Job.MODIFY)
     disconnect(store)
-    wait_until_lost(lease)
-    with pytest.raises(BackendUnavailable, match="not opened another yet: the cable was pulled"):
+    wait_until_lost(lease, manual_clock)
+    until(lambda: client._state.sessions.error_suffix)
+    reason = "not opened another yet: the cable was pulled"
+    with pytest.raises(BackendUnavailable, match=reason), manual_clock.running(speed=5):
         client.begin("vm", Job.MODIFY, wait=0)
     store.failing = {}
     client.close()
 
 
-def test_failed_connection_raises_and_closes_the_store(server):
+def test_failed_connection_raises_and_closes_the_store(server, manual_clock):
     store = FailingStore(server)
     disconnect(store)
-    with pytest.raises(BackendUnavailable):
+    with pytest.raises(BackendUnavailable), manual_clock.running(speed=10):
         Client(store)
     store.failing = {}
     with pytest.raises(BackendUnavailable):
         store.read("vm")  # The client has closed the store.
 
 
-def test_keepalive_survives_any_exception_and_the_loss_names_the_last_one(store, caplog):
+def test_keepalive_survives_any_exception_and_the_loss_names_the_last_one(
+    store, caplog, manual_clock
+):
     with Client(store, ttl=0.5) as client:
         lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
         lease.on_lost(notified.set)
         store.failing = {"keep_alive": ZeroDivisionError("a bug in a backend")}
+        manual_clock.advance(0.2)
+        until(lambda: client._state.session.failures > 1)
+        manual_clock.advance(0.4)
         assert notified.wait(TIMEOUT)
         with pytest.raises(LeaseLost, match="not be renewed in time: a bug in a backend"):
             lease.check()
@@ -250,16 +263,18 @@ def test_keepalive_survives_any_exception_and_the_loss_names_the_last_one(store,
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_death_of_the_keepalive_thread_is_logged_and_closes_the_client(store, caplog):
-    client = Client(store, ttl=0.5)
+    client = Client(store)
     lease, notified = client.begin("vm", Job.MODIFY), threading.Event()
     lease.on_lost(notified.set)
     store.failing = {"keep_alive": SystemExit("somebody ends this thread")}
+    renew_now(client)
     assert notified.wait(TIMEOUT)
     assert lease.lost
     with pytest.raises(LeaseLost, match="distjob-session has died, see the log"):
         lease.check()
     with pytest.raises(ClientClosed):
         client.begin("vm", Job.MODIFY)
+    store.interrupt()
     for thread in client._router.first.threads:
         thread.join(TIMEOUT)
     assert "distjob-session has died" in caplog.text

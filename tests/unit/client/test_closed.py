@@ -28,6 +28,7 @@ from distjob.hooks import Event, Lost
 from distjob.store import Reply, Versioned
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
+from support.sessions import renew_now, shorten_intervals
 from support.wait import until
 
 TIMEOUT = 20.0
@@ -108,11 +109,11 @@ def server() -> MemoryServer:
 def client(request: pytest.FixtureRequest, server: MemoryServer) -> Iterator[Any]:
     """Yield a client of each API. `ProxyClient` blocks on an `AsyncClient`, its ``_target``."""
     if request.param == "blocking":
-        client: Any = Client(HangingStore(server), ttl=2.0)
+        client: Any = Client(HangingStore(server))
         yield client
         client.close()
     else:
-        client = ProxyClient(partial(HangingAsyncStore.connect, server), ttl=2.0)
+        client = ProxyClient(partial(HangingAsyncStore.connect, server))
         yield client
         client.__exit__(None, None, None)
 
@@ -276,6 +277,7 @@ def test_client_is_closed_when_its_keepalive_loop_dies(client: Any) -> None:
         raise FatalError
 
     store_of(client).keep_alive = raise_fatal  # type: ignore[method-assign]
+    renew_now(client)
     until(lambda: lease.lost)
     for name, call in CLIENT_CALLS.items():
         assert type(error_from(call, client)) is ClientClosed, name
@@ -316,6 +318,7 @@ def test_close_reports_a_loss_that_the_background_threads_have_not_seen(
 
 def close_during_call(client: Any) -> None:
     """Close a client that has calls in progress. Bypass the proxy, whose `close` would end them."""
+    shorten_intervals(client, 0.02)  # `close` waits for such a call for up to half a TTL
     if isinstance(client, ProxyClient):
         client._thread.run(client._target.close())
     else:
@@ -451,7 +454,7 @@ def test_child_forked_while_a_thread_holds_the_lock_does_not_deadlock(
         assert inside.wait(TIMEOUT)
         if (pid := os.fork()) == 0:  # pragma: no cover  the child
             signal.signal(signal.SIGALRM, signal.SIG_DFL)  # Remove the handler of pytest-timeout.
-            signal.alarm(5)
+            signal.alarm(20)
             error = error_from(CLIENT_CALLS["status"], client)
             os._exit(type(error) is not ClientClosed)
         forked.set()

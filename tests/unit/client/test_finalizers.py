@@ -19,9 +19,11 @@ from distjob.aio import AsyncClient
 from distjob.drivers.blocking import Runner
 from distjob.protocol.state import HeldJob
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from support.sessions import LONG_TTL
 from support.wait import until
 
-RELEASE_TIMEOUT = 1.0
+RELEASE_TIMEOUT = 20.0
+"""Much less than the interval of a client with `LONG_TTL`, so only a finalizer ends the job."""
 
 
 @pytest.fixture
@@ -32,7 +34,7 @@ def server() -> MemoryServer:
 @pytest.fixture
 def jobs(server: MemoryServer) -> Iterator[Client]:
     """Yield a client with a long TTL, whose background threads are idle during the test."""
-    with Client(MemoryStore(server), ttl=60.0) as client:
+    with Client(MemoryStore(server), ttl=LONG_TTL) as client:
         yield client
 
 
@@ -157,7 +159,7 @@ def test_client_cannot_be_copied_or_pickled(
 
 
 def test_garbage_collected_client_is_closed(server: MemoryServer, other: Client) -> None:
-    dropped = Client(MemoryStore(server), ttl=60.0)
+    dropped = Client(MemoryStore(server), ttl=LONG_TTL)
     background = dropped._router.first
     with pytest.warns(ResourceWarning, match="Client .* was never closed"):
         del dropped
@@ -172,7 +174,7 @@ def test_garbage_collected_client_is_closed(server: MemoryServer, other: Client)
 
 
 async def open_client(server: MemoryServer) -> AsyncClient:
-    return await AsyncClient(await AsyncMemoryStore.connect(server), ttl=60.0)
+    return await AsyncClient(await AsyncMemoryStore.connect(server), ttl=LONG_TTL)
 
 
 async def fail_soon() -> None:

@@ -30,6 +30,7 @@ from distjob.rules.jobs import Job, OnOwnerLoss
 from distjob.rules.ticket import Left
 from distjob.store import Committed
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from support.fixtures.clock import ManualClock
 from support.state import client_state
 from support.wait import until
 
@@ -42,6 +43,12 @@ def server() -> MemoryServer:
 
 
 @pytest.fixture
+def manual_jobs(server: MemoryServer, manual_clock: ManualClock) -> Iterator[Client]:
+    with Client(MemoryStore(server), controller="a") as client:
+        yield client
+
+
+@pytest.fixture
 def jobs(server: MemoryServer) -> Iterator[Client]:
     with Client(MemoryStore(server), controller="a") as client:
         yield client
@@ -51,16 +58,18 @@ def jobs(server: MemoryServer) -> Iterator[Client]:
 
 
 def test_expired_hold_loses_the_lease_and_grants_the_next_waiter(
-    server: MemoryServer, pool: ThreadPoolExecutor
+    server: MemoryServer, manual_clock: ManualClock
 ) -> None:
     events: list[Any] = []
     lost = threading.Event()
     with Client(MemoryStore(server), hooks=[events.append]) as a, Client(MemoryStore(server)) as b:
         stuck = a.begin("vm", "modify", hold=timedelta(seconds=0.3))
-        assert stuck.remaining <= 0.3
+        assert stuck.remaining == pytest.approx(0.3)
         stuck.on_lost(lost.set)
-        b.begin("vm", "modify", wait=TIMEOUT).end()
+        manual_clock.advance(0.4)
         assert lost.wait(TIMEOUT)
+        manual_clock.advance(MARGIN * 10.0)
+        b.begin("vm", "modify", wait=TIMEOUT).end()
         assert stuck.lost
         assert a.status("vm").idle
         for call in (stuck.check, stuck.end, stuck.__enter__):
@@ -79,7 +88,8 @@ def test_job_ended_within_its_hold_limit_is_not_lost(jobs: Client) -> None:
         lease.end()
 
 
-def test_every_begin_method_accepts_hold(jobs: Client) -> None:
+def test_every_begin_method_accepts_hold(manual_jobs: Client, manual_clock: ManualClock) -> None:
+    jobs = manual_jobs
     leases = [
         jobs.begin("a", "modify", hold=0.2),
         jobs.try_begin("b", "modify", hold=0.2),
@@ -89,6 +99,8 @@ def test_every_begin_method_accepts_hold(jobs: Client) -> None:
     ]
     async_job = jobs.begin_async("g", "backup")
     leases.append(async_job.nested(hold=0.2))
+    assert not any(lease.lost for lease in leases)
+    manual_clock.advance(0.3 + MARGIN * 10.0)
     until(lambda: all(lease is not None and lease.lost for lease in leases))
     until(lambda: [vm.vm for vm in jobs.list()] == ["g"])
     until(lambda: [job.slot for job in jobs.status("g").holders] == ["async"])
@@ -98,11 +110,15 @@ def test_every_begin_method_accepts_hold(jobs: Client) -> None:
             jobs.begin("vm", "modify", hold=hold)  # type: ignore[arg-type]
 
 
-def test_expired_hold_ends_the_step_and_detaches_a_job_with_orphan_policy(jobs: Client) -> None:
-    job = jobs.begin_async("vm", "backup", on_owner_loss="orphan", hold=2)
+def test_expired_hold_ends_the_step_and_detaches_a_job_with_orphan_policy(
+    manual_jobs: Client, manual_clock: ManualClock
+) -> None:
+    jobs = manual_jobs
+    job = jobs.begin_async("vm", "backup", on_owner_loss="orphan", hold=0.2)
     job.set_phase("copy")
     step = job.nested(hold=60)
     assert job.remaining >= step.remaining
+    manual_clock.advance(0.3 + MARGIN * 10.0)
     until(lambda: step.lost and job.lost)
     with pytest.raises(LeaseLost, match=r"its own or its async job's time limit"):
         step.check()
@@ -116,7 +132,7 @@ def test_expired_hold_ends_the_step_and_detaches_a_job_with_orphan_policy(jobs: 
 
 
 def test_step_does_not_begin_after_the_hold_of_its_job_expired(
-    server: MemoryServer, pool: ThreadPoolExecutor
+    server: MemoryServer, pool: ThreadPoolExecutor, manual_clock: ManualClock
 ) -> None:
     """The step fails whether or not it is granted before the async job ends in the store."""
     with Client(MemoryStore(server)) as jobs, Client(MemoryStore(server)) as other:
@@ -125,15 +141,25 @@ def test_step_does_not_begin_after_the_hold_of_its_job_expired(
             with other.begin("vm", "modify") as blocker:
                 call = pool.submit(job.nested)
                 until(lambda: other.status("vm").waiters)
-                until(lambda job=job: job.lost)  # type: ignore[misc]
+                manual_clock.advance(0.3)
+                assert job.lost
                 if grant_step:
                     blocker.end()
+                else:
+                    manual_clock.advance(MARGIN * 10.0)
                 with pytest.raises(LeaseLost, match="the async backup has reached its hold limit"):
                     call.result(TIMEOUT)
+            manual_clock.advance(MARGIN * 10.0)
             until(lambda: jobs.status("vm").idle)
 
 
-def test_expired_hold_cancels_the_block_on_asyncio(server: MemoryServer) -> None:
+def test_expired_hold_cancels_the_block_on_asyncio(
+    server: MemoryServer, manual_clock: ManualClock
+) -> None:
+    async def pass_the_limit() -> None:
+        manual_clock.advance(0.3 + MARGIN * 10.0)
+        await asyncio.sleep(TIMEOUT)
+
     async def main() -> None:
         async with AsyncClient(AsyncMemoryStore(server)) as jobs:
             with pytest.raises(LeaseLost, match=r"time limit \(hold=0\.2\)"):
@@ -141,7 +167,7 @@ def test_expired_hold_cancels_the_block_on_asyncio(server: MemoryServer) -> None
                     jobs.begin("vm", "modify", hold=0.2) as lease,
                     lease.cancel_if_lost(),
                 ):
-                    await asyncio.sleep(TIMEOUT)
+                    await pass_the_limit()
             async with jobs.begin("vm", "modify"):
                 pass
 

@@ -25,7 +25,8 @@ from distjob.config import backends, load, open_backend, shards_of
 from distjob.rules.shards import shard_of
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import AsyncStore, Store
-from support.shards import TTL, VMS, Shards, async_sharded_client, sharded_client
+from support.sessions import expire_soon, renew_now
+from support.shards import VMS, Shards, async_sharded_client, sharded_client
 from support.wait import until
 
 
@@ -70,8 +71,8 @@ def test_vms_are_spread_evenly_and_move_only_to_an_added_shard() -> None:
 
 def test_all_clients_use_the_same_shard_for_a_vm(shards: Shards) -> None:
     with (
-        sharded_client(shards.opens, ttl=TTL) as jobs,
-        sharded_client(shards.opens, ttl=TTL) as other,
+        sharded_client(shards.opens) as jobs,
+        sharded_client(shards.opens) as other,
     ):
         leases = {vm: jobs.begin(vm, Job.MODIFY) for vm in VMS}
         for vm in VMS:
@@ -87,11 +88,13 @@ def test_all_clients_use_the_same_shard_for_a_vm(shards: Shards) -> None:
 
 
 def test_shard_failure_loses_only_the_leases_on_that_shard(shards: Shards) -> None:
-    jobs = sharded_client(shards.opens, ttl=TTL)
+    jobs = sharded_client(shards.opens)
     leases = [jobs.begin(shards.vm(number), Job.MODIFY) for number in range(3)]
     notified = threading.Event()
     leases[1].on_lost(notified.set)
     shards.dead.add(1)
+    renew_now(jobs)
+    expire_soon(jobs._router.route(shards.vm(1)))
     assert notified.wait(20)
     assert [lease.lost for lease in leases] == [False, True, False]
     with pytest.raises(LeaseLost):
@@ -129,7 +132,7 @@ def run(steps: Callable[[], Any]) -> None:
 
 def test_shards_open_lazily_and_fail_independently_on_asyncio(shards: Shards) -> None:
     async def steps() -> None:
-        jobs = async_sharded_client(shards.opens_async, ttl=TTL)
+        jobs = async_sharded_client(shards.opens_async)
         with pytest.raises(ClientClosed, match="not open"):
             await jobs.begin("vm", Job.MODIFY)
         async with jobs, jobs.begin(shards.vm(2), Job.MODIFY) as lease:
@@ -143,6 +146,8 @@ def test_shards_open_lazily_and_fail_independently_on_asyncio(shards: Shards) ->
                 shards.vm(n) for n in range(3)
             )
             shards.dead.add(1)
+            renew_now(jobs)
+            expire_soon(await jobs._router.route(shards.vm(1)))
             await asyncio.wait_for(notified.wait(), 20)
             assert [lease.lost, failing.lost, surviving.lost] == [False, True, False]
             with pytest.raises(BackendUnavailable):
@@ -162,7 +167,7 @@ def test_shards_open_lazily_and_fail_independently_on_asyncio(shards: Shards) ->
 def test_begin_many_spans_shards_and_releases_all_jobs_if_one_shard_fails(shards: Shards) -> None:
     """The order of the VMs does not depend on their shards."""
     vms = {shards.vm(number): Job.MODIFY for number in (2, 0, 1)}
-    with sharded_client(shards.opens, ttl=0.5) as jobs:
+    with sharded_client(shards.opens) as jobs:
         with jobs.begin_many(vms) as leases:
             assert [len(server.scan()) for server in shards.servers] == [1, 1, 1]
             assert list(leases) == list(vms)

@@ -19,7 +19,8 @@ from distjob import BackendUnavailable, BadRequest, ClientClosed, Job
 from distjob.rules.shards import shard_of
 from distjob.store import AsyncStore, Store
 from support.leases import keep
-from support.shards import TTL, VMS, Shards, async_sharded_client, sharded_client
+from support.sessions import shorten_intervals
+from support.shards import VMS, Shards, async_sharded_client, sharded_client
 from support.wait import until
 
 
@@ -32,7 +33,7 @@ def shards() -> Shards:
 
 
 def test_shard_is_opened_once_on_first_use(shards: Shards) -> None:
-    with sharded_client(shards.opens, ttl=TTL) as jobs:
+    with sharded_client(shards.opens) as jobs:
         assert shards.opened == [0]
         for _ in range(3):
             jobs.begin(shards.vm(2), Job.MODIFY).end()
@@ -48,7 +49,7 @@ def test_shard_is_opened_once_on_first_use(shards: Shards) -> None:
 
 def test_shard_unavailable_at_connect_affects_only_its_own_vms(shards: Shards) -> None:
     shards.dead.add(0)
-    with sharded_client(shards.opens, ttl=TTL) as jobs:
+    with sharded_client(shards.opens) as jobs:
         with pytest.raises(BackendUnavailable, match="shard 0"):
             jobs.begin(shards.vm(0), Job.MODIFY)
         jobs.begin(shards.vm(1), Job.MODIFY).end()
@@ -56,7 +57,7 @@ def test_shard_unavailable_at_connect_affects_only_its_own_vms(shards: Shards) -
         jobs.begin(shards.vm(0), Job.MODIFY).end()
     shards.dead.update(range(3))
     with pytest.raises(BackendUnavailable, match="shard 2"):
-        sharded_client(shards.opens, ttl=TTL)
+        sharded_client(shards.opens)
 
 
 class CountingLock:
@@ -83,7 +84,7 @@ def test_threads_waiting_for_a_shard_share_one_failed_connection_attempt(shards:
         until(lambda: lock.attempts == 10)
         raise BackendUnavailable("no answer")
 
-    with sharded_client([shards.opens[0], failing_open, shards.opens[2]], ttl=TTL) as jobs:
+    with sharded_client([shards.opens[0], failing_open, shards.opens[2]]) as jobs:
         lock = CountingLock()
         jobs._router._locks[1] = lock  # type: ignore[call-overload]
         with ThreadPoolExecutor(10) as pool:
@@ -107,7 +108,7 @@ def test_tasks_waiting_for_a_shard_share_one_failed_connection_attempt(shards: S
 
     async def steps() -> None:
         opens = [shards.opens_async[0], failing_open, shards.opens_async[2]]
-        async with async_sharded_client(opens, ttl=TTL) as jobs:
+        async with async_sharded_client(opens) as jobs:
             calls = [jobs.try_begin(shards.vm(1), Job.MODIFY) for _ in range(10)]
             errors = await asyncio.gather(*calls, return_exceptions=True)
             assert {str(error) for error in errors} == {"no answer"}
@@ -176,10 +177,11 @@ def test_close_ends_all_sessions_and_is_permanent(shards: Shards) -> None:
 
 
 def test_shard_that_fails_during_close_does_not_keep_the_others_open(shards: Shards) -> None:
-    jobs = sharded_client(shards.opens, ttl=TTL)
+    jobs = sharded_client(shards.opens)
     for number in range(3):
         keep(jobs.begin(shards.vm(number), Job.MODIFY))
     shards.dead.add(0)
+    shorten_intervals(jobs)
     with pytest.raises(distjob.DistjobError):
         jobs.close()
     assert [len(server.scan()) for server in shards.servers] == [1, 0, 0]
@@ -203,7 +205,7 @@ def test_interrupted_close_leaves_no_shard_open(
 
 
 def test_forked_child_cannot_use_or_close_the_client(shards: Shards) -> None:
-    jobs = sharded_client(shards.opens, ttl=TTL)
+    jobs = sharded_client(shards.opens)
     jobs._router._pid = os.getpid() + 1  # Simulate a forked child.
     for call in (lambda: jobs.begin(shards.vm(1), Job.MODIFY), jobs.__enter__):
         with pytest.raises(ClientClosed, match="fork"):

@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 from importlib import metadata
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -68,9 +69,18 @@ def test_single_backend_section_selects_that_backend() -> None:
     )
 
 
-def test_missing_client_library_error_names_the_extra_to_install() -> None:
+@pytest.mark.parametrize(
+    ("distribution", "advice"),
+    [
+        ("distjob-vm", r'pip install "distjob-vm\[bare\]"'),
+        ("their-store", r'pip install "their-store\[bare\]"'),
+        (None, "needs the module 'library_that_nobody_has': install its extra 'bare'"),
+    ],
+)
+def test_missing_client_library_error_names_the_extra_to_install(distribution, advice) -> None:
+    backends.installed()["bare"].dist = distribution and SimpleNamespace(name=distribution)
     settings = load({"backend": "bare", "bare": {"address": "x"}})
-    with pytest.raises(ConfigError, match=r'pip install "distjob-vm\[bare\]"') as caught:
+    with pytest.raises(ConfigError, match=advice) as caught:
         open_backend(settings)
     assert "library_that_nobody_has" in str(caught.value.__cause__)
 
@@ -107,3 +117,13 @@ def test_installed_backends_are_found() -> None:
     names = {point.name for point in metadata.entry_points(group=backends.GROUP)}
     assert names >= {"sqlite", "redis", "etcd", "zookeeper"}
     assert set(backends.installed()) >= names
+
+
+def test_missing_library_of_a_built_in_backend_names_the_extra_of_distjob(monkeypatch) -> None:
+    def source(*_: object, **__: object) -> StoreConnection:
+        raise ModuleNotFoundError("No module named 'kazoo'", name="kazoo")
+
+    backend = msgspec.structs.replace(backends.find("zookeeper"), source=source)
+    monkeypatch.setattr("distjob_zookeeper.backend", backend)
+    with pytest.raises(ConfigError, match=r"needs the extra distjob-vm\[zookeeper\]"):
+        open_backend(load({"backend": "zookeeper"}))

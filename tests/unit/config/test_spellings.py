@@ -1,6 +1,7 @@
 """Durations and lists are accepted in the forms in which people and deployment tools write them."""
 
 from datetime import timedelta
+from functools import cache
 
 import jsonschema
 import pytest
@@ -16,6 +17,14 @@ def nested(path, value):
     for key in reversed(path.split(".")):
         value = {key: value}
     return value
+
+
+@cache
+def validator():
+    """Return a validator for the settings' JSON schema, whose check is slow."""
+    kind = jsonschema.validators.validator_for(schema := json_schema())
+    kind.check_schema(schema)
+    return kind(schema)
 
 
 def value_at(settings, path):
@@ -41,7 +50,7 @@ def test_every_duration_takes_a_unit_also_from_a_variable(path, monkeypatch):
     monkeypatch.setenv("DURATION", "1500ms\r")
     for value in ("1500ms", "${DURATION}", timedelta(seconds=1.5)):
         assert value_at(load(nested(path, value)), path) == 1.5
-    jsonschema.validate(nested(path, "1500ms"), json_schema())
+    validator().validate(nested(path, "1500ms"))
 
 
 @pytest.mark.parametrize(
@@ -57,7 +66,7 @@ def test_other_text_is_not_a_duration(text):
     with pytest.raises(ConfigError, match=r"job\.wait: must be a number .* add a unit"):
         load({"job": {"wait": text}})
     with pytest.raises(jsonschema.ValidationError):
-        jsonschema.validate({"job": {"wait": text}}, json_schema())
+        validator().validate({"job": {"wait": text}})
 
 
 def test_duration_with_a_unit_has_the_same_limits():
@@ -79,7 +88,7 @@ def test_every_list_of_hosts_may_be_written_with_commas(path, value, monkeypatch
 
 
 def test_list_with_commas_matches_the_schema():
-    jsonschema.validate({"etcd": {"endpoints": "a:1,b:2"}}, json_schema())
+    validator().validate({"etcd": {"endpoints": "a:1,b:2"}})
 
 
 @pytest.mark.parametrize(("text", "key"), [("", "endpoints:"), ("a:1,b", r"endpoints\[1\]:")])

@@ -46,6 +46,7 @@ from distjob.rules.ticket import Ticket
 from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.listeners import Listener
+from support.sessions import shorten_intervals
 from support.shards import VMS, Shards, async_sharded_client, sharded_client
 from support.state import KEY
 from support.wait import until
@@ -198,6 +199,7 @@ def test_an_exception_fails_all_jobs_of_begin_many_that_are_still_held(server) -
 
 def test_a_hold_limit_loses_a_job_or_detaches_it(server) -> None:
     with Client(MemoryStore(server), history=True) as jobs:
+        shorten_intervals(jobs)
         short = jobs.begin("vm", "modify", hold=0.1)
         long = jobs.begin_async("other", "backup", on_owner_loss="orphan", hold=0.1)
         until(lambda: short.lost and long.lost and not jobs._state.holdings.by_key)
@@ -210,6 +212,7 @@ def test_a_hold_limit_loses_a_job_or_detaches_it(server) -> None:
 @pytest.mark.parametrize(("policy", "outcome"), [("release", "lost"), ("orphan", "detached")])
 def test_a_job_whose_permit_is_evicted_is_not_itself_evicted(server, policy, outcome) -> None:
     with Client(MemoryStore(server), history=True) as jobs:
+        shorten_intervals(jobs)
         job = jobs.begin_async("vm", "backup", on_owner_loss=policy, limits={"out": 1})
         jobs.evict_resource("out", [jobs.resource("out").holders[0].ticket])
         until(lambda: job.lost and KEY not in jobs._state.holdings.by_key)

@@ -10,9 +10,20 @@ import pytest
 
 from distjob import Client, JobTimeout
 from distjob._util.deadline import left
-from distjob.hooks import Begun, Ended, Event, Evicted, Lost, Renewed, TimedOut, Waiting
+from distjob.hooks import (
+    Begun,
+    Ended,
+    Event,
+    Evicted,
+    Lost,
+    Renewed,
+    SessionOpened,
+    TimedOut,
+    Waiting,
+)
 from support.leases import keep
 from support.listeners import TIMEOUT, Clients
+from support.sessions import renew_now
 
 
 @pytest.mark.parametrize("kind", [Waiting, Begun])
@@ -41,11 +52,13 @@ def test_exception_in_a_hook_is_logged_and_affects_nothing_else(
     def fail(_event: Event) -> None:
         raise ValueError("this hook is wrong")
 
-    a, listener = clients.client("a", fail, ttl=0.6)
+    a, listener = clients.client("a", fail)
     with a.begin("vm", "modify") as lease:
+        renew_now(a)
         listener.wait_for_event(Renewed)
         lease.check()
     clients.end_session(a)
+    listener.wait(lambda: len(listener.of_type(SessionOpened)) == 2)
     keep(a.begin("vm", "modify"))
     clients.end_session(a)
     listener.wait_for_event(Lost)
@@ -66,7 +79,7 @@ def test_hooks_are_called_with_no_lock_held(clients: Clients, pool: ThreadPoolEx
             seen.append(type(event))
 
     a, _ = clients.client("a")
-    b, listener = clients.client("b", query_client, ttl=0.6, max_queued=3)
+    b, listener = clients.client("b", query_client, max_queued=3)
     hooked.append(b)
     lease = a.begin("vm", "modify")
     with pytest.raises(JobTimeout):
@@ -77,6 +90,7 @@ def test_hooks_are_called_with_no_lock_held(clients: Clients, pool: ThreadPoolEx
     call.result(TIMEOUT).end()
     lease = a.begin("vm", "modify")
     b.evict("vm", [b.status("vm").holders[0].ticket])
+    renew_now(b)
     listener.wait_for_event(Renewed)
     keep(b.begin("vm", "modify"))
     clients.end_session(b)

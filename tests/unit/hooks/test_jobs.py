@@ -146,7 +146,7 @@ def test_close_emits_lost_for_held_jobs_and_gave_up_for_waiters(
 
 
 def test_ended_session_emits_lost(clients: Clients) -> None:
-    a, listener = clients.client("a", ttl=0.6)
+    a, listener = clients.client("a")
     lease = a.begin("vm", "modify")
     clients.end_session(a)
     lost = listener.wait_for_event(Lost)
@@ -196,7 +196,7 @@ def test_waiter_whose_session_ends_emits_gave_up_and_retries(
     clients: Clients, pool: ThreadPoolExecutor
 ) -> None:
     a, _ = clients.client("a")
-    b, listener = clients.client("b", ttl=0.6)
+    b, listener = clients.client("b")
     lease = a.begin("vm", "modify")
     call = pool.submit(b.begin, "vm", "modify")
     listener.wait_for_event(Waiting)

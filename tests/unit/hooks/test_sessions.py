@@ -7,66 +7,75 @@ warning.
 from __future__ import annotations
 
 import logging
-import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import pytest
 
 from distjob import BackendUnavailable
-from distjob._util import clock
 from distjob.hooks import Lost, RenewalFailed, Renewed, SessionLost, SessionOpened, StoreFailed
 from distjob.store import Reply
+from support.fixtures.clock import ManualClock
 from support.leases import keep
 from support.listeners import Clients
-
-if TYPE_CHECKING:
-    import pytest
+from support.sessions import LONG_TTL, renew_now
 
 
-def test_renewal_emits_renewed_with_its_delay(clients: Clients) -> None:
+@pytest.fixture
+def manual_clock(manual_clock: ManualClock, clients: Clients) -> ManualClock:
+    """Let the server use the clock too."""
+    clients.server._clock = manual_clock.monotonic
+    return manual_clock
+
+
+def test_renewal_emits_renewed_with_its_delay(clients: Clients, manual_clock: ManualClock) -> None:
     _, listener = clients.client("a", ttl=0.6)
+    manual_clock.advance(0.25)  # the renewal is due after a third of the TTL
     renewed = listener.wait_for_event(Renewed)
     assert renewed.ttl == 0.6
-    assert 0 <= renewed.late < 0.6
+    assert renewed.late == pytest.approx(0.05)
 
 
 def test_late_renewal_is_logged_as_a_warning(
-    clients: Clients, caplog: pytest.LogCaptureFixture
+    clients: Clients, caplog: pytest.LogCaptureFixture, manual_clock: ManualClock
 ) -> None:
-    _, listener, store = clients.client_and_store("a", ttl=3.0)
-    pause = threading.Event()
-    store.at_keep_alive = lambda: bool(pause.wait(0.6))
-    began = clock.monotonic()
+    a, listener, store = clients.client_and_store("a", ttl=3.0)
+    store.at_keep_alive = lambda: manual_clock.advance(0.6)
+    renew_now(a)
     renewed = listener.wait_for_event(Renewed)
-    assert clock.monotonic() - began > 1.0
-    assert renewed.late >= 0.6
+    assert renewed.late == pytest.approx(0.6)
     assert renewed.grave
     [record] = [record for record in caplog.records if "renewed" in record.getMessage()]
     assert (record.name, record.levelno) == ("distjob", logging.WARNING)
 
 
-def test_renewal_after_the_deadline_loses_the_lease(clients: Clients) -> None:
-    a, listener, store = clients.client_and_store("a", ttl=0.6)
+def test_renewal_after_the_deadline_loses_the_lease(
+    clients: Clients, manual_clock: ManualClock
+) -> None:
+    a, listener, store = clients.client_and_store("a", ttl=LONG_TTL)
     keep(a.begin("vm", "modify"))
-    pause = threading.Event()
-    store.at_keep_alive = lambda: bool(pause.wait(0.65))
+    store.at_keep_alive = lambda: manual_clock.advance(0.95 * LONG_TTL)
+    renew_now(a)
     lost = listener.wait_for_event(Lost)
     assert lost.how == "session"
-    assert all(renewed.late < 0.6 for renewed in listener.of_type(Renewed)[:1])
+    assert not listener.of_type(Renewed)
 
 
 # -- store failures -------------------------------------------------------------------------------
 
 
 def test_only_the_first_of_consecutive_renewal_failures_is_a_warning(
-    clients: Clients, caplog: pytest.LogCaptureFixture
+    clients: Clients, caplog: pytest.LogCaptureFixture, manual_clock: ManualClock
 ) -> None:
-    _, listener, store = clients.client_and_store("a", ttl=3.0)
+    a, listener, store = clients.client_and_store("a", ttl=3.0)
 
     def fail() -> None:
         if len(listener.of_type(RenewalFailed)) < 3:
             store.at_keep_alive = fail
+            manual_clock.advance(0.2)
             raise BackendUnavailable("no route to host")
 
     store.at_keep_alive = fail
+    renew_now(a)
     renewed = listener.wait_for_event(Renewed)
     failed = listener.of_type(RenewalFailed)
     assert [item.times for item in failed] == [1, 2, 3]
@@ -85,7 +94,7 @@ def test_only_the_first_of_consecutive_renewal_failures_is_a_warning(
 
 
 def test_ended_session_emits_session_lost_and_then_session_opened(clients: Clients) -> None:
-    a, listener, _ = clients.client_and_store("a", ttl=0.6)
+    a, listener, _ = clients.client_and_store("a")
     first = listener.wait_for_event(SessionOpened)
     clients.end_session(a)
     lost = listener.wait_for_event(SessionLost)

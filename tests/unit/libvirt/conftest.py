@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from support.libvirt import LibvirtEnv
+from support.libvirt_install import Program, open_program
 from support.servers import require_libvirt
 
 
@@ -28,3 +29,9 @@ def env(libvirt: Any, tmp_path: Path) -> Iterator[LibvirtEnv]:
     env = LibvirtEnv(libvirt, tmp_path)
     with env.jobs:
         yield env
+
+
+@pytest.fixture(params=["threads", "asyncio", "install"])
+def program(request: pytest.FixtureRequest, env: LibvirtEnv) -> Iterator[Program]:
+    with open_program(request.param, env.server, env.conn) as program:
+        yield program

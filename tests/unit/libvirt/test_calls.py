@@ -22,6 +22,7 @@ import pytest
 from distjob import BadRequest, Fence, Job, JobTimeout, StaleToken
 from distjob.fencing import Guard
 from distjob.rules.status import VMStatus
+from support.docstrings import shared_doc
 from support.libvirt import DOMAIN, LibvirtEnv
 from support.wait import until
 
@@ -51,7 +52,7 @@ def test_calls_acquire_their_jobs_on_the_domains_uuid(env: LibvirtEnv, tmp_path:
     env.dom.setVcpusFlags(nvcpus=1, flags=1)
     # The test driver does not support this call.
     with suppress(import_module("libvirt").libvirtError):
-        env.dom.qemuMonitorCommand("{}", 0)
+        env.dom.qemuMonitorCommand('{"execute": "query-status"}', 0)
     assert env.pop_begun_jobs() == ["suspend", "modify", "modify", "modify", "query"]
     env.dom.save(str(tmp_path / "image"))
     assert env.domains.restore(env.conn, str(tmp_path / "image")).vm == env.vm
@@ -117,10 +118,10 @@ def test_asyncio_api_has_the_same_signatures_and_docstrings(libvirt: Any) -> Non
         for name in names - {"raw", "vm"}:
             sync_method, async_method = getattr(sync_class, name), getattr(async_class, name)
             assert sync_method.__doc__
-            assert inspect.getdoc(sync_method) == inspect.getdoc(async_method)
-            assert list(inspect.signature(sync_method).parameters.values()) == list(
-                inspect.signature(async_method).parameters.values()
-            )
+            assert shared_doc(sync_method) == inspect.getdoc(async_method)
+            expected = dict(inspect.signature(sync_method).parameters)
+            expected.pop("cancel", None)  # on asyncio, the task is cancelled
+            assert [*expected.values()] == [*inspect.signature(async_method).parameters.values()]
 
 
 def test_status_shows_the_mask_and_api_name_during_a_long_call(env: LibvirtEnv) -> None:

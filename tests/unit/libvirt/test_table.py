@@ -53,8 +53,11 @@ def test_every_row_has_a_source_and_valid_conditions(libvirt: Any, calls: Any) -
     for row in calls.table().values():
         assert row.source
         for condition, _ in row.alternatives[:-1]:
-            assert isinstance(getattr(libvirt, condition.constant), int)
-            method = getattr(getattr(libvirt, row.class_name), row.name)
+            if row.class_name == "libvirt_qemu":
+                method = getattr(import_module(row.class_name), row.name)
+            else:
+                assert isinstance(getattr(libvirt, condition.constant), int)
+                method = getattr(getattr(libvirt, row.class_name), row.name)
             assert condition.argument in inspect.signature(method).parameters
 
 
@@ -66,6 +69,9 @@ def test_every_row_has_a_source_and_valid_conditions(libvirt: Any, calls: Any) -
         ("info", {}, "none"),
         ("memoryStats", {}, "query"),
         ("abortJob", {}, "abort"),
+        ("managedSaveRemove", {}, "modify"),
+        ("managedSaveDefineXML", {}, "modify"),
+        ("pMSuspendForDuration", {}, "modify + agent modify"),
         ("migrateSetMaxSpeed", {}, "migration operation"),
         ("fsFreeze", {}, "agent modify"),
         ("authorizedSSHKeysSet", {}, "agent query"),
@@ -113,3 +119,26 @@ def test_call_needs_the_jobs_that_libvirt_begins(
     parts += [f"agent {needs.agent}"] if needs.agent else []
     parts += [f"async {needs.kind}: {' '.join(needs.mask)}"] if needs.kind else []
     assert (" + ".join(parts) or "none") == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "job"),
+    [
+        ('{"execute": "query-status"}', "query"),
+        ('{"execute": "qom-get", "arguments": {}}', "query"),
+        ("info block", "query"),
+        (
+            '{"execute": "human-monitor-command", "arguments": {"command-line": "info cpus"}}',
+            "query",
+        ),
+        ('{"execute": "human-monitor-command", "arguments": {"command-line": "stop"}}', "modify"),
+        ('{"execute": "stop"}', "modify"),
+        ('{"execute": "query-status"}{"execute": "stop"}', "modify"),
+        ("info block\nstop", "modify"),
+        ("system_reset", "modify"),
+        ("[]", "modify"),
+    ],
+)
+def test_monitor_command_is_a_query_only_if_it_reads(calls: Any, command: str, job: str) -> None:
+    for name in ("qemuMonitorCommand", "qemuMonitorCommandWithFiles"):
+        assert calls.table()["libvirt_qemu", name].required_jobs({"cmd": command}, int).job == job

@@ -227,7 +227,7 @@ def test_job_is_detached_if_its_monitoring_fails_during_the_call(env, me, monkey
             raise ZeroDivisionError
 
     if isinstance(me.jobs, distjob.Client):
-        monkeypatch.setattr("distjob.libvirt.runner.Worker", InterruptedOnce)
+        monkeypatch.setattr("distjob.libvirt.long_jobs.Worker", InterruptedOnce)
     else:
         env.raw.jobStats = raises(ZeroDivisionError)
     try:

@@ -32,6 +32,8 @@ from distjob.limits import protocol as limit_ops
 from distjob.protocol.state import HOUSEKEEPING
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
+from support.fixtures.clock import ManualClock
+from support.sessions import renew_now, shorten_intervals
 from support.shards import Shards, async_sharded_client, sharded_client
 from support.wait import until
 
@@ -217,9 +219,10 @@ def test_permits_follow_a_garbage_collected_lease(jobs: Client, used: bool) -> N
     assert len(jobs.orphans()) == used
 
 
-def test_orphan_at_its_hold_limit_keeps_its_permits() -> None:
-    with Client(MemoryStore(MemoryServer()), ttl=5) as jobs:
+def test_orphan_at_its_hold_limit_keeps_its_permits(manual_clock: ManualClock) -> None:
+    with Client(MemoryStore(MemoryServer())) as jobs:
         job = jobs.begin_async("vm", OUT, on_owner_loss="orphan", limits={"a": 1}, hold=0.1)
+        manual_clock.advance(2.0)  # the job ends a tenth of the TTL after its limit
         until(lambda: jobs.resource("a").holders[0].left)
         jobs.sweep()
         assert (job.lost, len(jobs.orphans()), len(jobs.resources())) == (True, 1, 1)
@@ -231,6 +234,7 @@ def test_orphan_at_its_hold_limit_keeps_its_permits() -> None:
 def expire(jobs: Client, name: str, shards: Shards, shard: int) -> None:
     """End the client's session on the shard of ``name``."""
     shards.servers[shard].close_session(jobs._router.route(name).state.session.id)
+    renew_now(jobs)
 
 
 @pytest.mark.parametrize("policy", ["release", "orphan"])
@@ -273,9 +277,13 @@ def test_first_waiter_frees_the_permit_of_a_dead_owner_without_a_poll(pool: Any)
     with Client(MemoryStore(server), ttl=ttl) as dead, Client(MemoryStore(server), ttl=ttl) as jobs:
         job = dead.begin_async("vm", OUT, limits={"a": 1})
         waiting = pool.submit(jobs.acquire, "a", wait=EVENT_TIMEOUT)
+        until(lambda: jobs.resource("a").waiters)
+        jobs._store.interrupt()  # housekeeping then leaves the receiving to the waiter
         until(lambda: jobs._state.waiting.receiver not in (None, HOUSEKEEPING))
         with dead._router.first.runner.lock:  # the dead client does not clean up
-            server.close_session(job._held.session.id)
+            with server.changed:
+                server.close_session(job._held.session.id)
+                server.changed.notify_all()
             waiting.result().end()
 
 
@@ -303,6 +311,7 @@ def test_failure_to_bind_the_second_permit_leaves_nothing(
     jobs: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store does not confirm the end of the job, so the permits only lose their owner."""
+    shorten_intervals(jobs)
     commit, binds = jobs._store.commit, []
 
     def fail_after_one_bind(vm: str, expected: int, value: Any, *args: Any) -> Any:

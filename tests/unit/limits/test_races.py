@@ -23,6 +23,8 @@ from distjob.hooks import Event, StoreFailed, TimedOut, Waiting
 from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
+from support.fixtures.clock import ManualClock
+from support.sessions import renew_now, shorten_intervals
 from support.shards import Shards, sharded_client
 from support.state import vm_key
 from support.wait import until
@@ -69,17 +71,21 @@ def after_commit(
 def test_session_that_ends_after_the_binding_leaves_no_orphan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The caller never had the first job. As an orphan, it would block the second attempt."""
+    """The caller never had the first job. As an orphan, it would block the next request."""
     server = MemoryServer()
     with Client(store := MemoryStore(server), ttl=4.0) as jobs:
         first = jobs._state.session
 
         def expire() -> None:
             server.close_session(first.id)
+            renew_now(jobs)
             until(lambda: not first.alive)
 
         after_commit(monkeypatch, store, b'"limits"', expire)
-        jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits={"a": 1}, wait=15).end()
+        options = {"on_owner_loss": "orphan", "limits": {"a": 1}, "wait": 15}
+        with pytest.raises(BackendUnavailable, match="may have been aborted"):
+            jobs.begin_async("vm", "backup", **options)
+        jobs.begin_async("vm", "backup", **options).end()
         assert (jobs.list(), jobs.resources()) == ([], [])
 
 
@@ -87,7 +93,8 @@ def test_close_after_the_binding_leaves_no_orphan(
     monkeypatch: pytest.MonkeyPatch, pool: Any
 ) -> None:
     server = MemoryServer()
-    with Client(store := MemoryStore(server), ttl=2.0) as jobs:
+    with Client(store := MemoryStore(server)) as jobs:
+        shorten_intervals(jobs)
         after_commit(monkeypatch, store, b'"limits"', lambda: pool.submit(jobs.close).result())
         with pytest.raises(ClientClosed):
             jobs.begin_async("vm", "backup", on_owner_loss="orphan", limits={"a": 1})
@@ -111,6 +118,7 @@ def test_job_that_is_lost_during_its_adoption_leaves_its_permit_without_owner(
             monkeypatch.undo()
             [job] = connection.state.holdings.by_key[vm_key(vm)]
             shards.servers[0].close_session(job.session.id)
+            renew_now(jobs)
             until(lambda: not job.dependency.running and not connection.runner._io.spawned)
             return before
 
@@ -191,6 +199,7 @@ def test_adopter_that_has_lost_the_job_takes_no_permit_on_another_shard(
             monkeypatch.undo()
             session = connection.state.session
             shards.servers[0].close_session(session.id)
+            renew_now(jobs)
             until(lambda: not session.alive)
             taken.append(other.adopt(vm, "backup"))
             return store.read(key)
@@ -250,20 +259,25 @@ def test_client_that_loses_every_commit_joins_and_leaves_the_queue() -> None:
         assert not near.resource("pool").waiters
 
 
-def test_call_that_runs_out_of_time_in_conflicts_does_not_blame_the_store() -> None:
+def test_call_that_runs_out_of_time_in_conflicts_does_not_blame_the_store(
+    manual_clock: ManualClock,
+) -> None:
     server = MemoryServer()
-    with Client(MemoryStore(server)) as near, Client(store := DistantStore(server), ttl=2) as far:
+    with Client(MemoryStore(server)) as near, Client(store := DistantStore(server)) as far:
         lease = far.acquire("pool", shared=True)
 
         def change_until_the_deadline() -> None:
-            if deadline.left(1.0) <= 0:  # as a backend does
+            manual_clock.advance(0.1)
+            if manual_clock.monotonic() >= deadline._deadline.get():  # as a backend does
                 raise BackendUnavailable("the store did not answer in time")
             with deadline.suspended():
                 near.acquire("pool", shared=True).end()
 
+        far._state.ttl = 2.0  # an end retries for half of it
         store.rival = change_until_the_deadline
         with pytest.raises(OutcomeUnknown, match="other clients kept changing") as raised:
             lease.end()
         store.rival = None
         assert "store" not in str(raised.value)
+        manual_clock.run()
         until(lambda: near.resource("pool").idle)

@@ -14,11 +14,12 @@ from typing import Any
 
 import pytest
 
+from distjob import BackendUnavailable
 from distjob._util import clock
 from distjob.placement import index, rules
 from distjob.placement import protocol as ops
 from distjob.protocol import ranges
-from distjob.protocol.effects import Op, Wait
+from distjob.protocol.effects import Op, Read, ReadRange, ReadStage, Wait
 from distjob.protocol.state import ClientState
 from distjob.ranges import Stage
 from distjob.rules.ticket import Owner
@@ -26,6 +27,7 @@ from distjob.testing.memory import MemoryServer
 
 VM, NAME, KEY = "vm", "web-1", rules.key_of("vm")
 STEP = Wait(0)
+READS = (Read, ReadRange, ReadStage)
 
 
 class Server(MemoryServer):
@@ -63,7 +65,7 @@ class Cluster:
             except StopIteration as stop:
                 return stop.value
             yield
-            reply = None if effect is STEP else effect.perform(self.io)
+            reply = None if isinstance(effect, Wait) else effect.perform(self.io)
 
     def run(self, op: Op[Any]) -> Any:
         steps = self.steps(op)
@@ -99,8 +101,8 @@ class Cluster:
             self.server.advance_stage(stage)
             yield STEP
             if self.server.scan():
-                before_copy = partial(ops.index_moved, state, state.session, VM)
-                yield from ranges.move(state, state.session, KEY, before_copy)
+                index_moved = partial(ops.index_moved, state, state.session, VM)
+                yield from ranges.move(state, state.session, KEY, index_moved)
 
     def check(self, reader: ClientState) -> None:
         assert self.running <= set(self.run(ops.read(reader, VM)).hosts), "a claim is hidden"
@@ -135,6 +137,72 @@ def test_no_order_of_requests_and_crashes_hides_a_claim(stage, seeds) -> None:
         hooks = [cluster.hook("a", stops=True), cluster.hook("b", stops=bool(seed % 2))]
         others = [cluster.repair("a"), cluster.repair("b"), cluster.migrate(), cluster.migrate()]
         interleave(cluster, [*hooks, *others], seed, crash_rate=0.01 * (seed % 3))
+
+
+def with_failed_read(op: Op[Any], number: int) -> Op[Any]:
+    """Run ``op``, and let its read with this number fail."""
+    advance = partial(op.send, None)
+    while True:
+        try:
+            effect = advance()
+        except StopIteration as stop:
+            return stop.value
+        advance = partial(op.send, (yield effect))
+        number -= isinstance(effect, READS)
+        if number == 0 and isinstance(effect, READS):
+            advance = partial(op.throw, BackendUnavailable("no reply"))
+
+
+@pytest.mark.parametrize("failed_read", range(1, 8))
+def test_release_that_retries_a_read_beside_a_copy_in_flight_leaves_nothing(failed_read) -> None:
+    """The migration pauses after each of its requests in turn, for the whole release."""
+    for pause in range(16):
+        cluster = Cluster(Stage.RESERVED_NAMES)
+        state = cluster.connect()
+        cluster.run(ops.update(state, VM, "a", lambda old: rules.confirm(old, "a", NAME, 0.0)))
+        migration = cluster.steps(cluster.migrate())
+        for _ in range(pause):
+            next(migration, None)
+        cluster.run(with_failed_read(ops.release(state, VM, "a"), failed_read))
+        list(migration)
+        assert cluster.run(ops.scan(state)) == [], pause
+        assert not any(cluster.server._ranges.values()), pause
+
+
+@pytest.mark.parametrize("failed_read", range(1, 6))
+def test_late_claim_under_the_reserved_name_does_not_come_back(failed_read) -> None:
+    cluster = Cluster(Stage.RESERVED_NAMES)
+    state = cluster.connect()
+    cluster.run(ops.read(state, VM))  # its session now knows the first stage
+    cluster.run(cluster.migrate())
+    start = partial(rules.start, host="a", name=NAME, wall=0.0, incoming=False)
+    cluster.run(with_failed_read(ops.update(state, VM, "a", start), failed_read))
+    cluster.run(ops.release(state, VM, "a"))
+    cluster.run(cluster.migrate())
+    assert cluster.run(ops.scan(state)) == []
+
+
+def test_start_that_loses_a_race_leaves_no_index_entry() -> None:
+    for pause in range(8):
+        cluster = Cluster(Stage.RANGES)
+        start = partial(rules.start, name=NAME, wall=0.0, incoming=False)
+        paused = cluster.steps(ops.update(cluster.connect(), VM, "a", partial(start, host="a")))
+        for _ in range(pause):
+            next(paused, None)
+        if cluster.run(ops.update(cluster.connect(), VM, "b", partial(start, host="b"))).written:
+            list(paused)
+            assert not cluster.run(index.vms_of_host("a")), pause
+
+
+def test_failed_migration_with_a_new_name_leaves_no_index_entry() -> None:
+    cluster = Cluster(Stage.RANGES)
+    state = cluster.connect()
+    for host, name in (("a", NAME), ("b", "renamed")):
+        start = partial(rules.start, host=host, name=name, wall=0.0, incoming=host == "b")
+        cluster.run(ops.update(state, VM, host, start))
+    for host in "ba":
+        cluster.run(ops.release(state, VM, host))
+    assert not any(cluster.server._ranges.values())
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])

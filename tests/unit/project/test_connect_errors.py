@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def test_each_listed_text_is_in_the_source() -> None:
-    folders = ("backends", "distjob/backend", "distjob/_util/sqlitefile")
+    folders = ("backends", "distjob/backend", "distjob/_util")
     files = [file for folder in folders for file in (ROOT / folder).rglob("*.py")]
     nodes = [node for file in files for node in ast.walk(ast.parse(file.read_bytes()))]
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}

@@ -95,7 +95,9 @@ def test_redis_examples_sync_each_write_before_replying(file: Path) -> None:
     assert set(policies) == {"always"}, policies
 
 
-@pytest.mark.parametrize("name", ["distjob-serve", "controller", "distjob-libvirt-sync"])
+@pytest.mark.parametrize(
+    "name", ["distjob-serve", "controller", "distjob-libvirt-sync", "distjob-libvirt-agent"]
+)
 def test_systemd_units_are_valid(name: str, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze") or skip_missing("no systemd-analyze")
     text = (SYSTEMD / f"{name}.service").read_text()

@@ -25,6 +25,7 @@ from distjob import connect, fencing
 from distjob.cli.app import cli
 from distjob.config import load
 from distjob.config.guarantees_table import table
+from support.cli import python
 from support.servers import require_libvirt
 
 ROOT = Path(__file__).parents[3]
@@ -152,6 +153,10 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
     blocks = [block for block in _blocks_of_kind("python") if block.page == page]
     if any("import libvirt\n" in block.text for block in blocks):
         require_libvirt()
+    if any("libvirt.install(" in block.text for block in blocks):  # it patches the whole process
+        done = python("".join(block.text for block in blocks))
+        assert (done.returncode, "Warning" in done.stderr) == (0, False), done.stderr
+        return
     for block in blocks:
         code = "\n" * (block.line - 1) + block.text  # keep line numbers in tracebacks
         exec(compile(code, str(page), "exec"), names)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from distjob import errors
@@ -16,14 +16,17 @@ PUBLIC = {
 }
 
 
-def classes() -> Iterator[tuple[str, str, set[str]]]:
-    """Yield the file, name and base class names of each class in the shipped packages."""
+@cache
+def classes() -> list[tuple[str, str, set[str]]]:
+    """Return the file, name and base class names of each class in the shipped packages."""
+    found = []
     for folder in ("distjob", "backends"):
         for file in (ROOT / folder).rglob("*.py"):
             for node in ast.walk(ast.parse(file.read_text())):
                 if isinstance(node, ast.ClassDef):
                     bases = {ast.unparse(base).rpartition(".")[2] for base in node.bases}
-                    yield str(file.relative_to(ROOT)), node.name, bases
+                    found.append((str(file.relative_to(ROOT)), node.name, bases))
+    return found
 
 
 def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
@@ -33,7 +36,7 @@ def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
     converted to a public error.
     """
     error_names = set(PUBLIC)
-    all_classes = list(classes())
+    all_classes = classes()
     for _ in range(5):  # include indirect subclasses
         error_names |= {name for _, name, bases in all_classes if bases & error_names}
     derived = {

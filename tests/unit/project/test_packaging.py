@@ -219,8 +219,9 @@ def test_checks_cover_all_files_tracked_by_git() -> None:
 def test_install_instructions_never_name_an_unrelated_package() -> None:
     """``distjob`` on PyPI is an unrelated project. This one is published as ``distjob-vm``."""
     separator = r"[\"'`,\s#]+"
-    pattern = re.compile(rf"\bpip3?{separator}install(?:{separator}-[\w-]+)*{separator}([\w.-]+)")
-    allowed = {"distjob-vm", ".", "grpcio-tools"}
+    option = r"(?:-f /\S+|-[\w-]+)"
+    pattern = re.compile(rf"\bpip3?{separator}install(?:{separator}{option})*{separator}([\w.-]+)")
+    allowed = {"distjob-vm", ".", "grpcio-tools", "psycopg", "their-store"}
     found = [
         (str(file.relative_to(ROOT)), match[1])
         for file in _project_files()

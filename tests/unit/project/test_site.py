@@ -17,7 +17,7 @@ from distjob import aio, hooks
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-pytestmark = [pytest.mark.xdist_group("site"), pytest.mark.long]
+pytestmark = [pytest.mark.xdist_group("site"), pytest.mark.long, pytest.mark.timeout(420)]
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("site")
     result = subprocess.run(
         [sys.executable, *args, "-d", folder / "doctrees", folder / "html"],
-        cwd=ROOT, capture_output=True, text=True, check=False, timeout=120,
+        cwd=ROOT, capture_output=True, text=True, check=False, timeout=400,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr
     return folder / "html"

@@ -21,7 +21,6 @@ from typing import Any
 import pytest
 
 from distjob import Client, Job
-from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.config import load, open_backend, open_backend_async
 from distjob.protocol import status
@@ -30,10 +29,11 @@ from distjob.rules.vm import VM
 from distjob.store import AsyncStore, Committed, Reply, Store
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.leases import keep
+from support.sessions import LONG_TTL, renew_now, shorten_intervals
 from support.state import KEY, vm_key
+from support.wait import until
 
 TIMEOUT = 20.0
-TTL = 0.5
 Connect = Callable[[], Store]
 ConnectAsync = Callable[[], Awaitable[AsyncStore]]
 
@@ -42,7 +42,7 @@ ConnectAsync = Callable[[], Awaitable[AsyncStore]]
 def connect(request: pytest.FixtureRequest, tmp_path: Path) -> Connect:
     if request.param == "memory":
         return partial(MemoryStore, MemoryServer())
-    settings = load({"sqlite": {"path": str(tmp_path / "jobs.db")}, "session": {"ttl": TTL}})
+    settings = load({"sqlite": {"path": str(tmp_path / "jobs.db")}})
     return partial(open_backend, settings)
 
 
@@ -50,49 +50,34 @@ def connect(request: pytest.FixtureRequest, tmp_path: Path) -> Connect:
 def connect_async(request: pytest.FixtureRequest, tmp_path: Path) -> ConnectAsync:
     if request.param == "memory":
         return partial(AsyncMemoryStore.connect, MemoryServer())
-    settings = load({"sqlite": {"path": str(tmp_path / "jobs.db")}, "session": {"ttl": TTL}})
+    settings = load({"sqlite": {"path": str(tmp_path / "jobs.db")}})
     return partial(open_backend_async, settings)
 
 
-class RenewalCounter:
-    """Wraps a store's ``keep_alive`` so that a test can wait for a number of renewals."""
-
-    def __init__(self, store: Any) -> None:
-        self.count = 0
-        self._renewed = threading.Condition()
-        self._original = store.keep_alive
-        store.keep_alive = self._keep_alive
-
-    def _keep_alive(self, session: str) -> bool:
-        alive: bool = self._original(session)
-        with self._renewed:
-            self.count += 1
-            self._renewed.notify_all()
-        return alive
-
-    def wait(self, additional: int) -> None:
-        with self._renewed:
-            target = self.count + additional
-            assert self._renewed.wait_for(lambda: self.count >= target, TIMEOUT)
+def assert_renews(jobs: Client) -> None:
+    """Make three renewals due, one after the other, and wait until each extends the deadline."""
+    session = jobs._state.session
+    for _ in range(3):
+        deadline = session.deadline
+        renew_now(jobs)
+        until(lambda deadline=deadline: session.deadline > deadline)
 
 
-def test_callback_that_blocks_for_two_ttls_loses_no_lease(connect: Connect) -> None:
+def test_blocked_callback_does_not_stop_renewal(connect: Connect) -> None:
     store = connect()
-    renewals, started, unblock = RenewalCounter(store), threading.Event(), threading.Event()
+    started, unblock = threading.Event(), threading.Event()
 
     def slow_callback(_: object) -> None:
         started.set()
         assert unblock.wait(TIMEOUT)
 
-    with Client(store, ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
+    with Client(store, ttl=LONG_TTL) as jobs, Client(connect(), ttl=LONG_TTL) as other:
         async_lease = jobs.begin_async("vm", "backup")
         lease = jobs.begin("other", Job.MODIFY)
         async_lease.on_abort(slow_callback)
         other.abort("vm")
         assert started.wait(TIMEOUT)
-        before = clock.monotonic()
-        renewals.wait(7)  # there are three renewals per TTL
-        assert clock.monotonic() - before > 1.5 * TTL
+        assert_renews(jobs)
         lease.check()
         async_lease.check()
         assert async_lease.abort_requested is not None
@@ -103,7 +88,7 @@ def test_callback_that_blocks_for_two_ttls_loses_no_lease(connect: Connect) -> N
 def test_blocked_housekeeping_does_not_stop_renewal(connect: Connect) -> None:
     """The housekeeping thread is blocked in a commit that the store does not answer."""
     store: Any = connect()
-    renewals, hangs, unblock = RenewalCounter(store), threading.Event(), threading.Event()
+    hangs, unblock = threading.Event(), threading.Event()
     original = store.commit
 
     def commit(*args: Any) -> Reply:
@@ -113,14 +98,15 @@ def test_blocked_housekeeping_does_not_stop_renewal(connect: Connect) -> None:
         reply: Reply = original(*args)
         return reply
 
-    with Client(store, ttl=TTL) as jobs:
+    with Client(store, ttl=LONG_TTL) as jobs:
         lease, abandoned = jobs.begin("vm", Job.MODIFY), jobs.begin("left", Job.MODIFY)
         store.commit = commit
         # Make housekeeping send a commit.
-        jobs._state.schedule_cleanup(vm_key("left"), abandoned._held.ticket.id)
+        with jobs._router.first.runner.lock:
+            jobs._state.schedule_cleanup(vm_key("left"), abandoned._held.ticket.id)
+        store.interrupt()
         assert hangs.wait(TIMEOUT)
-        # Seven renewals take at least two TTLs.
-        renewals.wait(7)
+        assert_renews(jobs)
         lease.check()
         jobs.begin("third", Job.MODIFY).end()
         unblock.set()
@@ -135,8 +121,8 @@ def deeply_nested_value() -> bytes:
 
 def test_too_deeply_nested_value_does_not_stop_the_background_threads(connect: Connect) -> None:
     store, raw_store = connect(), connect()
-    renewals, abort_received = RenewalCounter(store), threading.Event()
-    with Client(store, ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
+    abort_received = threading.Event()
+    with Client(store, ttl=LONG_TTL) as jobs, Client(connect(), ttl=LONG_TTL) as other:
         async_lease, session = jobs.begin_async("vm", "backup"), jobs._state.session
         assert session is not None
         keep(jobs.begin("poisoned", Job.MODIFY))
@@ -148,7 +134,7 @@ def test_too_deeply_nested_value_does_not_stop_the_background_threads(connect: C
             "poisoned", version, deeply_nested_value(), raw_session, {session.id}
         )
         assert isinstance(reply, Committed)
-        renewals.wait(4)
+        assert_renews(jobs)
         other.abort("vm")
         assert abort_received.wait(TIMEOUT)
         async_lease.check()
@@ -169,11 +155,12 @@ def test_housekeeping_logs_an_unexpected_error_and_continues(
         original(self, *args)
 
     abort_received = threading.Event()
-    with Client(connect(), ttl=TTL) as jobs, Client(connect(), ttl=TTL) as other:
+    with Client(connect(), ttl=LONG_TTL) as jobs, Client(connect(), ttl=LONG_TTL) as other:
         keep(jobs.begin("vm", Job.MODIFY))
         async_lease = jobs.begin_async("long", "backup")
         async_lease.on_abort(lambda _: abort_received.set())
         monkeypatch.setattr(Holdings, "apply_record", apply_record_failing_once)
+        shorten_intervals(jobs)  # housekeeping pauses after an error
         with caplog.at_level(logging.ERROR, "distjob"):
             with jobs._router.first.runner.lock:
                 jobs._state.holdings.request_read(KEY)
@@ -184,44 +171,32 @@ def test_housekeeping_logs_an_unexpected_error_and_continues(
         async_lease.check()
 
 
-class _HangingCommits:
-    """Wraps a store so that commits block while ``hangs`` is true. Counts renewals."""
-
-    hangs = False
-    renewals = 0
-
-    def __init__(self, store: Any) -> None:
-        self._keep_alive, self._commit = store.keep_alive, store.commit
-        store.keep_alive, store.commit = self.keep_alive, self.commit
-
-    async def keep_alive(self, session: str) -> bool:
-        self.renewals += 1
-        alive: bool = await self._keep_alive(session)
-        return alive
-
-    async def commit(self, *args: Any) -> Reply:
-        while self.hangs:
-            await asyncio.sleep(0.005)
-        reply: Reply = await self._commit(*args)
-        return reply
-
-
 def test_blocked_housekeeping_does_not_stop_renewal_on_asyncio(connect_async: ConnectAsync) -> None:
     async def main() -> None:
-        opened = await connect_async()
-        store = _HangingCommits(opened)
-        async with AsyncClient(opened, ttl=TTL) as jobs:
-            lease, abandoned = (
-                await jobs.begin("vm", Job.MODIFY),
-                await jobs.begin("left", Job.MODIFY),
-            )
-            store.hangs, target = True, store.renewals + 7
+        store: Any = await connect_async()
+        original, hangs, unblock = store.commit, asyncio.Event(), asyncio.Event()
+
+        async def commit(*args: Any) -> Reply:
+            hangs.set()
+            await unblock.wait()
+            return await original(*args)
+
+        async with AsyncClient(store, ttl=LONG_TTL) as jobs, asyncio.timeout(TIMEOUT):
+            lease = await jobs.begin("vm", Job.MODIFY)
+            abandoned = await jobs.begin("left", Job.MODIFY)
+            store.commit, session = commit, jobs._state.session
             jobs._state.schedule_cleanup(vm_key("left"), abandoned._held.ticket.id)
-            async with asyncio.timeout(TIMEOUT):
-                while store.renewals < target:
-                    await asyncio.sleep(0.01)
-            lease.check()
-            store.hangs = False
+            store.interrupt()
+            try:
+                await hangs.wait()
+                for _ in range(3):
+                    deadline = session.deadline
+                    renew_now(jobs)
+                    while session.deadline == deadline:
+                        await asyncio.sleep(0.001)
+                lease.check()
+            finally:
+                unblock.set()
 
     asyncio.run(main())
 

@@ -7,18 +7,29 @@ margin. A hold limit (``hold=``) is the longest time for which a job may be held
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, LeaseLost
+from distjob.limits import protocol as limits
 from distjob.protocol import lease as holding
 from distjob.protocol.begin import begin
-from distjob.protocol.effects import CloseSession, Commit, Interrupt, KeepAlive, Wait
+from distjob.protocol.effects import (
+    CloseSession,
+    Commit,
+    Interrupt,
+    KeepAlive,
+    OpenSession,
+    Remaining,
+    Wait,
+)
 from distjob.protocol.keepalive import keepalive_loop, open_session
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import Session
-from distjob.protocol.wait import probe
+from distjob.protocol.wait import _probe_watched, probe
 from distjob.rules.async_job import confirm
 from distjob.rules.codec import encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss
@@ -112,15 +123,28 @@ def test_a_refused_renewal_loses_the_session(renewing, session, reply):
     assert not session.alive
 
 
-def test_a_renewal_is_not_retried_if_it_could_hang_past_the_deadline(renewing, session, clock):
-    clock.now += 4.0
-    clock.now += renewing.throw(BackendUnavailable("timed out")).seconds
-    wait = next(renewing)
-    assert isinstance(wait, Wait)
-    assert wait.seconds == pytest.approx(session.deadline - clock.now)
-    clock.now = session.deadline
-    assert isinstance(next(renewing), Interrupt)
-    assert not session.alive
+@pytest.mark.parametrize("duration", [0.0, 2.0, 4.0], ids=["refused", "timeout", "long timeout"])
+def test_renewals_are_retried_until_the_deadline(renewing, state, session, clock, duration):
+    deadline, limits, attempts = session.deadline, [], 0
+    state.set_deadline = limits.append
+    effect = KeepAlive("mine")
+    while effect == KeepAlive("mine"):
+        attempts += 1
+        clock.now = failed_at = min(clock.now + duration, deadline)
+        clock.now += renewing.throw(BackendUnavailable("no reply")).seconds
+        effect = next(renewing)
+    assert deadline - failed_at <= TTL / 100
+    assert attempts < 20
+    assert set(limits) == {deadline}, "no attempt may outlast the deadline"
+    assert (effect, clock.now, session.alive) == (Interrupt(), deadline, False)
+
+
+def test_the_deadline_of_a_lost_session_does_not_limit_the_next_one(renewing, state):
+    limits = []
+    state.set_deadline = limits.append
+    renewing.send(not ALIVE)
+    assert isinstance(next(renewing), OpenSession)
+    assert limits == [inf]
 
 
 def test_a_session_is_renewed_after_a_third_of_its_ttl(state, session):
@@ -207,3 +231,35 @@ def test_end_of_an_evicted_job_raises_even_if_its_commit_grants_another_job(stat
     assert ending.send(Committed(9)) == KeepAlive("mine")
     with pytest.raises(LeaseLost):
         ending.send(ALIVE)
+
+
+@pytest.mark.parametrize(
+    ("renewed", "wait", "retries"), [(True, 3600, True), (False, 3600, False), (True, 5, False)]
+)
+def test_binding_a_permit_is_retried_while_the_session_and_the_wait_last(
+    state, session, clock, held, renewed, wait, retries
+):
+    change = up_to_commit(limits._change(state, held, lambda _: JobRecord(), clock.now + wait))
+    assert isinstance(change.throw(BackendUnavailable("busy")), Commit)
+    clock.now = session.deadline
+    session.deadline += TTL * renewed
+    if retries:
+        assert isinstance(change.throw(BackendUnavailable("busy")), Commit)
+    else:
+        with pytest.raises(BackendUnavailable):
+            change.throw(BackendUnavailable("busy"))
+
+
+def test_waiters_that_watch_the_same_sessions_share_their_probes(state, session):
+    watched = frozenset({"holder"})
+    waiters = [state.waiting.register(KEY, f"ticket-{number}") for number in range(4)]
+    first, second, *others = (_probe_watched(state, waiter, watched) for waiter in waiters)
+    assert next(first) == Remaining(watched)
+    assert all(isinstance(next(op), Wait) for op in (second, *others))
+    assert result(first, {"holder": 7.0}) == (frozenset(), 7.0)
+    # The first request was sent before the other waiters asked, so they need one more.
+    assert second.send(None) == Remaining(watched)
+    assert all(isinstance(op.send(None), Wait) for op in others)
+    assert [result(second, {"holder": 0.0}), *(result(op, None) for op in others)] == [
+        (watched, 0.0)
+    ] * 3

@@ -167,6 +167,16 @@ def test_settle_that_fails_past_the_deadline_raises_outcome_unknown(
     assert session.in_doubt
 
 
+def test_retry_after_the_deadline_does_not_hide_why_the_commit_is_in_doubt(
+    state: ClientState, session: Session
+) -> None:
+    """The first attempt has used up the time, so its retry says nothing about the store."""
+    stepper, _ = start_request(state, session, timeout=0.0)
+    stepper.answer(BackendUnavailable("the replicas lag behind", unanswered=True))
+    with pytest.raises(OutcomeUnknown, match="the replicas lag behind"):
+        stepper.answer(BackendUnavailable("no reply within 0.0 s"))
+
+
 def test_read_that_fails_after_a_settle_raises_outcome_unknown(
     state: ClientState, session: Session
 ) -> None:

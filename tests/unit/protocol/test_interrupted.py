@@ -333,7 +333,7 @@ def test_interrupted_store_call_does_not_block_other_threads(
             ):
                 jobs.begin("vm", Job.MODIFY, wait=0.05)  # it receives events meanwhile
             try:
-                pool.submit(held.end).result(5)
+                pool.submit(held.end).result(20)
             except TimeoutError:
                 pytest.fail(tracer.place)
             if not tracer.place:

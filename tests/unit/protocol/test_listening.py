@@ -48,8 +48,8 @@ def test_abort_request_arrives_while_a_waiter_cannot_read_another_vm() -> None:
         return reply
 
     with (
-        Client(MemoryStore(server), ttl=2.0) as other,
-        Client(store, ttl=2.0) as jobs,
+        Client(MemoryStore(server)) as other,
+        Client(store) as jobs,
         ThreadPoolExecutor(1) as pool,
     ):
         far_lease = other.begin("far", Job.MODIFY)

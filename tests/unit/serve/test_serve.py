@@ -75,6 +75,7 @@ def test_vm_json_matches_the_status_command_except_for_times() -> None:
     (sent,) = changes(snapshot, 0)["vms"]
     (printed,) = json.loads(status_json([status]))["vms"]
     assert sent.pop("strip")
+    assert sent.pop("name") is None  # the command has the names in one object
     for item in (*printed["holders"], *printed["waiters"]):
         item["since"] = NOW - item.pop("seconds")
         age = item.pop("progress_seconds")
@@ -361,9 +362,12 @@ def test_only_a_few_histories_are_read_at_once() -> None:
             return History(vm=vm)
 
         poller = Mock(fresh_snapshot=AsyncMock(return_value=NamespaceSnapshot()))
+        poller.fresh_snapshot.return_value.names = {"11111111-1111-1111-1111-111111111111": "a"}
         poller.client.history = Mock(side_effect=slow_read)
         handler = HistoryHandler(poller)
-        request = Request({"type": "http", "query_string": b"vm=a"})
+        request = Request(
+            {"type": "http", "query_string": b"vm=11111111-1111-1111-1111-111111111111"}
+        )
         responses = asyncio.gather(*(handler.get(request) for _ in range(3 * MAX_READS)))
         await asyncio.sleep(0)  # Each request runs until it has to wait.
         assert poller.client.history.call_count == MAX_READS

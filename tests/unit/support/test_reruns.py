@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 TESTS = Path(__file__).parents[2]
 SUITE = """
 import pytest
@@ -61,6 +63,7 @@ def test_failure_before_late_teardown(first_run, late_at_teardown):
 """
 
 
+@pytest.mark.long
 def test_only_a_late_server_causes_a_rerun(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(SUITE)
     command = [
@@ -70,6 +73,7 @@ def test_only_a_late_server_causes_a_rerun(tmp_path: Path) -> None:
         "-p",
         "support.plugins.reruns",
         "-v",
+        "--tb=no",
         "-c",
         "/dev/null",
         str(tmp_path),

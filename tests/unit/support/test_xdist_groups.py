@@ -66,6 +66,7 @@ def test_worker_that_used_grpc_aio_gets_no_further_group() -> None:
     assert next_unit(waiting[:1], used_grpc_aio=False, alone=True) == LAST
 
 
+@pytest.mark.long
 def test_fork_without_the_mark_fails(tmp_path: Path) -> None:
     (tmp_path / "test_inner.py").write_text("""
 import os, pytest

@@ -8,27 +8,32 @@ is an interval in which the store may have lost writes. A register is a counter 
 from __future__ import annotations
 
 import json
+import logging
 import math
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from distjob.backend import wrappers
 from distjob.errors import StaleToken
 from distjob.fencing import Fence
 from distjob.rules.jobs import Slot
+from distjob.store import Paused
 from distjob.testing.campaign import register
 from distjob.testing.campaign.checker import check_history
 from distjob.testing.campaign.history import build_histories, read_calls
+from distjob.testing.campaign.journal import Journal
 from distjob.testing.campaign.linearizability import linearize
 from distjob.testing.campaign.model import Op
 from distjob.testing.campaign.network import Links
 from distjob.testing.campaign.run import gaps_of
 from distjob.testing.campaign.target import DELAY
+from distjob.testing.memory import MemoryServer, MemoryStore, MemoryStoreConnection
 from support.backends import campaigns
 from support.wait import until
 
@@ -317,3 +322,17 @@ def test_link_resets_refuses_and_delays_connections(
             delayed.recv(1)
         delayed.settimeout(10)
         assert delayed.recv(1) == b"1"
+
+
+def test_journal_records_the_pause_of_any_store(tmp_path, monkeypatch):
+    async def commit(*_):
+        return Paused(600.0, "the server has failed over")
+
+    monkeypatch.setattr(MemoryStoreConnection, "commit", commit)
+    monkeypatch.setattr(wrappers, "log", logging.getLogger("distjob.store.test"))
+    monkeypatch.setattr(wrappers.log, "filters", [])
+    store = MemoryStore(MemoryServer())
+    with closing(Journal(tmp_path / "worker.jsonl")) as journal, closing(store):
+        journal.record_pauses()
+        journal.record_call("try", "vm", lambda: store.commit("vm", 0, b"x", "session", ()))
+    assert [call["paused"] for call in read_calls(tmp_path / "worker.jsonl")] == [True]

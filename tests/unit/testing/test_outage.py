@@ -15,6 +15,7 @@ from distjob.testing import crash, outage
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.leases import keep
+from support.sessions import expire_soon, renew_now
 from support.shards import Shards, async_sharded_client, sharded_client
 from support.wait import until
 
@@ -44,10 +45,12 @@ def test_short_outage_refuses_calls_and_keeps_jobs_and_waiters(name, pool):
 
 
 def test_long_outage_loses_the_lease_and_the_client_recovers(name):
-    with distjob.connect({"memory": {"name": name}, "session": {"ttl": 2}}) as jobs:
+    with distjob.connect({"memory": {"name": name}, "session": {"ttl": 4}}) as jobs:
         job, lost = jobs.begin_async("vm", "backup", on_owner_loss="orphan"), threading.Event()
         job.on_lost(lost.set)
         with outage(name):
+            renew_now(jobs)
+            expire_soon(jobs._router.first)
             assert lost.wait(EVENT_TIMEOUT)
         with pytest.raises(LeaseLost):
             job.check()

@@ -10,17 +10,22 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
 import distjob
 import distjob.config
 from distjob import AsyncJob, Job
+from distjob.backend import Backend
+from distjob.config import backends
 from distjob.errors import BackendUnavailable, OutcomeUnknown
+from support.config import Point, Section, open_recording_connection
 from support.wait import until
 
 tooz = pytest.importorskip("tooz")
 coordination = pytest.importorskip("tooz.coordination")
+driver = pytest.importorskip("distjob.tooz.driver")
 naming = pytest.importorskip("distjob.tooz.naming")
 
 
@@ -163,7 +168,7 @@ def test_reader_waits_for_a_job_on_the_vm(start: Any, jobs: distjob.Client) -> N
 
 
 def test_break_evicts_a_lock_but_no_other_job(start: Any, jobs: distjob.Client) -> None:
-    lock, other = start(b"a", timeout=1).get_lock(b"x"), start(b"b").get_lock(b"x")
+    lock, other = start(b"a").get_lock(b"x"), start(b"b").get_lock(b"x")
     assert not other.break_()
     assert lock.acquire()
     assert other.break_()
@@ -312,6 +317,32 @@ def test_distjob_errors_are_translated_to_tooz_errors(
 def settings(url: str, **options: Any) -> Any:
     coordinator = coordination.get_coordinator(url, b"member", **options)
     return naming.settings_from_url(coordinator._url, coordinator._options, coordinator._member_id)
+
+
+@pytest.mark.parametrize("has_url", [True, False])
+def test_driver_serves_a_backend_of_another_package(monkeypatch, tmp_path, has_url) -> None:
+    urls = {"other": lambda url: {"url": url}} if has_url else {}
+    backend = Backend(settings=Section, source=open_recording_connection, urls=urls)
+    monkeypatch.setattr(backends, "entry_points", lambda: [Point("other", backend)])
+    (file := tmp_path / "distjob.yaml").write_text("{namespace: n, other: {url: 'other://file'}}")
+
+    def store_url(url: str, **options: list[str]) -> str:
+        coordinator = driver.Driver(b"member", urlsplit(url), options)
+        coordinator.start()
+        try:
+            with coordinator.get_lock(b"lock"):
+                return coordinator._settings.section.url
+        finally:
+            coordinator.stop()
+
+    assert store_url("distjob+other://", config=[str(file)]) == "other://file"
+    if has_url:
+        assert store_url("distjob+other://h/db", timeout=["30"], a=["b"]) == "other://h/db?a=b"
+    else:
+        with pytest.raises(tooz.ToozError, match=r"has no URL: use distjob\+other://\?config="):
+            store_url("distjob+other://h/db")
+    with pytest.raises(tooz.ToozError, match="no backend of this name is installed"):
+        store_url("distjob+missing://h")
 
 
 def test_url_and_options_are_translated_to_settings(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Committed, Event, Missed, Store, Woken
 from distjob.testing.contract.faults.harness import At, Harness
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.helpers import EVENT_TIMEOUT
+from distjob.testing.contract.helpers import EVENT_TIMEOUT, try_until
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 
 TTL = 10.0
@@ -179,6 +179,23 @@ def commit_with_retry(
             continue
         if isinstance(reply, Committed):
             return reply.version
+
+
+def assert_value_stays(store: Store, vm: str, value: bytes | None) -> None:
+    """Assert that ``vm`` keeps ``value`` for as long as a released request needs to arrive."""
+    deadline = clock.monotonic() + DELIVERY_TIME
+    while clock.monotonic() < deadline:
+        assert try_until(lambda: store.read(vm)).value == value, "a late request was applied"
+        threading.Event().wait(0.05)
+
+
+def assert_truthful(error: BackendUnavailable, store: Store, vm: str) -> None:
+    """Assert that the first commit of ``vm`` is never applied, if ``error`` says it was not sent.
+
+    A store may truthfully say so if the commit was still waiting, as for a new connection.
+    """
+    if not error.unanswered:
+        assert_value_stays(store, vm, None)
 
 
 def woken_or_missed(events: list[Event], version: int) -> bool:

@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from distjob.store import ABSENT, AsyncStore, Committed, Event, Settled, Stale, Woken
-from distjob.testing.contract.faults.base import TTL, FaultFixtures, async_failed, run_checked
+from distjob.testing.contract.faults.base import (
+    DELIVERY_TIME,
+    TTL,
+    FaultFixtures,
+    async_failed,
+    run_checked,
+)
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
 
 if TYPE_CHECKING:
@@ -207,10 +213,16 @@ class Cancellation(FaultFixtures):
                 await asyncio.wait([receiving], timeout=EVENT_TIMEOUT)
                 error = receiving.exception()
                 assert error is None or "closed" in str(error)
-                for commit in commits:
-                    assert (await async_failed(_result(commit))).unanswered
+                failures = [await async_failed(_result(commit)) for commit in commits]
                 assert not (await async_failed(_result(reading))).unanswered
                 proxy.flow()
+            # A commit that was still waiting for a connection may truthfully be "not sent".
+            if not_sent := [n for n, failure in enumerate(failures) if not failure.unanswered]:
+                await asyncio.sleep(DELIVERY_TIME)
+                async with opened() as store:
+                    for number in not_sent:
+                        current = await store.read(f"vm-{number}")
+                        assert current.value is None, "a commit that was not sent is applied"
 
         run_checked(scenario())
 

@@ -12,9 +12,17 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Store, Versioned
 from distjob.testing.contract.appending import append, log_entries
-from distjob.testing.contract.faults.base import DELIVERY_TIME, TTL, Connect, FaultFixtures, failed
+from distjob.testing.contract.faults.base import (
+    DELIVERY_TIME,
+    TTL,
+    Connect,
+    FaultFixtures,
+    assert_value_stays,
+    commit_with_retry,
+    failed,
+)
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob.testing.contract.faults.replies import SHORT_TIMEOUT, TARGET_VM
+from distjob.testing.contract.faults.replies import TARGET_VM, impatient
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, try_until
 from distjob.testing.contract.ranges import put, with_ranges
 
@@ -30,8 +38,7 @@ class DelayedRequests(FaultFixtures):
     def test_delayed_commit_arriving_after_settle_is_not_applied(
         self, connect: Connect, proxy: Proxy
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         proxy.hold_next_request(holding=TARGET_VM.encode())
         assert failed(lambda: store.commit(TARGET_VM, ABSENT, b"late", session, ())).unanswered
         assert proxy.holding.is_set(), "the request never reached the proxy"
@@ -47,9 +54,9 @@ class DelayedRequests(FaultFixtures):
     def test_delayed_range_commit_arriving_after_settle_is_not_applied(
         self, connect: Connect, proxy: Proxy
     ) -> None:
-        store = with_ranges(connect(proxy.address, timeout=SHORT_TIMEOUT))
-        session = store.open_session(TTL, "me")
-        first = put(store, "r", "a", b"one", session)
+        plain, session = impatient(connect, proxy)
+        store = with_ranges(plain)
+        first = try_until(lambda: put(store, "r", "a", b"one", session))
         proxy.hold_next_request(holding=b"a late value")
         error = failed(
             lambda: store.commit_range("r", "a", first.version, b"a late value", session)
@@ -65,9 +72,8 @@ class DelayedRequests(FaultFixtures):
     def test_delayed_append_arriving_after_settle_is_not_applied(
         self, connect: Connect, proxy: Proxy
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
-        assert isinstance(store.commit(TARGET_VM, ABSENT, b"one", session, ()), Committed)
+        store, session = impatient(connect, proxy)
+        commit_with_retry(store, TARGET_VM, session, value=b"one")
         proxy.hold_next_request(holding=b"a late line")
         assert failed(lambda: store.append(TARGET_VM, b"a late line", session)).unanswered
         assert proxy.holding.is_set(), "the request never reached the proxy"
@@ -96,8 +102,7 @@ class DelayedRequests(FaultFixtures):
         self, connect: Connect, proxy: Proxy
     ) -> None:
         """This must hold whether or not the server executed the first `settle`."""
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         proxy.stall()
         failed(lambda: store.settle(session))
         proxy.flow()
@@ -119,11 +124,3 @@ def append_once(store: Store, vm: str, line: bytes, author: str) -> Versioned:
         current = try_until(lambda: store.read(vm))
         if line in log_entries(current.value):
             return current
-
-
-def assert_value_stays(store: Store, vm: str, value: bytes | None) -> None:
-    """Assert that ``vm`` keeps ``value`` for as long as a released request needs to arrive."""
-    deadline = clock.monotonic() + DELIVERY_TIME
-    while clock.monotonic() < deadline:
-        assert try_until(lambda: store.read(vm)).value == value
-        threading.Event().wait(0.05)

@@ -19,6 +19,7 @@ from distjob.testing.contract.faults.base import (
     TTL,
     Connect,
     FaultFixtures,
+    assert_truthful,
     commit_with_retry,
     failed,
     receive_until,
@@ -31,6 +32,12 @@ TARGET_VM = "lost-on-its-way"
 """A distinctive VM name by which the proxy recognizes the request to drop or delay."""
 SHORT_TIMEOUT = 0.5
 """The request timeout in seconds for tests that wait for a timeout."""
+
+
+def impatient(connect: Connect, proxy: Proxy) -> tuple[Store, str]:
+    """Return a store with `SHORT_TIMEOUT` and its session. A busy machine may need retries."""
+    store = try_until(lambda: connect(proxy.address, timeout=SHORT_TIMEOUT))
+    return store, try_until(lambda: store.open_session(TTL, "me"))
 
 
 def unanswered(operation: Callable[[], object]) -> bool:
@@ -53,8 +60,7 @@ class Replies(FaultFixtures):
     def test_commit_with_lost_reply_is_unanswered_and_applied_once(
         self, connect: Connect, proxy: Proxy, failure: str
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         for _ in range(5):  # some servers abort a request when its connection closes
             proxy.dropped.clear()
             (proxy.drop_next_reply if failure == "cut" else proxy.swallow_replies)(
@@ -100,19 +106,18 @@ class Replies(FaultFixtures):
         )
 
     def test_commit_that_times_out_is_unanswered(self, connect: Connect, proxy: Proxy) -> None:
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         proxy.stall()
         start = clock.monotonic()
-        assert failed(lambda: store.commit("vm", ABSENT, b"one", session, ())).unanswered
+        error = failed(lambda: store.commit("vm", ABSENT, b"one", session, ()))
         assert clock.monotonic() - start < TTL / 2, "the timeout is too long to keep the session"
         proxy.flow()
+        assert_truthful(error, store, "vm")
         assert try_until(lambda: store.keep_alive(session))
 
     def test_failed_read_is_never_unanswered(self, connect: Connect, proxy: Proxy) -> None:
         """A read changes nothing, so the store may also retry it."""
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         commit_with_retry(store, TARGET_VM, session)
         proxy.drop_next_reply(to=TARGET_VM.encode())
         assert not unanswered(lambda: store.read(TARGET_VM))
@@ -132,8 +137,7 @@ class Replies(FaultFixtures):
     def test_session_operation_that_times_out_is_unanswered(
         self, connect: Connect, proxy: Proxy, operation: str
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         call: dict[str, Callable[[], object]] = {
             "open_session": lambda: store.open_session(TTL, "me"),
             "keep_alive": lambda: store.keep_alive(session),
@@ -148,8 +152,7 @@ class Replies(FaultFixtures):
     def test_request_that_was_never_sent_is_not_unanswered(
         self, connect: Connect, proxy: Proxy
     ) -> None:
-        store = connect(proxy.address, timeout=SHORT_TIMEOUT)
-        session = store.open_session(TTL, "me")
+        store, session = impatient(connect, proxy)
         proxy.refuse()
         failed(lambda: store.read("vm"))  # makes the store notice that the connection is closed
         operations: tuple[Callable[[], object], ...] = (

@@ -23,6 +23,7 @@ from distjob.testing.contract.faults.base import (
     TTL,
     Connect,
     FaultFixtures,
+    assert_truthful,
     commit_with_retry,
     failed,
     receive_until,
@@ -99,7 +100,7 @@ class Servers(FaultFixtures):
         start = clock.monotonic()
         deadline.wait_until(start + 0.5)  # sets the caller's deadline; it does not sleep
         try:
-            assert failed(lambda: store.commit("vm", ABSENT, b"x", session, ())).unanswered
+            error = failed(lambda: store.commit("vm", ABSENT, b"x", session, ()))
             for operation in (
                 lambda: store.settle(session),
                 lambda: store.read("vm"),
@@ -111,6 +112,7 @@ class Servers(FaultFixtures):
         finally:
             deadline.wait_until(inf)  # removes the deadline
             harness.thaw()
+        assert_truthful(error, store, "vm")
         assert try_until(lambda: store.keep_alive(session))
 
     def test_full_server_still_allows_reads_renewals_and_removals(

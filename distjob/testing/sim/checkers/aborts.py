@@ -1,7 +1,6 @@
 """Checks that abort requests reach the right async job and are refused only for a true reason.
 
-An abort request asks the owner of a long (async) job to stop. It is stored only if the job's mask,
-the list of job types that it admits, includes ``abort``. A ticket id identifies one owner's grant.
+A request is stored only if the job's mask includes ``abort``.
 """
 
 from __future__ import annotations

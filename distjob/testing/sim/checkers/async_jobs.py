@@ -1,10 +1,7 @@
 """Checks the life cycle of async jobs: ownership, adoption, and their mask, phase and progress.
 
-An async (long) job loses its owner in one of two ways. It is *detached* when the owner gives it up,
-and *orphaned* when the owner's session ends after the owner has stored the flag ``outlives``.
-
-Another client can then *adopt* the job. The mask lists the sync jobs that the job admits. A ticket
-is a request's entry in the VM's record, and a commit's author is the session that sent it.
+A job is orphaned only if its owner's session ends after the owner has stored the flag ``outlives``.
+A commit's author is the session that sent it.
 """
 
 from __future__ import annotations

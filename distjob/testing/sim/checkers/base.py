@@ -1,9 +1,4 @@
-"""The base class of all checkers, and the description of a commit that they share.
-
-A ticket is a request's entry in a VM's record. An orphan is an async job that has outlived its
-owner's session. An async job is a long job, and its mask lists the job types that it admits. A hold
-limit is the longest time for which a job may be held.
-"""
+"""The base class of all checkers, and the description of a commit that they share."""
 
 from __future__ import annotations
 

@@ -3,9 +3,7 @@
 The checker works out which tickets a commit added and removed, applies the same change to the
 reference model, and fails if the model's result differs from the committed record.
 
-A ticket is a request's entry in the record, and the author is the session that writes. A slot
-(sync, agent or async) holds one granted ticket. A token is the number of a grant: the version that
-the granting commit gave the record. An orphan is an async job that outlived its owner's session.
+A commit's author is the session that writes.
 """
 
 from __future__ import annotations

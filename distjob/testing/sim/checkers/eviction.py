@@ -1,10 +1,7 @@
-"""Checks the calls that remove other controllers' jobs by force: evict and discard.
+"""Checks the calls that remove other controllers' jobs by force: evict and discard (force calls).
 
 An evicted waiter gets a notice in the VM's record. The notice must stay there until the waiter's
 client has seen it, so that the waiter fails with `JobEvicted` and does not queue again.
-
-Evict removes tickets, which are the entries of holders and waiters in the record. Discard ends an
-async (long) job that has no owner. Both are called force calls here.
 """
 
 from __future__ import annotations
@@ -32,6 +29,8 @@ class EvictionChecker(BaseChecker):
         super().__init__(cluster, history)
         self._evicted_waiters: set[str] = set()
         """The names of the begin calls that were evicted while they waited."""
+        self._abort_reasons: dict[str, set[str]] = {}
+        """The reasons of the abort requests that the jobs of each begin call have got."""
 
     # -- evict and discard calls ---------------------------------------------------------------
 
@@ -129,6 +128,8 @@ class EvictionChecker(BaseChecker):
 
     def check_notices(self, vm: str, old: ModelRecord, new: ModelRecord, diff: CommitDiff) -> None:
         """Check that only the evicted controller removes its notice, unless its session ended."""
+        if new.async_job and (abort := new.async_state["abort"]):
+            self._abort_reasons.setdefault(new.async_job["api"], set()).add(abort["reason"])
         for ticket_id in old.eviction_notices.keys() - new.eviction_notices.keys():
             session = old.eviction_notices[ticket_id]
             if self.cluster.session_hosts[session] is not diff.machine and self.alive(session):
@@ -138,11 +139,15 @@ class EvictionChecker(BaseChecker):
     # -- begin calls of the evicted users ------------------------------------------------------
 
     def check_evicted_error(self, call: BeginCall, error: JobEvicted) -> None:
-        """Check that a waiter was really evicted, by the controller and for the reason given."""
+        """Check that a waiter was really evicted, by the controller and for the reason given.
+
+        A call that has lost an aborted job before it could return counts as a waiter.
+        """
         controller = error.by.controller if error.by else ""
-        if (
+        abort_reasons = self._abort_reasons.get(call.name, ())
+        if error.reason not in abort_reasons and (
             error.reason not in self.history.evicted_by.get(call.name, ())
-            or call.name not in self._evicted_waiters
+            or not (call.name in self._evicted_waiters or abort_reasons)
             or controller not in {c.machine.name for c in self.history.force_calls[call.vm]}
         ):
             self.fail("valid refusals", f"{call.name} was wrongly refused: {error}")

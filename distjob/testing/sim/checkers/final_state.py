@@ -3,7 +3,6 @@
 The three checks run in this order: after the users have finished, after the clients have closed,
 and after a new controller has cleaned up.
 
-A ticket is a request's entry in a VM's record. Housekeeping is a client's background cleanup task.
 `SWEEPER` is the name of a lock, stored like a VM, whose holder cleans up after expired sessions.
 """
 

@@ -28,15 +28,8 @@ other and with the reference model of the job rules, `distjob.testing.engine.mod
     no unexpected error  an operation raised an error that it must not raise
     termination          the run exceeded its step limit (raised by the scheduler)
 
-A ticket is a request's entry in a VM's record. A slot (sync, agent or async) holds one granted
-ticket. A token is the number of a grant. A lease is a granted job as its user sees it. It is valid
-while the user is running it and the client considers it held, unless it was revoked: the job was
-evicted, or the store lost its data. The resource stands for a VM's disk. Each write to it carries a
-fence, a set of tokens by which the resource rejects stale holders.
-
-A sync job is short. An async job is long, and its holder is called its owner. Its mask lists the
-sync jobs that it admits, and a nested job is a sync job of the owner. An owner can detach the job,
-which gives it up without ending it. Another user can then adopt the job and become its owner.
+A lease is valid while the user is running it and the client considers it held, unless it was
+revoked: the job was evicted, or the store lost its data. The resource stands for a VM's disk.
 """
 
 from __future__ import annotations

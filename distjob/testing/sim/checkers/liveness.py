@@ -3,9 +3,6 @@
 Every half second the checker looks for stalls: states that the protocol must resolve, such as a
 waiter that has not noticed its grant. A stall fails the run if it lasts longer than its time limit,
 counted from the end of the last fault.
-
-A ticket is a request's entry in a VM's record. An orphan is an async (long) job that has outlived
-its owner's session. An eviction removes a ticket by force, and leaves a notice for a waiter.
 """
 
 from __future__ import annotations

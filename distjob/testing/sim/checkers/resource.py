@@ -4,8 +4,7 @@ The resource accepts or rejects each write by the writer's fence, as `distjob.fe
 The check does not use fences. It uses the holders that the store had at each grant: once a job has
 written, an older job may write only if it was still a holder when the newer job was granted.
 
-A token is the number of a grant. A slot is a VM's place for one job. A fence carries the lowest
-token that is still valid in each slot (the slot's floor).
+A fence carries the lowest token that is still valid in each slot (the slot's floor).
 """
 
 from __future__ import annotations

@@ -125,3 +125,29 @@ def test_asyncio_connection_that_a_forked_child_closes_stays_open(
 
     with silent_server(stream_limit(1)) as server:
         asyncio.run(steps(*server))
+
+
+def test_asyncio_call_that_moved_after_a_goaway_times_out_as_sent() -> None:
+    """Its timeout must also retire the new connection, which may be dead."""
+    goaway_after_stream_1 = b"\x00\x00\x08\x07\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
+
+    async def steps(address: str, accepted: list[socket.socket]) -> None:
+        channel = Http2Channel(address, SETTINGS, Tasks())
+        first = asyncio.create_task(channel.call(TXN, rpc.TxnRequest(), 2 * LONG, ()))
+        await asyncio.sleep(0)
+        try:
+            async with asyncio.timeout(LONG):
+                while "behind other requests" not in await time_out(channel):
+                    pass
+                moved = asyncio.create_task(channel.call(TXN, rpc.TxnRequest(), 1.0, ()))
+                await asyncio.sleep(0)
+                accepted[0].sendall(goaway_after_stream_1)
+                assert not (await moved).unsent
+                while accepted[1].recv(1 << 16):  # the client closes the connection
+                    pass
+        finally:
+            await channel.close()
+            await first
+
+    with silent_server(stream_limit(1)) as server:
+        asyncio.run(steps(*server))

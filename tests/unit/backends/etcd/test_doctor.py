@@ -1,4 +1,4 @@
-"""The doctor's warnings about specific etcd releases."""
+"""The doctor's warnings about specific etcd releases, and about slow elections."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import Member
-from distjob_etcd.doctor import _check_version
+from distjob_etcd.doctor import _check_election, _check_version
 
 
 @pytest.fixture
@@ -43,3 +43,11 @@ def test_releases_with_the_auth_bypass_are_reported(
 def test_releases_that_cannot_end_jobs_when_full_are_reported(member, version, affected):
     findings = _check_version(member, rpc.StatusResponse(version=version))
     assert any("jobs cannot end" in finding.what for finding in findings) == affected
+
+
+def test_election_timeout_is_derived_from_the_shortest_ttl():
+    """With --election-timeout=5000, etcd grants no TTL below 8 s."""
+    finding = _check_election(8.0, timeout=2.0, ttl=10.0)
+    assert finding.level == "warning"
+    assert "raise session.ttl to 26" in finding.advice
+    assert _check_election(8.0, timeout=2.0, ttl=26.0).level == "ok"

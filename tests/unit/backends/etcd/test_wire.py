@@ -112,6 +112,31 @@ def test_graceful_goaway_leaves_only_later_streams_unsent() -> None:
     assert peer.results == {"early": [LOST], "answered": [LOST], **unsent}
 
 
+def test_queue_moves_to_the_next_connection_behind_the_refused_call() -> None:
+    old, new = Peer(streams=2), Peer(streams=0)
+    accepted, refused, waiting = old.start("accepted"), old.start("refused"), old.start("waiting")
+    later = new.start("later")
+    old.wire.hand_over = new.wire.adopt
+    old.wire.receive_data(goaway(accepted.stream_id))
+    assert old.results == {"accepted": [], "refused": [ROTATED], "waiting": []}
+    again = Call(HEADERS, print, b"?", urgent=False)
+    again.position = refused.position
+    new.wire.start(again)
+    new.server.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 3})
+    new.exchange()
+    assert [call.stream_id for call in (again, waiting, later)] == [1, 3, 5]
+    assert waiting.wire is new.wire
+
+
+def test_queue_that_moves_to_a_failed_connection_stays_unsent() -> None:
+    old, new = Peer(streams=1), Peer()
+    accepted, _ = old.start("accepted"), old.start("waiting")
+    new.wire.fail(LOST)
+    old.wire.hand_over = new.wire.adopt
+    old.wire.receive_data(goaway(accepted.stream_id))
+    assert old.results["waiting"] == [REFUSED]
+
+
 @pytest.mark.parametrize(("streams", "last_stream_id"), [(1, 0), (0, 2**31 - 1)])
 def test_goaway_that_accepts_no_call_uses_up_an_attempt(streams: int, last_stream_id: int) -> None:
     peer = Peer(streams)

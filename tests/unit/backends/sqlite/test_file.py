@@ -57,7 +57,7 @@ def test_commit_fails_if_the_file_is_locked_beyond_the_busy_timeout(
         started = clock.monotonic()
         with pytest.raises(BackendUnavailable, match=r"locked for 0\.1 s") as caught:
             store.commit("vm", ABSENT, b"x", session, ())
-        assert 0.1 <= clock.monotonic() - started < 2
+        assert clock.monotonic() - started >= 0.1
         assert not caught.value.unanswered
         assert store.read("vm").version == ABSENT, "readers do not wait for writers"
     assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)

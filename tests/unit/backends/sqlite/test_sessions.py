@@ -7,7 +7,6 @@ sessions that it names.
 from __future__ import annotations
 
 import sqlite3
-import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -101,7 +100,11 @@ def test_session_on_another_clock_stays_alive_while_it_is_renewed(
     assert not with_other_clock(other.keep_alive, session), "an expired session stays expired"
 
 
-def test_ended_sessions_and_received_wakeups_leave_no_rows(connect: Connect, path: Path) -> None:
+def test_ended_sessions_and_received_wakeups_leave_no_rows(
+    connect: Connect, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = clock.monotonic()
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
     store = connect()
     own_session = store.open_session(10.0, "me")
     for ttl in (0.5, 0.5, 10.0):
@@ -114,7 +117,7 @@ def test_ended_sessions_and_received_wakeups_leave_no_rows(connect: Connect, pat
     store.close_session(session)
     while len(store.receive(own_session, 0.0)):
         pass
-    threading.Event().wait(0.51)
+    now += 0.51
     assert store.keep_alive(own_session)
     with closing(sqlite3.connect(path)) as conn:
         assert conn.execute("SELECT id FROM session").fetchall() == [(own_session,)]

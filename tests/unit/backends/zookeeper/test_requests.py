@@ -368,7 +368,7 @@ def test_subclasses_of_kazoo_classes_override_only_the_intended_names(
     assert not [name for name in added if hasattr(base, name)]
     changed = {name for name in vars(type(instance)) if not name.startswith("__")}
     public = {name for name in changed if hasattr(base, name)}
-    handler_methods = {"async_result", "create_connection", "select", "sleep_func", "stop"}
+    handler_methods = {"async_result", "create_connection", "select", "sleep_func", "start", "stop"}
     assert public <= {"get_nowait", "set", "set_exception", *handler_methods}
 
 

@@ -23,17 +23,22 @@ from pathlib import Path
 
 from distjob._util import clock
 from distjob.errors import ConfigError, DistjobError
-from distjob.placement.guest_xml import NAMESPACE, GuestXML
+from distjob.hypervisor import daemons
+from distjob.hypervisor.guest_xml import NAMESPACE, GuestXML
 
 
 class Caller:
     """The daemon that has called the hook, which is the file ``hook`` and the process ``pid``."""
 
     def __init__(self, hook: str, daemon: str, pid: str, settings: Mapping[str, str]) -> None:
-        self._hook, self._daemon, self._pid = hook, Path("/proc", daemon), pid
+        self.hook, self._daemon, self._pid = hook, Path("/proc", daemon), pid
         self._definitions = settings.get("DISTJOB_HOOK_DEFINITIONS")
         default = "~/.cache/distjob-hook" if os.geteuid() else "/run/distjob-hook"
         self.state = Path(settings.get("DISTJOB_HOOK_STATE") or os.path.expanduser(default))  # noqa: PTH111
+
+    def name(self) -> str | None:
+        """Return the daemon's name in claims, or None if it is unknown."""
+        return daemons.name_of_process(self._daemon.name, os.geteuid()) or None
 
     def is_waiting(self) -> bool:
         """Return whether the daemon is still the hook's parent."""
@@ -71,16 +76,15 @@ class Caller:
 
     def _usual_definitions(self) -> Path:
         if os.geteuid() == 0:
-            return Path(self._hook.rpartition("/hooks/")[0] or self._hook, "qemu")
-        entries = []
+            return Path(self.hook.rpartition("/hooks/")[0] or self.hook, "qemu")
+        home = None
         with suppress(OSError):  # libvirt passes only a few variables on to hooks
-            entries = os.fsdecode((self._daemon / "environ").read_bytes()).split("\0")
-        home = dict(entry.partition("=")[::2] for entry in entries).get("XDG_CONFIG_HOME")
+            home = daemons.environment_of(self._daemon.name).get("XDG_CONFIG_HOME")
         return Path(home or Path.home() / ".config", "libvirt/qemu")
 
 
 class GuestState:
-    """A guest's file on this host: the record of a ``migrate`` call, and a lock until the exit.
+    """A guest's file on this host: the record of a ``migrate`` call, and a lock until `close`.
 
     A ``release`` can outlive a daemon that is restarted. It must not remove the claim of the next
     start, so it either has the lock before that start, or finds that its daemon has ended.
@@ -100,6 +104,10 @@ class GuestState:
                 os.ftruncate(self._file, 0)
         except OSError as error:
             raise _unwritable(error) from error
+
+    def close(self) -> None:
+        """Release the lock, as the exit does. No request for the guest may be in progress."""
+        os.close(self._file)
 
     def expect_migration(self) -> str:
         """Record a ``migrate`` call, and return the mark for its XML."""

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 import pytest
 
 from distjob.errors import BadRequest
-from distjob.placement.guest_xml import NAMESPACE, GuestXML
+from distjob.hypervisor.guest_xml import NAMESPACE, GuestXML
 
 UUID = "4b1f0c6e-52d1-4c6b-9a57-0f2c7d1e8a33"
 MARK = f'<distjob:migration xmlns:distjob="{NAMESPACE}" id="new"/>'

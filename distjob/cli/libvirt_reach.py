@@ -1,0 +1,106 @@
+"""Recognize the commands whose libvirt calls ``distjob libvirt exec`` cannot put under jobs.
+
+Only the command line and the program's file are examined, so the result serves as a warning and
+proves nothing about the processes that the command starts later.
+"""
+
+from __future__ import annotations
+
+import mmap
+import re
+import shlex
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import dropwhile
+from pathlib import Path
+
+_REASONS = {
+    **dict.fromkeys(("virsh", "virt-admin"), "is not a Python program"),
+    **dict.fromkeys(
+        ("doas", "pkexec", "run0", "runuser", "su", "sudo", "systemctl", "systemd-run"),
+        "gives its command a new environment",
+    ),
+    **dict.fromkeys(
+        ("docker", "kubectl", "podman", "ssh"), "runs its command in another host or container"
+    ),
+}
+_PREFIXES = frozenset(
+    {"command", "env", "exec", "ionice", "nice", "nohup", "setsid", "stdbuf", "time", "timeout"}
+)
+"""Commands that run the rest of their arguments."""
+_SHELLS = frozenset({"bash", "dash", "sh", "zsh"})
+_MARKS = {b"libvirt.so": "uses libvirt without Python", b"\xff Go buildinf:": "is a Go program"}
+
+
+def unreachable_part(command: Sequence[str]) -> str | None:
+    """Return a clause that says which part of ``command`` is out of reach and why, or None."""
+    if not command:
+        return None
+    name, arguments = Path(command[0]).name, command[1:]
+    if name in _REASONS:
+        return f"{name} {_REASONS[name]}"
+    if name in _PREFIXES or "=" in command[0]:
+        return _after_prefix(name, command if "=" in command[0] else arguments)
+    if name in _SHELLS:
+        return _in_shell(arguments)
+    if re.fullmatch(r"(python|pypy)[\d.]*", name):
+        return _in_python_options(name, arguments)
+    if name in ("ansible", "ansible-playbook"):
+        is_local = re.search(r"(-c ?|-connection[ =])local\b", " ".join(arguments))
+        return None if is_local else f"{name} may run a task on another host or with sudo"
+    return _in_file(command[0])
+
+
+def _after_prefix(name: str, arguments: Sequence[str]) -> str | None:
+    rest = list(dropwhile(lambda word: re.match(r"-|\d|\w+=", word), arguments))
+    for word in arguments[: len(arguments) - len(rest)]:
+        if name == "env" and word in ("-", "-i", "--ignore-environment"):
+            return f"env {word} gives its command a new environment"
+        if word.startswith("PYTHONPATH=") and not re.search(r"\$\{?PYTHONPATH", word):
+            return "the command replaces PYTHONPATH"
+    return unreachable_part(rest)
+
+
+def _in_shell(arguments: Sequence[str]) -> str | None:
+    """Examine each command in the script of ``sh -c``."""
+    if len(arguments) < 2 or not re.fullmatch(r"-\w*c", arguments[0]):
+        return None
+    for part in re.split(r"[;&|\n()`]+", arguments[1]):
+        with suppress(ValueError):  # the part ends inside quotation marks
+            if reason := unreachable_part(shlex.split(part)):
+                return reason
+    return None
+
+
+def _in_python_options(name: str, arguments: Sequence[str]) -> str | None:
+    words = iter(arguments)
+    for word in words:
+        option = re.fullmatch(r"-([^-cmWX]*)([cmWX]?)(.*)", word, re.DOTALL)
+        if option is None:
+            break
+        flags, with_value, value = option.groups()
+        if flag := re.search("[IES]", flags):
+            return f"{name} -{flag[0]} ignores PYTHONPATH or sitecustomize"
+        if with_value in ("c", "m"):
+            break
+        if with_value and not value:
+            next(words, None)
+    return None
+
+
+def _in_file(program: str) -> str | None:
+    """Examine a script's ``#!`` line, or search a binary for the marks of libvirt and Go."""
+    with suppress(OSError, ValueError), Path(shutil.which(program) or "").open("rb") as file:
+        first = file.readline(256)
+        if first.startswith(b"#!"):
+            words = first[2:].decode(errors="replace").split()
+            for index, word in enumerate(words):
+                if Path(word).name.startswith("python"):
+                    return _in_python_options(Path(word).name, words[index + 1 :])
+        elif first.startswith(b"\x7fELF"):
+            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+                for mark, reason in _MARKS.items():
+                    if data.find(mark) >= 0:
+                        return f"{Path(program).name} {reason}"
+    return None

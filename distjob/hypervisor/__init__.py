@@ -1,0 +1,22 @@
+"""The code that runs on a hypervisor. It is used through ``distjob libvirt``, and is not public.
+
+libvirt calls the *launcher*, a shell script, whenever a guest starts or stops. The launcher reads
+the *host's settings*, ``distjob.conf``, and runs the *hook*, which maintains the host's claims (see
+`distjob.placement`). The hook and the agent need neither libvirt-python nor click.
+
+settings.py     the host's settings, its name and its store
+outage.py       a request with a time limit, and when a store counts as unreachable
+hook.py         the hook's decisions
+guest_xml.py    the hook's reading and marking of a guest's XML
+incoming.py     how the hook recognizes the target of a live migration
+agent.py        the service that answers the lock driver
+resumes.py      the agent's decisions, without I/O
+copies.py       what the agent knows about each QEMU process
+daemons.py      find and name the libvirt daemons of this machine
+setup.py        install a host, or remove the installation
+files.py        the installed files, and their replacement
+driver_files.py the files that install the lock driver
+probe.py        test the installed hook through libvirt
+doctor.py       the checks of ``distjob doctor --host``
+data/           the launcher, the lock driver's source and the systemd units
+"""

@@ -1,0 +1,353 @@
+"""``distjob libvirt agent``: answer the lock driver's calls on a Unix socket.
+
+data/lock_driver.c describes the packets, and resumes.py makes the decisions. Each call has its own
+thread, and waits only for other calls about the same guest. One more thread tells the waiting
+drivers that the agent is alive, and another settles the decisions that the store has not answered.
+"""
+
+from __future__ import annotations
+
+import copy as copying
+import os
+import secrets
+import socket
+import struct
+import threading
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from distjob._internal import run_on_shard_of
+from distjob._util import clock
+from distjob.errors import ConfigError, DistjobError, WrongHost
+from distjob.hypervisor import resumes
+from distjob.hypervisor.copies import Copies
+from distjob.hypervisor.outage import Outage, ask
+from distjob.hypervisor.resumes import Change, Context, Copy, Decision
+from distjob.placement.protocol import update
+from distjob.placement.rules import Placement
+
+if TYPE_CHECKING:
+    from distjob.client import Client
+    from distjob.hypervisor.settings import HostSettings
+
+PROTOCOL = "distjob/1"
+TICK = 1.0
+"""Seconds between heartbeats, and between attempts to settle. The driver waits for ten."""
+SETTLE_PATIENCE = 3.0
+"""Seconds for one attempt to settle, during which a call about that guest has to wait."""
+SWEEP_INTERVAL = 60.0
+"""Seconds between searches for the files of processes that have ended."""
+RETRY_DELAY = 0.2
+MAX_REQUEST, MAX_REPLY = 8192, 2000
+
+
+class Request(NamedTuple):
+    """One call of the driver."""
+
+    verb: str
+    vm: str
+    pid: int
+    presented: str
+    name: str
+
+    @classmethod
+    def parse(cls, packet: bytes) -> Request:
+        """Raise DistjobError if ``packet`` is no request."""
+        match packet.decode(errors="replace").split("\0"):
+            case [version, "resume" | "pause" | "migrate" as verb, vm, pid, presented, name, ""]:
+                with suppress(ValueError):
+                    if version == PROTOCOL:
+                        return cls(verb, str(uuid.UUID(vm)), int(pid), presented, name)
+        raise DistjobError(
+            f"the agent does not understand the request {packet[:60]!r}. Run distjob libvirt setup"
+            " --lock-driver, and restart libvirt's daemon"
+        )
+
+
+class Agent:
+    """The agent of the host ``host``, which listens on ``path``. Call `serve`, and then `close`.
+
+    ``settings`` is called for each decision. ``connect`` is called until it succeeds once, so the
+    agent also starts during an outage. ``log`` gets a line for each refusal and each unchecked run.
+
+    Raises:
+        ConfigError: The socket cannot be created, or another agent uses it.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        host: str,
+        settings: Callable[[], HostSettings],
+        connect: Callable[[], Client],
+        log: Callable[[str], None],
+    ) -> None:
+        self._log = log
+        self._host, self._settings, self._store = host, settings, _Store(host, connect)
+        self._deciding: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
+        self._waiting: set[socket.socket] = set()
+        self._waiting_lock = threading.Lock()
+        self._closed = threading.Event()
+        with ExitStack() as stack:
+            try:
+                self._copies = stack.enter_context(closing(Copies(Path(f"{path}.state"))))
+                self._listener = stack.enter_context(_listen(path))
+            except OSError as error:
+                raise ConfigError(f"cannot listen on {path}: {error.strerror or error}") from error
+            self._resources = stack.pop_all()
+        for file in self._copies.unreadable:
+            log(f"deleted the damaged file {file}")
+
+    def serve(self) -> None:
+        """Answer calls until `close` is called."""
+        for loop in (self._send_heartbeats, self._settle_all):
+            threading.Thread(target=loop, name="distjob-agent", daemon=True).start()
+        while True:
+            try:
+                connection, _ = self._listener.accept()
+            except OSError as error:
+                if self._closed.wait(RETRY_DELAY):
+                    return
+                self._log(f"cannot accept a call: {error}")  # such as too many open files
+            else:
+                threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+
+    def close(self) -> None:
+        """Stop listening. The driver repeats unanswered calls at the next agent."""
+        self._closed.set()
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._store.close()
+        self._resources.close()
+
+    # -- calls -------------------------------------------------------------------------------------
+
+    def _answer(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError):  # the driver has given up
+            connection.settimeout(10 * TICK)
+            packet = connection.recv(MAX_REQUEST)
+            if not packet:  # a check whether the agent listens
+                return
+            connection.settimeout(0)
+            try:
+                _check_user(connection)
+                with self._heartbeats(connection):
+                    self._decide(Request.parse(packet), connection)
+            except Exception as error:  # noqa: BLE001  libvirt needs an answer
+                if self._closed.is_set():
+                    return
+                reason = str(error) if isinstance(error, DistjobError | Outage) else repr(error)
+                self._log(f"refused: {reason}")
+                connection.send(b"-" + _shorten(reason))
+
+    def _decide(self, request: Request, connection: socket.socket) -> None:
+        """Allow the call, or raise the reason for a refusal."""
+        verb, vm, pid, presented, name = request
+        if verb == "pause":
+            self._allow(connection, self._copies.find(vm, name, pid)[1])
+            return
+        settings = self._settings()
+        deadline = clock.monotonic() + (settings.patience or inf)
+        with self._deciding[vm]:
+            key, copy = self._copies.find(vm, name, pid)
+            context = self._context(settings)
+            decision = (
+                resumes.resume(copy, presented, context)
+                if verb == "resume"
+                else resumes.migrate(copy, context)
+            )
+            try:
+                allowed = self._run(key, vm, decision, settings, deadline)
+            except WrongHost:
+                self._copies.save(key, resumes.refused(self._copies.get(key) or copy))
+                raise
+            except Outage as error:
+                why = "DISTJOB_HOOK_NO_STORE=refuse"
+                if settings.allow_without_store:
+                    why = "DISTJOB_HOOK_NO_STORE=allow does not apply to a migration"
+                raise Outage(f"cannot check guest {name!r} ({vm}): {error}; {why}") from error
+            before = self._copies.get(key) or copy
+            self._copies.save(key, allowed)
+            try:
+                self._allow(connection, allowed)
+            except OSError:  # libvirt has counted the call as refused
+                self._copies.save(key, before)
+                raise
+        if allowed.unchecked and allowed != copy:
+            self._log(f"guest {name!r} ({vm}) runs unchecked, because the store is unreachable")
+
+    def _allow(self, connection: socket.socket, copy: Copy) -> None:
+        connection.send(f"+{resumes.state_of(copy, self._host)}".encode())
+
+    def _context(self, settings: HostSettings) -> Context:
+        nonce = secrets.token_hex(12)
+        return Context(self._host, clock.wall(), nonce, settings.allow_without_store)
+
+    def _run(
+        self, key: str, vm: str, decision: Decision, settings: HostSettings, deadline: float
+    ) -> Copy:
+        try:
+            step = next(decision)
+            while True:
+                if isinstance(step, Copy):
+                    self._copies.save(key, step)
+                    step = next(decision)
+                else:
+                    step = decision.send(self._store.change(vm, step, settings, deadline))
+        except StopIteration as stop:
+            result: Copy = stop.value
+            return result
+
+    # -- background work ---------------------------------------------------------------------------
+
+    @contextmanager
+    def _heartbeats(self, connection: socket.socket) -> Iterator[None]:
+        with self._waiting_lock:
+            self._waiting.add(connection)
+        try:
+            yield
+        finally:
+            with self._waiting_lock:
+                self._waiting.remove(connection)
+
+    def _send_heartbeats(self) -> None:
+        while not self._closed.wait(TICK):
+            with self._waiting_lock:
+                for connection in self._waiting:
+                    with suppress(OSError):
+                        connection.send(b".")
+
+    def _settle_all(self) -> None:
+        with suppress(DistjobError):  # the first call tries again, and reports the error
+            self._store.client()
+        next_sweep = 0.0
+        while not self._closed.wait(TICK):
+            if sweeps := clock.monotonic() >= next_sweep:
+                next_sweep = clock.monotonic() + SWEEP_INTERVAL
+            for key, copy in self._copies.all().items():
+                # A call that is in progress may settle the copy itself.
+                lock = self._deciding[copy.vm]
+                if (sweeps or not copy.is_settled) and lock.acquire(blocking=False):
+                    try:
+                        self._settle(key)
+                    except (Outage, DistjobError, OSError):
+                        pass  # the next round tries again
+                    except Exception as error:  # noqa: BLE001  other guests need this thread
+                        self._log(f"cannot settle guest {copy.name!r} ({copy.vm}): {error!r}")
+                    finally:
+                        lock.release()
+
+    def _settle(self, key: str) -> None:
+        copy, alive = self._copies.all()[key], self._copies.is_alive(key)
+        if not copy.is_settled:
+            settings, deadline = self._settings(), clock.monotonic() + SETTLE_PATIENCE
+            decision = resumes.settle(copy, self._context(settings), alive=alive)
+            try:
+                copy = self._run(key, copy.vm, decision, settings, deadline)
+            except WrongHost as error:
+                self._log(f"a guest that runs unchecked may run twice: {error}")
+                copy = resumes.refused(copy)
+            self._copies.save(key, copy)
+        if not alive:
+            self._copies.forget(key)
+
+
+class _Store:
+    """The agent's client, and its changes within a deadline."""
+
+    def __init__(self, host: str, connect: Callable[[], Client]) -> None:
+        self._host, self._connect = host, connect
+        self._client: Client | None = None
+        self._closed = False
+        self._connecting = threading.Lock()
+        # A change can outlast its deadline. The next one must not overtake it.
+        self._changing: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
+
+    def client(self) -> Client:
+        with self._connecting:
+            if self._client is None and not self._closed:
+                self._client = self._connect()
+            if self._client is None or self._closed:
+                self.close()
+                raise DistjobError("the agent is stopping")
+            return self._client
+
+    def close(self) -> None:
+        """Close the client. A connect is not awaited; it closes its client when it returns."""
+        self._closed = True
+        if self._client is not None:
+            with suppress(DistjobError):  # the session expires
+                self._client.close()
+
+    def change(self, vm: str, change: Change, settings: HostSettings, deadline: float) -> bool:
+        """Apply ``change``, and return True. Return False if it is optional and the store is down.
+
+        A refusal makes a migration fail, so a required change is tried until the deadline.
+        """
+        limit, cause = copying.copy(settings), ""
+        while True:
+            ends = max(deadline, clock.monotonic() + TICK)
+            limit.patience = 0 if ends == inf else round(ends - clock.monotonic(), 1)
+            try:
+                self._attempt(vm, change, limit)
+            except Outage as error:
+                if change.optional:
+                    return False
+                cause = f": {error.__cause__}" if error.__cause__ else cause
+                if clock.monotonic() + RETRY_DELAY >= deadline or deadline == inf:
+                    raise Outage(
+                        f"the store did not answer in {settings.patience:g} s"
+                        f" (DISTJOB_HOOK_PATIENCE){cause}"
+                    ) from error
+                threading.Event().wait(RETRY_DELAY)
+            else:
+                return True
+
+    def _attempt(self, vm: str, change: Change, settings: HostSettings) -> None:
+        ended = threading.Event()
+
+        def edit(old: Placement) -> Placement | None:
+            return None if ended.is_set() else change.edit(old)
+
+        def request(client: Client) -> None:
+            with self._changing[vm]:
+                if not ended.is_set():
+                    run_on_shard_of(client, vm, lambda state: update(state, vm, self._host, edit))
+
+        try:
+            ask(settings, self.client, vm, request)
+        finally:
+            ended.set()
+
+
+def _listen(path: Path) -> socket.socket:
+    """Return a socket that only this user can connect to. It replaces that of an earlier agent."""
+    if path.is_socket():
+        path.unlink()
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    try:
+        os.fchmod(listener.fileno(), 0o600)  # Linux gives this mode to the file that bind creates
+        listener.bind(str(path))
+        listener.listen(socket.SOMAXCONN)
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+def _check_user(connection: socket.socket) -> None:
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    if (user := struct.unpack("iII", credentials)[1]) != os.geteuid():
+        raise DistjobError(
+            f"the agent runs as user {os.geteuid()} and does not answer user {user}; run it as the"
+            " user of libvirt's daemon"
+        )
+
+
+def _shorten(text: str) -> bytes:
+    """Encode ``text`` for the driver's buffer, without cutting a character."""
+    return text.encode(errors="replace")[:MAX_REPLY].decode(errors="ignore").encode()

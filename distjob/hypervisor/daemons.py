@@ -1,0 +1,94 @@
+"""Find and identify the libvirt daemons of this machine, without calling them.
+
+A machine can have the system daemon and any number of session daemons. All of them run the same
+hook with the same host name, so a claim also names its daemon: ``system``, or the runtime folder of
+a session daemon. The hook and ``sync`` must derive the same name, from the daemon's process.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import socket
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+SYSTEM = "system"
+_PROGRAMS = ("libvirtd", "virtqemud")
+_CREDENTIALS = struct.Struct("iII")
+
+
+def environment_of(pid: int | str) -> dict[str, str]:
+    """Return the environment of a process. Raises OSError."""
+    entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+    return dict(entry.partition("=")[::2] for entry in entries)
+
+
+def name_of_process(pid: int | str, uid: int) -> str:
+    """Return the name of the daemon that is the process ``pid``, or "" if it is unreadable."""
+    try:
+        return _name(uid, environment_of(pid) if uid else {})
+    except OSError:
+        return ""
+
+
+def name_of_uri(uri: str) -> str:
+    """Return the name of the QEMU daemon at a libvirt URI, or "" if it is not known to be one."""
+    parts = urlsplit(uri)
+    if parts.scheme.partition("+")[0] != "qemu":
+        return ""
+    if parts.path == "/system":
+        return SYSTEM
+    if parts.path != "/session" or parts.hostname:
+        return ""
+    if not (paths := parse_qs(parts.query).get("socket")):
+        return _name(os.geteuid(), os.environ)
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as peer:
+        peer.connect(paths[0])
+        credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        return name_of_process(*_CREDENTIALS.unpack(credentials)[:2])
+    return ""
+
+
+def _name(uid: int, environment: Mapping[str, str]) -> str:
+    if uid == 0:
+        return SYSTEM
+    folder = environment.get("XDG_RUNTIME_DIR") or environment.get("XDG_CACHE_HOME")
+    folder = folder or f"{environment.get('HOME') or pwd.getpwuid(uid).pw_dir}/.cache"
+    return os.fsencode(Path(folder, "libvirt")).decode(errors="replace")
+
+
+def daemons_that_see(folder: Path) -> dict[int, str]:
+    """Return the pid and the program of each running daemon that has ``folder`` at the same path.
+
+    A daemon in a container has a folder of its own.
+    """
+    found = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # the process has ended, or belongs to another user
+            program = (process / "comm").read_text(errors="replace").strip()
+            if program in _PROGRAMS and folder.samefile(seen_by(int(process.name), folder)):
+                found[int(process.name)] = program
+    # A daemon's child has the daemon's name until it executes QEMU or a hook.
+    return {pid: program for pid, program in found.items() if _parent(pid) not in found}
+
+
+def seen_by(pid: int, path: Path) -> Path:
+    """Return a path to the file that is at ``path`` in the mounts of the process ``pid``."""
+    return Path(f"/proc/{pid}/root{path}")
+
+
+def has_loaded(pid: int, library: Path) -> bool:
+    """Return whether the process has loaded ``library``, even if the file was replaced since."""
+    with suppress(OSError):
+        return os.fsencode(Path(*library.parts[-2:])) in Path(f"/proc/{pid}/maps").read_bytes()
+    return False
+
+
+def _parent(pid: int) -> int:
+    with suppress(OSError):
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    return 0

@@ -1,0 +1,144 @@
+"""The checks of ``distjob doctor --host``: whether the installed files protect this host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from distjob.backend.findings import Finding, danger, ok, warning
+from distjob.client import connect
+from distjob.config import Settings
+from distjob.errors import ConfigError
+from distjob.hypervisor import daemons, driver_files, probe
+from distjob.hypervisor.files import (
+    LAUNCHER,
+    LIBVIRT,
+    LINKS,
+    SERVICE,
+    TIMER,
+    Tree,
+    is_edited,
+    template,
+)
+from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source, read_variables
+from distjob.hypervisor.setup import (
+    PRIVATE_STORE,
+    check_mounts,
+    has_systemd,
+    may_be_private,
+    systemctl,
+    uses_store,
+)
+
+_SETUP = "run distjob libvirt setup"
+
+
+def host_store(source: Source) -> tuple[HostSettings, Settings]:
+    """Return the settings of the host and of its store, as the hook gets them.
+
+    Raises:
+        ConfigError: The settings are invalid, or the host has none.
+    """
+    if not LAUNCHER.exists():
+        raise ConfigError(f"this host is not protected, because {LAUNCHER} is missing; {_SETUP}")
+    if not os.access(SETTINGS_FILE, os.R_OK) and SETTINGS_FILE.exists():
+        raise ConfigError(f"cannot read {SETTINGS_FILE}; run this command as root")
+    settings = HostSettings(read_variables(SETTINGS_FILE, probe.ENVIRONMENT))
+    return settings, settings.store(source)
+
+
+def check_installation(settings: HostSettings) -> Iterator[Finding]:
+    """Yield the findings about the files, the units and the daemon."""
+    tree, pids = Tree(Path("/")), daemons.daemons_that_see(LIBVIRT)
+    if not settings.placement:
+        yield warning("the hook keeps no claims", "remove DISTJOB_HOOK_PLACEMENT=no")
+    if settings.allow_without_store:
+        yield warning(
+            "guests start unchecked while the store is unreachable",
+            "remove DISTJOB_HOOK_NO_STORE=allow, unless you accept two copies of a guest then",
+        )
+    if (launcher := tree.read(LAUNCHER) or b"") != template(LAUNCHER):
+        if is_edited(LAUNCHER, launcher):
+            yield warning(
+                f"{LAUNCHER} was edited", f"to get the current one, delete it and {_SETUP}"
+            )
+        else:
+            yield warning(f"{LAUNCHER} is from an earlier release", _SETUP)
+    try:
+        check_mounts(tree, pids)
+        probe.run_hook(LAUNCHER, with_store=uses_store(settings))
+        if uses_store(settings):
+            yield _check_daemon()
+    except ConfigError as error:
+        yield danger(str(error))
+    yield _check_timer()
+    try:
+        yield _check_driver(tree, pids)
+    except PermissionError as error:
+        yield warning(f"cannot read {error.filename}", "run this command as root")
+
+
+def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
+    """Yield the findings about the store, and about the claims of the running guests."""
+    with connect(store) as client, probe.system_daemon() as conn:
+        if client.guarantees.reach != "network":
+            yield danger("other hosts cannot see this store", "use Redis, etcd or ZooKeeper")
+        elif may_be_private(store):
+            yield warning(*PRIVATE_STORE)
+        if conn is None or not settings.placement:
+            return
+        name = settings.host_name()
+        # A guest that starts or stops between the reads is missing from one of the two lists.
+        before = probe.running_guests(conn)
+        placements = {one.vm: one for one in client.placements(host=name)}
+        guests = {vm: guest for vm, guest in probe.running_guests(conn).items() if vm in before}
+    for vm, guest in guests.items():
+        if vm not in placements:
+            yield danger(f"guest {guest!r} runs without a claim", "run distjob libvirt sync")
+        elif placements[vm].duplicated:
+            hosts = " and ".join(map(repr, placements[vm].hosts))
+            yield danger(f"guest {guest!r} is on the hosts {hosts}", "destroy all copies but one")
+    claimed = len(guests.keys() & placements.keys())
+    yield ok(f"host {name!r} has claims on {claimed} of its {len(guests)} running guests")
+
+
+def _check_daemon() -> Finding:
+    with probe.system_daemon() as conn:
+        if conn is None:
+            return warning(f"{probe.URI} is unreachable", "start the daemon, and run this as root")
+        try:
+            if probe.is_called_by(conn):
+                return ok("libvirt executes the hook, and the hook reaches the store")
+        except probe.Inconclusive as error:
+            return warning(str(error))
+    return danger("libvirt does not call the hook", f"{_SETUP}, which reloads the daemon")
+
+
+def _check_timer() -> Finding:
+    if not has_systemd():
+        return warning("systemd is not running", "run distjob libvirt sync every minute")
+    if systemctl("is-active", TIMER.name).returncode or not LINKS[TIMER].exists():
+        return danger(f"{TIMER.name} is stopped or disabled, so no claim is repaired", _SETUP)
+    if systemctl("is-failed", SERVICE.name).returncode == 0:
+        return danger("the last sync has failed", f"see journalctl -u {SERVICE.name}")
+    return ok(f"{TIMER.name} is active")
+
+
+def _check_driver(tree: Tree, pids: dict[int, str]) -> Finding:
+    manager, is_loaded = driver_files.lock_manager(tree), any(map(driver_files.is_loaded, pids))
+    is_selected = manager == driver_files.NAME
+    if not is_selected and not is_loaded:
+        if manager != "nop":
+            return ok(f"libvirt's lock manager is {manager}")
+        return ok("no lock driver: starts are checked, resumes are not (see setup --lock-driver)")
+    if is_selected and not ((path := driver_files.library(tree)) and path.exists()):
+        return danger("the lock driver's library is missing, so the daemon cannot start", _SETUP)
+    try:
+        driver_files.check_agent(tree)
+    except ConfigError as error:
+        return danger(str(error))
+    if is_selected != is_loaded:
+        state = "is not loaded yet" if is_selected else "is loaded, but no longer in qemu.conf"
+        return warning(f"the lock driver {state}", "restart libvirtd or virtqemud")
+    return ok("the lock driver is loaded, and its agent is listening")

@@ -1,0 +1,121 @@
+"""The files that install the lock driver: its library, its settings and a line in qemu.conf."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+from distjob.errors import ConfigError
+from distjob.hypervisor import daemons
+from distjob.hypervisor.files import AGENT, DATA, LIBVIRT, File, Tree, is_noexec
+
+NAME = "distjob"
+QEMU_CONF = LIBVIRT / "qemu.conf"
+DRIVER_CONF = LIBVIRT / "qemu-distjob.conf"
+SOCKET = "/run/distjob-agent/socket"
+_LIBRARY = Path("lock-driver/distjob.so")
+_LINE = f'lock_manager = "{NAME}"\n'.encode()
+_SOCKET_LINE = f'socket = "{SOCKET}"'
+
+
+def _setting(key: bytes) -> re.Pattern[bytes]:
+    return re.compile(rb"""(?m)^(?:\xef\xbb\xbf)?[ \t]*%s\s*=\s*["']([^"']*)["'][^\n]*\n?""" % key)
+
+
+_LOCK_MANAGER, _SOCKET = _setting(b"lock_manager"), _setting(b"socket")
+
+
+def lock_manager(tree: Tree) -> str:
+    """Return the lock manager that qemu.conf selects. libvirt uses the first of several lines."""
+    found = _LOCK_MANAGER.search(tree.read(QEMU_CONF) or b"")
+    return os.fsdecode(found[1]) if found else "nop"
+
+
+def socket_path(tree: Tree) -> str:
+    """Return the socket in the driver's settings, or "" if they name none. The last line counts."""
+    return os.fsdecode([b"", *_SOCKET.findall(tree.read(DRIVER_CONF) or b"")][-1])
+
+
+def check_agent(tree: Tree) -> None:
+    """Raise ConfigError unless an agent listens on the socket in the driver's settings."""
+    path = socket_path(tree)
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
+            agent.connect(path)
+    except OSError as error:
+        raise ConfigError(
+            f"the lock driver cannot reach its agent at {path!r} ({error.strerror}), so no guest"
+            f" could start. Check {DRIVER_CONF} and journalctl -u {AGENT.stem}"
+        ) from error
+
+
+def library(tree: Tree) -> Path | None:
+    """Return the path from which libvirt loads the driver, or None if libvirt is not installed."""
+    for root in tree.root, Path("/"):  # a package's tree has no libvirt
+        for pattern in "usr/lib*/libvirt", "usr/lib/*/libvirt", "usr/local/lib*/libvirt":
+            for found in sorted(root.glob(f"{pattern}/connection-driver")):
+                return "/" / found.parent.relative_to(root) / _LIBRARY
+    return None
+
+
+def is_loaded(pid: int) -> bool:
+    """Return whether the daemon with this pid has loaded the driver."""
+    return daemons.has_loaded(pid, _LIBRARY)
+
+
+def plan_library(tree: Tree) -> None:
+    """Plan the driver's library and settings.
+
+    Raises:
+        ConfigError: Another lock manager is configured, the driver cannot be compiled, or its
+            settings name no socket.
+    """
+    if (current := lock_manager(tree)) not in ("nop", NAME):
+        raise ConfigError(
+            f"{tree.locate(QEMU_CONF)} selects the lock manager {current!r}, and libvirt loads only"
+            " one. Keep it and leave out --lock-driver, or remove that line first"
+        )
+    if (path := library(tree)) is None:
+        raise ConfigError("libvirt's folder for drivers was not found; install its daemon first")
+    if is_noexec(tree.locate(path)):
+        raise ConfigError(f"libvirt could not load {path}, because its folder is mounted noexec")
+    tree.put(path, File(_compile()))
+    if tree.read(DRIVER_CONF) is None:
+        tree.put(DRIVER_CONF, File(f"{_SOCKET_LINE}\n".encode()))
+    elif not socket_path(tree).startswith("/"):
+        raise ConfigError(
+            f"libvirt's daemon would not start, because {tree.locate(DRIVER_CONF)} has no line such"
+            f" as {_SOCKET_LINE}; correct or delete that file"
+        )
+
+
+def plan_selection(tree: Tree, *, selected: bool) -> None:
+    """Plan to add the driver's line to qemu.conf, or to remove it."""
+    if selected != (lock_manager(tree) == NAME):
+        text = _LOCK_MANAGER.sub(rb"" if not selected else rb"#\g<0>", tree.read(QEMU_CONF) or b"")
+        if selected:
+            text += b"\n" * bool(text.rpartition(b"\n")[2]) + _LINE
+        tree.edit(QEMU_CONF, text, 0o600)
+
+
+def _compile() -> bytes:
+    compiler = shlex.split(os.environ.get("CC", "")) or ["cc"]
+    advice = "The lock driver needs a C compiler and the headers of libc; CC selects the compiler"
+    with tempfile.TemporaryDirectory(prefix="distjob-") as folder:
+        output = Path(folder, _LIBRARY.name)
+        options = "-shared", "-fPIC", "-O2", "-o", str(output), "lock_driver.c", "-ldl"
+        try:
+            subprocess.run(  # noqa: S603
+                [*compiler, *options], cwd=DATA, capture_output=True, check=True
+            )
+            return output.read_bytes()
+        except OSError as error:
+            raise ConfigError(f"cannot run {compiler[0]}: {error.strerror}. {advice}") from error
+        except subprocess.CalledProcessError as error:
+            cause = " ".join(os.fsdecode(error.stderr).split())[:500]
+            raise ConfigError(f"{compiler[0]} failed: {cause}. {advice}") from error

@@ -1,0 +1,158 @@
+"""The files of an installed host: where they are, what they contain, and how they are replaced."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import stat
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from distjob.errors import ConfigError
+
+DATA = Path(__file__).with_name("data")
+LIBVIRT = Path("/etc/libvirt")
+LAUNCHER = LIBVIRT / "hooks/qemu.d/distjob"
+UNITS = Path("/etc/systemd/system")
+SERVICE = UNITS / "distjob-libvirt-sync.service"
+TIMER = UNITS / "distjob-libvirt-sync.timer"
+AGENT = UNITS / "distjob-libvirt-agent.service"
+LINKS = {
+    TIMER: UNITS / "timers.target.wants" / TIMER.name,
+    AGENT: UNITS / "multi-user.target.wants" / AGENT.name,
+}
+"""The link that enables each unit, as ``systemctl enable`` makes it."""
+_PROGRAM = re.compile(rb'(?m)(?<=^ExecStart=)(\S*/distjob|".*?/distjob") ')
+_RELEASED = frozenset(
+    (
+        "078748f68ea0f68d",  # the hook of 0.3.0
+        "1cf0f6cad944af49",  # the launcher of 0.4.0
+        "f4add4ac11ab2ed9",  # the service of 0.3.0 and 0.4.0
+        "aa8ffd42102ea128",  # their timer
+    )
+)
+"""The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""
+
+
+def template(path: Path) -> bytes:
+    """Return this release's content of the launcher or a unit, as deploy/ has it."""
+    return (DATA / ("distjob-hook" if path == LAUNCHER else path.name)).read_bytes()
+
+
+def render(path: Path, command: str) -> bytes:
+    """Return `template` with ``command`` as the program of a unit."""
+    if not re.fullmatch(r"[\w/.+@-]+", command, re.ASCII):
+        command = '"' + re.sub(r'(["\\])', r"\\\1", command).replace("%", "%%") + '"'
+    return _PROGRAM.sub(lambda _: os.fsencode(command) + b" ", template(path))
+
+
+def is_edited(path: Path, content: bytes) -> bool:
+    """Return whether ``content`` differs from the file of every release, apart from its program."""
+    return _digest(content) not in {*_RELEASED, _digest(template(path))}
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(_PROGRAM.sub(b"/usr/bin/distjob ", content)).hexdigest()[:16]
+
+
+def is_noexec(path: Path) -> bool:
+    """Return whether ``path``, which need not exist yet, is on a mount that forbids execution."""
+    existing = next(each for each in (path, *path.parents) if each.exists())
+    return bool(os.statvfs(existing).f_flag & os.ST_NOEXEC)
+
+
+class File(NamedTuple):
+    """A file's content and permissions. The content of a symbolic link is its target."""
+
+    content: bytes | Path
+    mode: int = 0o644
+
+
+class Tree:
+    """The files under ``root``. Changes are collected, and then applied or undone together."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root.resolve()
+        self.changes: dict[Path, File | None] = {}
+        """The new state of each path that changes, in order. None removes the file."""
+        self._undo: list[tuple[Path, File | None]] = []
+        self._folders: list[Path] = []
+
+    def locate(self, path: Path) -> Path:
+        """Return where ``path`` is under the root. Raise ConfigError if a link leads outside."""
+        located = self.root / path.relative_to("/")
+        if not located.parent.resolve().is_relative_to(self.root):
+            raise ConfigError(f"{located} leads outside {self.root} through a symbolic link")
+        return located
+
+    def read(self, path: Path) -> bytes | None:
+        """Return the content of a file, or None if it does not exist."""
+        try:
+            return self.locate(path).read_bytes()
+        except FileNotFoundError:
+            return None
+
+    def put(self, path: Path, file: File | None) -> None:
+        """Plan to make ``path`` equal to ``file``, if it differs."""
+        if _state(self.locate(path)) != file:
+            self.changes[path] = file
+
+    def edit(self, path: Path, content: bytes, mode: int) -> None:
+        """Plan to change an operator's file, or the target of a link. A new file has ``mode``."""
+        real = self.locate(path).resolve()
+        if not real.is_relative_to(self.root):
+            raise ConfigError(f"{self.locate(path)} is a link to a file outside {self.root}")
+        old = _state(real)
+        self.put("/" / real.relative_to(self.root), File(content, old.mode if old else mode))
+
+    def apply(self) -> None:
+        """Make the planned changes. Raises OSError."""
+        for path, file in self.changes.items():
+            located = self.locate(path)
+            for folder in reversed(located.parents):
+                if not folder.exists():
+                    folder.mkdir()
+                    folder.chmod(0o755)
+                    self._folders.append(folder)
+            old = _state(located)
+            _replace(located, file)
+            self._undo.append((located, old))
+
+    def undo(self) -> None:
+        """Restore what `apply` has changed."""
+        while self._undo:
+            _replace(*self._undo.pop())
+        while self._folders:
+            with suppress(OSError):  # another program has put a file there
+                self._folders.pop().rmdir()
+
+
+def _state(path: Path) -> File | None:
+    if path.is_symlink():
+        return File(path.readlink())
+    return File(path.read_bytes(), stat.S_IMODE(path.stat().st_mode)) if path.exists() else None
+
+
+def _replace(path: Path, file: File | None) -> None:
+    """Replace ``path`` atomically, because a daemon may be reading or executing it."""
+    if file is None:
+        path.unlink(missing_ok=True)
+        return
+    # libvirt runs every executable file in qemu.d, but does not look into folders.
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".distjob-") as folder:
+        new = Path(folder, path.name)
+        if isinstance(file.content, Path):
+            new.symlink_to(file.content)
+        else:
+            with new.open("wb") as stream:
+                stream.write(file.content)
+                stream.flush()
+                os.fsync(stream.fileno())
+            if path.exists() and os.geteuid() == 0:
+                shutil.chown(new, path.lstat().st_uid, path.lstat().st_gid)
+            new.chmod(file.mode)
+        new.replace(path)

@@ -1,0 +1,260 @@
+"""``distjob libvirt hook``: the logic of libvirt's hook. Its settings are in the environment.
+
+``call HOOK DAEMON_PID HOOK_PID NAME OPERATION`` is run by the launcher, with the
+guest's XML on stdin. ``prepare`` precedes a boot, restore, revert or incoming migration, and claims
+the guest; so does ``reconnect``, for a running guest. ``release`` removes the claim. ``migrate``
+prints the XML with a mark (see incoming.py). The verdict is an exit code that no
+failure of Python produces. The hook must not call libvirt, because libvirt is waiting for it.
+
+A daemon that restarts calls ``reconnect`` for all its guests at once. The launcher queues these
+calls, so that one process with one connection handles them.
+
+``start|incoming|reconnect|release UUID NAME`` is run by the shell hook of 0.3.0. It prints the
+verdict, ``allow`` or ``refuse``. No verdict means that the store was unreachable.
+
+Every start waits for this module, so it does not import click, and ``migrate`` imports no client.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from shlex import quote
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
+
+from distjob._util import clock
+from distjob.errors import BadRequest, DistjobError, RecordError, WrongJob
+from distjob.hypervisor.guest_xml import GuestXML
+from distjob.hypervisor.incoming import Caller, GuestState
+from distjob.hypervisor.settings import HostSettings, Source
+
+if TYPE_CHECKING:
+    from distjob.client import Client
+    from distjob.rules.status import JobStatus
+
+PROBE_UUID = "9d0c5a1e-7f3b-4c62-8a54-d157704b0000"
+"""The guest of probe.py. The hook reads the store, and then refuses it with `PROBE_REPLY`."""
+PROBE_REPLY = "the hook works, and refuses this test guest"
+_ALLOW, _REFUSE = 10, 11
+_CLOSE_SECONDS = 1.0
+_BATCH_SECONDS = 10.0
+"""How long one process takes guests from the queue. The launcher kills it if it runs too long."""
+# The jobs whose holder may start a guest, as `JobStatus.job` names them.
+_START_JOBS = frozenset(
+    (
+        "async start",
+        "async migration out",
+        "async migration in",
+        "async snapshot",  # libvirt starts QEMU to delete an external snapshot of a stopped guest
+        "async maintenance",
+        "modify",
+        "modify + agent query",
+        "modify + agent modify",
+    )
+)
+
+
+class _Request(NamedTuple):
+    """A request to the store. ``advice`` replaces the usual advice if another host has a claim."""
+
+    action: str
+    vm: str
+    name: str
+    advice: str = ""
+
+
+def main(arguments: Sequence[str], source: Source = None) -> NoReturn:
+    """Run the operation, and exit with its verdict."""
+    match arguments:
+        case [
+            "call",
+            hook,
+            daemon,
+            pid,
+            name,
+            "migrate" | "prepare" | "reconnect" | "release" as operation,
+        ]:
+            caller = Caller(hook, daemon, pid, os.environ)
+            allowed = _allows(lambda: _call(caller, operation, name, source))
+            code = _ALLOW if allowed else _REFUSE
+        case ["start" | "incoming" | "reconnect" | "release" as action, vm, name]:
+            allowed = _allows(lambda: _answer_shell_hook(_Request(action, vm, name), source))
+            code = 0 if allowed else 1
+        case _:
+            _print_error("this command is for libvirt's hook; see distjob libvirt setup")
+            sys.exit(2)
+    sys.stdout.flush()
+    os._exit(code)  # Python's cleanup would take 0.1 s, or wait for a silent store
+
+
+def _allows(decide: Callable[[], bool]) -> bool:
+    """Return the result of ``decide``. If it fails, print the error and return False."""
+    try:
+        return decide()
+    except Exception as error:  # noqa: BLE001  a bug must not pass for an outage
+        _print_error(str(error) if isinstance(error, DistjobError) else repr(error))
+        return False
+
+
+def _call(caller: Caller, operation: str, name: str, source: Source) -> bool:
+    """Handle a call from libvirt, and return whether its operation may proceed."""
+    settings = HostSettings(os.environ)
+    if not (settings.placement or (operation == "prepare" and settings.require_job)):
+        return True
+    guest = GuestXML(sys.stdin.buffer.read())
+    request = _Request("start" if operation == "prepare" else operation, guest.uuid, name)
+    if settings.placement:
+        state = GuestState(caller, guest, name)
+        if operation == "migrate":
+            sys.stdout.buffer.write(guest.with_mark(state.expect_migration()))
+            return True
+        if operation == "prepare":
+            incoming, advice = state.match_migration(settings.migration_timeout)
+            request = _Request("incoming" if incoming else "start", guest.uuid, name, advice)
+    with closing(_Store(settings, source)) as store:
+        if store.send(request, caller.name()):
+            return operation != "reconnect" or _reconnect_queued(caller.hook, store)
+    if operation != "prepare":
+        _print_error(
+            f"cannot update the placement of {guest.uuid}; distjob libvirt sync will repair it"
+        )
+        return False
+    _print_error(
+        f"cannot read the state of {name} ({guest.uuid}) from the store;"
+        f" DISTJOB_HOOK_NO_STORE={'allow' if settings.allow_without_store else 'refuse'}"
+    )
+    return settings.allow_without_store
+
+
+def _reconnect_queued(hook: str, store: _Store) -> bool:
+    """Claim the guests that the launcher has queued. Return False if the store is unreachable.
+
+    An entry is named ``DAEMON_PID-HOOK_PID.xml``, and has the guest's name and then its XML.
+    """
+    if not (folder := os.environ.get("reconnect_queue")):  # noqa: SIM112  it is no setting
+        return True
+    deadline = clock.monotonic() + _BATCH_SECONDS
+    while entries := list(Path(folder).glob("*-*.xml")):
+        for entry in entries:
+            if clock.monotonic() > deadline:
+                return True
+            line, _, xml = entry.read_bytes().partition(b"\n")
+            entry.unlink()
+            daemon, _, pid = entry.stem.partition("-")
+            caller, name = Caller(hook, daemon, pid, os.environ), os.fsdecode(line)
+            if not caller.is_waiting():
+                continue
+            try:
+                guest = GuestXML(xml)
+                state = GuestState(caller, guest, name)
+                if not store.send(_Request("reconnect", guest.uuid, name), caller.name()):
+                    return False
+                state.close()
+            except (BadRequest, RecordError) as error:  # these concern only this guest
+                _print_error(str(error))
+    return True
+
+
+def _answer_shell_hook(request: _Request, source: Source) -> bool:
+    """Print the verdict for the hook of 0.3.0, and return whether it is ``allow``."""
+    try:
+        with closing(_Store(HostSettings(os.environ), source)) as store:
+            if answered := store.send(request, daemon=None):
+                print("allow", flush=True)
+    except Exception:
+        print("refuse")
+        raise
+    return answered
+
+
+class _Store:
+    """The host's store. The first request connects to it."""
+
+    def __init__(self, settings: HostSettings, source: Source) -> None:
+        import logging
+
+        import distjob.placement.host  # noqa: F401  the time for imports is not the store's
+        from distjob.placement.rules import check_host
+
+        # libvirt puts stderr into its error message, where warnings about the store would mislead.
+        logging.getLogger("distjob").setLevel(logging.ERROR)
+        self._settings, self._store = settings, settings.store(source)
+        self._host = check_host(settings.host_name()) if settings.placement else ""
+        self._client: Client | None = None
+
+    def send(self, request: _Request, daemon: str | None) -> bool:
+        """Make the request. Return False if the store is unreachable, and raise any other error."""
+        from distjob.hypervisor.outage import Outage, ask
+
+        try:
+            ask(self._settings, self._connect, request.vm, partial(self._run, request, daemon))
+        except Outage as error:
+            if request.vm == PROBE_UUID:
+                raise DistjobError(str(error)) from error
+            _print_error(str(error))
+            self._client = None
+            return False
+        return True
+
+    def close(self) -> None:
+        """End the session. If that fails or takes long, the session expires."""
+
+        def close(client: Client) -> None:
+            with suppress(DistjobError):
+                client.close()
+
+        if self._client is not None:
+            thread = threading.Thread(target=close, args=(self._client,), daemon=True)
+            thread.start()
+            thread.join(_CLOSE_SECONDS)
+
+    def _connect(self) -> Client:
+        from distjob.client import connect
+
+        if self._client is None:
+            self._client = connect(self._store)
+        return self._client
+
+    def _run(self, request: _Request, daemon: str | None, client: Client) -> None:
+        """Check the job and update the claim. Raise the reason for a refusal."""
+        from distjob.placement.host import Host
+
+        action, vm, name, advice = request
+        starts = action in ("start", "incoming")
+        if starts and vm == PROBE_UUID:
+            client.placement(vm)
+            raise DistjobError(PROBE_REPLY)
+        needs_job = starts and self._settings.require_job
+        if needs_job and not any(map(_allows_start, client.status(vm).holders)):
+            raise WrongJob(
+                f"no job is held that allows starting {quote(name)} ({vm}). Start it through a"
+                " controller that uses distjob, or run:"
+                f" distjob run --async start {quote(vm)} -- virsh start {quote(vm)}"
+            )
+        if not self._settings.placement:
+            return
+        host = Host(client, self._host, daemon)
+        if starts:
+            host.start(vm, name, incoming=action == "incoming", advice=advice)
+        elif action == "reconnect":
+            host.confirm(vm, name)
+        else:
+            host.release(vm)
+
+
+def _allows_start(job: JobStatus) -> bool:
+    """Return whether a guest may start under ``job``.
+
+    ``distjob hold`` makes a maintenance job without an owner, so that job needs no live session.
+    """
+    on_hold = job.job == "async maintenance" and job.left == "detached"
+    return on_hold or (job.alive and job.job in _START_JOBS)
+
+
+def _print_error(text: str) -> None:
+    print(f"distjob: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,70 @@
+"""Keep the job of a backup after ``backupBegin`` has returned, until libvirt's backup ends."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextlib import AsyncExitStack, suppress
+
+import libvirt
+
+from distjob.backend.interrupts import ThreadEvent, start_thread
+from distjob.backend.runtime import run_sync
+from distjob.errors import DistjobError
+from distjob.libvirt.plan import Held
+
+log = logging.getLogger("distjob")
+
+END_WAIT = 10.0
+"""The longest wait, in seconds, for the job of a backup that has been stopped or has ended."""
+_END_POLL = 0.05
+
+
+class KeptBackups:
+    """The backups that one process has begun, and whose jobs it holds in the background."""
+
+    def __init__(self) -> None:
+        self._kept: dict[str, tuple[Held, ThreadEvent]] = {}
+
+    def keep(self, vm: str, held: Held, jobs: AsyncExitStack) -> None:
+        """Take over ``jobs``, whose exit waits for the backup and then ends the job of ``held``."""
+        # The result is for the program. Reading the statistics of a completed job deletes them.
+        held.watch.backup_begun = False
+        self._kept[vm] = entry = (held, ThreadEvent())
+        taken = jobs.pop_all()
+
+        def wait() -> None:
+            try:
+                run_sync(taken.aclose())
+            except (DistjobError, libvirt.libvirtError) as error:
+                log.warning("VM %r: the job of the backup has failed: %s", vm, error)
+            finally:
+                if self._kept.get(vm) is entry:
+                    del self._kept[vm]
+                entry[1].set()
+
+        start_thread(threading.Thread(target=wait, name="distjob-libvirt", daemon=True))
+
+    def await_end(self, vm: str) -> None:
+        """Wait until the job of a stopped backup has ended: the program may exit at once."""
+        if (entry := self._kept.get(vm)) is not None:
+            held, ended = entry
+            for _ in range(round(END_WAIT / _END_POLL)):
+                held.watch.wakeup.set()
+                if ended.wait(_END_POLL):
+                    return
+
+    def close(self) -> None:
+        """End the jobs of the backups that are over, and detach the others, which then continue."""
+        for vm, (held, _) in list(self._kept.items()):
+            with suppress(libvirt.libvirtError):
+                if held.watch.has_ended():
+                    self.await_end(vm)
+                    continue
+            log.warning(
+                "VM %r: the backup continues, so its job is detached."
+                " 'distjob libvirt sync' ends the job afterwards",
+                vm,
+            )
+            with suppress(DistjobError):  # closing the client makes it an orphan too
+                held.long.detach()

@@ -1,0 +1,308 @@
+"""`install`: patch libvirt's classes, so that each changing call runs under its job.
+
+The patched methods plan and run a call as `Domains` does. They differ where a program that knows
+nothing of jobs expects libvirt's behaviour; `_run` has these cases.
+"""
+
+from __future__ import annotations
+
+import atexit
+import inspect
+import logging
+import os
+import re
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, contextmanager, suppress
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any, TypeAlias
+from weakref import WeakSet
+
+import libvirt
+import libvirt_qemu
+
+from distjob._util.libvirt_keepalive import parse_keepalive
+from distjob.client import Client, connect
+from distjob.config import Settings, has_key, load
+from distjob.errors import ConfigError, DistjobError, LeaseLost, OutcomeUnknown
+from distjob.libvirt import blocks, definitions, green, native, proxy
+from distjob.libvirt.backups import KeptBackups
+from distjob.libvirt.blocking import Threads, run_outside_event_loop
+from distjob.libvirt.calls import Call, table
+from distjob.libvirt.errors import as_libvirt_errors
+from distjob.libvirt.keepalive import set_process_keepalive
+from distjob.libvirt.outer import Claim, OuterJobs
+from distjob.libvirt.plan import Held
+from distjob.libvirt.proxy import DomainSettings, PlannedCall
+from distjob.libvirt.runner import CallRunner
+from distjob.rules.jobs import Job
+
+log = logging.getLogger("distjob")
+
+Source: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | Settings | Client | None
+_Route: TypeAlias = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
+
+_STOPS_A_BACKUP = (Job.ABORT, Job.DESTROY)
+
+
+def install(source: Source = None, *, keepalive: tuple[int, int] | None = None) -> None:
+    """Put each call of this process that changes a domain under its job.
+
+    This patches the methods of libvirt's classes and the functions of ``libvirt_qemu``, so it also
+    applies to objects that already exist, but not to a function that was imported by its name
+    before. Queries take no job. A call that gets no job raises a DistjobError that is also a
+    ``libvirtError``, and does not reach libvirt.
+
+    The first changing call reads the settings and connects, and so does the first one after a fork.
+    It is refused if the settings are invalid or name no store. Calling `install` again replaces
+    the settings. Under eventlet or gevent, monkey-patch first.
+
+    Args:
+        source: The settings, as for `distjob.connect`, or an open client, which the caller remains
+            responsible for closing. Default: the ``--store`` of an enclosing
+            ``distjob libvirt exec``, or else the file that ``DISTJOB_CONFIG`` names.
+        keepalive: The ``keepalive_interval`` and ``keepalive_count`` of libvirt's daemons, as for
+            `Domains`. The event loop starts with the next connection, unless the program has
+            registered one by then. The values also apply to each `Domains` that has none, and stay
+            in force if a later call gives none.
+
+    Raises:
+        BadRequest: ``keepalive`` is invalid.
+    """
+    if keepalive is not None:
+        set_process_keepalive(parse_keepalive(keepalive))
+    if source is None:
+        source = os.environ.get("DISTJOB_EXEC_STORE") or None
+    if not _installations:
+        _patch_libvirt()
+        _hub.start()
+        atexit.register(_close)
+    _installations.append(_Installation(source))
+    _hub.prepare(_is_patched)
+
+
+# -- the client -----------------------------------------------------------------------------------
+
+
+class _Process:
+    """The state of an installation in one process. A forked child starts with a new one."""
+
+    def __init__(self) -> None:
+        self.connecting = threading.Lock()
+        self.settings: DomainSettings | None = None
+        self.backups = KeptBackups()
+        self.same_store: WeakSet[Client] = WeakSet()
+        """The program's own clients that are known to use the installation's store."""
+
+
+class _Installation:
+    """The settings of one call of `install`, and the client that each process opens with them."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = _absolute(os.environ.get("DISTJOB_CONFIG") if source is None else source)
+        self._processes: dict[int, _Process] = {}
+
+    @property
+    def process(self) -> _Process:
+        pid = os.getpid()
+        return self._processes.get(pid) or self._processes.setdefault(pid, _Process())
+
+    def settings(self) -> DomainSettings:
+        """Return the settings of the runner. Connect if this process has no client yet."""
+        process = self.process
+        with process.connecting:
+            if process.settings is None:
+                process.settings = DomainSettings(
+                    Threads(), self._connect(), None, None, Job.MODIFY
+                )
+            return process.settings
+
+    def _connect(self) -> Client:
+        source = self._source or _absolute(os.environ.get("DISTJOB_CONFIG"))
+        if isinstance(source, Client):
+            return source
+        if not source or not _names_a_store(source, settings := load(source)):
+            raise ConfigError(
+                "the call was refused, because no distjob settings name a store. Set DISTJOB_CONFIG"
+                " to a file with a section such as 'redis:', or pass the settings to install()"
+            )
+        return connect(settings)
+
+    def close(self) -> None:
+        """Close this process's client. A call from a later exit handler opens a new one."""
+        process = self._processes.pop(os.getpid(), None)
+        if process is not None and process.settings is not None:
+            process.backups.close()
+            if not isinstance(self._source, Client):
+                with suppress(DistjobError):  # the session then expires
+                    process.settings.jobs.close()
+
+
+def _absolute(source: Source) -> Source:
+    """Make the path of a settings file absolute: the program may change its directory."""
+    is_path = isinstance(source, str) and source and not re.match(r"[\w+.-]+://", source)
+    return Path(source).absolute() if is_path or isinstance(source, os.PathLike) else source  # type: ignore[arg-type]
+
+
+def _names_a_store(source: Any, settings: Settings) -> bool:
+    """Return whether the store was chosen. The default one is a file that no other user sees."""
+    return source is settings or has_key(source, "backend") or has_key(source, settings.backend)
+
+
+def _close() -> None:
+    for installation in _installations:
+        installation.close()
+
+
+_installations: list[_Installation] = []
+"""The last one is in force. The others may still have calls in progress."""
+_hub = green.Hub()
+
+
+# -- one call under its job -----------------------------------------------------------------------
+
+
+def _run(vm: str, domain: Any, call: PlannedCall) -> Any:
+    """Make a changing call under its jobs. ``domain`` is None for a call on a connection."""
+    installation, results = _installations[-1], []
+
+    def invoke() -> Any:
+        results.append(call.invoke())
+        return results[0]
+
+    async def call_under(settings: DomainSettings, block: Held) -> None:
+        # Unlike `CallRunner.call`, this makes `destroy` wait for its job.
+        checked = None if proxy.is_destroy(call) else domain
+        runner = CallRunner(settings, vm, checked, needs_outer=True)
+        async with AsyncExitStack() as stack:
+            result, held = await runner.call_under(call._replace(invoke=invoke), block, stack)
+            results[:] = [native.raw_of(result)]
+            if block.long is None and held.long is not None and held.watch.in_background:
+                installation.process.backups.keep(vm, held, stack)
+
+    try:
+        with _enclosing(installation, vm) as (settings, block):
+            run_outside_event_loop(call_under(settings, block))
+    except (LeaseLost, OutcomeUnknown) as error:
+        if not results:
+            raise
+        # The program would take an error to mean that nothing has changed, and might roll back.
+        log.warning("VM %r: %s has succeeded, but its job has failed: %s", vm, call.label, error)
+    if call.needs.job in _STOPS_A_BACKUP:
+        installation.process.backups.await_end(vm)
+    return results[0]
+
+
+@contextmanager
+def _enclosing(installation: _Installation, vm: str) -> Iterator[tuple[DomainSettings, Held]]:
+    """Yield the settings for a call, and the jobs of the caller's block in the same store."""
+    own, same_store = installation.settings(), installation.process.same_store
+    for settings, held in blocks.all_open(vm):
+        is_blocking = isinstance(settings.jobs, Client)
+        if settings.jobs not in same_store:
+            held.check()
+            leases = filter(None, (held.outer, held.long, held.lease, held.newest))
+            check = partial(proxy.admit, own, vm, held)
+            claim = Claim([(lease.ticket, lease.fence) for lease in leases], check)
+            if not (outer := OuterJobs(claim, own.jobs.status(vm))).is_valid:
+                continue
+            if not is_blocking:
+                with blocks.calling(settings, vm, own.runtime):
+                    yield own, Held().inside(outer)
+                return
+            same_store.add(settings.jobs)
+        with blocks.calling(settings, vm) as block:
+            yield settings, block
+        return
+    yield own, Held()
+
+
+def _on_domain(name: str, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call a method of a domain, snapshot or checkpoint, or a function of ``libvirt_qemu``."""
+    raw = proxy.unwrap(target)
+    call = proxy.bind_call(raw, name, args, kwargs, Job.MODIFY)
+    if not call.changes:
+        return call.invoke()
+    domain = proxy.domain_of(raw)
+    return _run(domain.UUIDString(), domain, call)
+
+
+def _on_connection(name: str, conn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    bound = inspect.signature(native.unpatched(conn, name)).bind(*args, **kwargs)
+    bound.apply_defaults()  # `bound.args` ends at the first parameter without a value
+    vm, call = proxy.plan_on_connection(conn, name, *bound.args)
+    return _run(vm, None, call)
+
+
+def _read_xml(domain: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    call = proxy.bind_call(domain, "XMLDesc", args, kwargs, None)
+    held = next((held for _, held in blocks.all_open(domain.UUIDString())), Held())
+    reads, flags = definitions.share(), call.read_flags or 0
+    return reads.reader(native.direct(domain), flags, call.invoke, held)()
+
+
+# -- patches --------------------------------------------------------------------------------------
+
+
+def _patch_libvirt() -> None:
+    definitions.share()
+    for class_name in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
+        owner = getattr(libvirt, class_name)
+        for name, function in list(vars(owner).items()):
+            if inspect.isfunction(function) and not name.startswith("_"):
+                _patch_row(owner, name, table().get((class_name, name)))
+    for name, function in list(vars(libvirt_qemu).items()):
+        if inspect.isfunction(function) and function.__code__.co_varnames[:1] == ("domain",):
+            _patch_row(libvirt_qemu, name, table().get(("libvirt_qemu", name)))
+    for class_name, name in table():
+        if class_name == "virConnect" and hasattr(libvirt.virConnect, name):
+            _patch(libvirt.virConnect, name, partial(_on_connection, name))
+    _patch(libvirt.virDomain, "XMLDesc", _read_xml, is_query=True)
+    _prepare_hub_on_open()
+
+
+def _patch_row(owner: Any, name: str, row: Call | None) -> None:
+    if row is None or row.may_change:
+        _patch(owner, name, partial(_on_domain, name))
+    elif row.may_need_a_job:
+        # It waits for libvirt's own job, and must not stop the other greenlets in the meantime.
+        _patch(owner, name, partial(_query, getattr(owner, name)), is_query=True)
+
+
+def _query(original: Any, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return green.offload(original, target, *args, **kwargs)
+
+
+def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> None:
+    original = getattr(owner, name)
+    first = original.__code__.co_varnames[0]
+
+    @wraps(original)
+    def patched(*args: Any, **kwargs: Any) -> Any:
+        if not args and first not in kwargs:
+            return original(**kwargs)  # raises TypeError
+        target, rest = (args[0], args[1:]) if args else (kwargs.pop(first), ())
+        if is_query:
+            return route(target, rest, kwargs)
+        with as_libvirt_errors():
+            return _hub.run(partial(route, target, rest, kwargs))
+
+    setattr(patched, native.ORIGINAL, original)
+    setattr(owner, name, patched)
+
+
+def _is_patched(function: Any) -> bool:
+    return hasattr(function, native.ORIGINAL)
+
+
+def _prepare_hub_on_open() -> None:
+    """Notice a monkey-patching that follows `install`, when the program opens a connection."""
+    original = libvirt.virConnect.__init__
+
+    @wraps(original)
+    def initialize(*args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        _hub.prepare(_is_patched)
+
+    libvirt.virConnect.__init__ = initialize

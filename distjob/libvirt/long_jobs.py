@@ -1,0 +1,334 @@
+"""Monitor libvirt's work under an async job, and decide what becomes of it when the owner leaves.
+
+If the job is detached, its work continues, and nothing waits for it. If the job is ended, its work
+is aborted first. If libvirt may still be working after that, the job is detached instead.
+
+A call that is interrupted cannot know which of these follows: the same cancellation can be a stop
+of the process or a timeout that the block handles. So it leaves its work running. That work is
+aborted when the block turns out to go on, at its next change of the guest or at its exit.
+
+A migration that is not peer to peer cannot continue without its controller, and is always aborted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any
+
+import libvirt
+
+from distjob._base import is_interruption
+from distjob.errors import BackendUnavailable, DistjobError, JobEvicted, NotOwner, OutcomeUnknown
+from distjob.libvirt import proxy, tracking
+from distjob.libvirt.evidence import State
+from distjob.libvirt.hosts import operation_of, state_of
+from distjob.libvirt.job_monitor import JobMonitor, operation_for
+from distjob.libvirt.plan import Held
+from distjob.libvirt.proxy import DomainSettings, PlannedCall
+from distjob.libvirt.runtime import Condition, Worker, result_of
+from distjob.rules.labels import CALL, has_call, own_labels
+
+
+class LongJob:
+    """libvirt's work for one call or block. ``domain`` is None while a call creates the domain."""
+
+    def __init__(self, settings: DomainSettings, vm: str, domain: Any) -> None:
+        self.settings = settings
+        self.runtime = settings.runtime
+        self.vm = vm
+        self.domain = domain
+        self._own: Held | None = None
+        """The async job of this call or block. None if an enclosing block has it."""
+        self._is_adopted = False
+        self._orphans = True
+
+    # -- the three ways to hold the job -----------------------------------------------------------
+
+    @asynccontextmanager
+    async def begun(self, held: Held, *, orphans: bool) -> AsyncIterator[Held]:
+        """Monitor the async job that ``held`` has just begun.
+
+        On exit, wait for a libvirt job that still runs in the background. If libvirt may still be
+        working after that, detach the job if it ``orphans``.
+        """
+        self._own = held = self._with_monitor(held)
+        self._orphans = orphans
+        try:
+            async with self._finishing(held):
+                yield held
+        except BaseException as error:
+            tracking.note_error(held, error)
+            raise
+        finally:
+            if orphans:
+                await tracking.detach_if_unfinished(held)
+                await tracking.discard_if_finished(self.settings.jobs, held)
+
+    def enter(self, *, in_block: bool) -> None:
+        """Note that the call or the block of the job in `begun` starts."""
+        if self._own is not None:
+            self._own.watch.in_block = in_block
+            self._own.watch.survives_stop = in_block and self._detaches(
+                self._own, KeyboardInterrupt()
+            )
+
+    @asynccontextmanager
+    async def adopted(self, lease: Any, wait: float) -> AsyncIterator[Held]:
+        """Monitor the libvirt job of an adopted async job, during the body and after it.
+
+        An exception does not abort work that another controller began: the job is detached again.
+        """
+        held, self._is_adopted = self._take_over(lease, wait), True
+        monitor, is_stopped = held.watch, False
+        monitor.in_background = True
+        monitor.backup_begun = proxy.runs_in_background(lease.kind)
+        try:
+            async with self._finishing(held), self._polling(held):
+                yield held
+        except BaseException as error:
+            is_stopped = is_interruption(error)
+            raise
+        finally:
+            try:
+                if has_call(lease.labels) and is_stopped:
+                    monitor.outcome_unknown = True
+                elif has_call(lease.labels) or not monitor.has_called:
+                    with suppress(libvirt.libvirtError, DistjobError):  # the job is detached then
+                        await tracking.check_adopted(self.settings, held)
+            finally:
+                await tracking.detach_if_unfinished(held)
+
+    @asynccontextmanager
+    async def borrowed(self, lease: Any, wait: float) -> AsyncIterator[Held]:
+        """Monitor an async job that the caller holds. Only its recorded call counts as its work.
+
+        If that work may continue after the exit, an exception leaves the block, and makes the
+        lease's own block detach the job. Work that an abort request has stopped raises JobEvicted,
+        as a wait for permits does.
+        """
+        held = self._take_over(lease, wait)
+        try:
+            held.watch.in_background = await self.is_working(held)
+            async with self._finishing(held):
+                yield held
+            if not await self._is_over(held):
+                held.check()
+                raise libvirt.libvirtError(
+                    f"VM {self.vm!r}: libvirt may still be working on"
+                    f" {own_labels(lease.labels)[CALL]}. Detach the job, and adopt it again"
+                )
+        except BaseException as error:
+            is_over = False
+            try:
+                is_over = not is_interruption(error) and await self._is_over(held)
+            finally:
+                if not is_over and has_call(lease.labels):
+                    lease._held.detaches_on_error = True  # noqa: SLF001
+            if is_over and isinstance(error, libvirt.libvirtError) and lease.abort_requested:
+                request = lease.abort_requested
+                raise JobEvicted(
+                    f"VM {self.vm!r}: {lease.job} was aborted",
+                    vm=self.vm,
+                    job=lease.job,
+                    by=request.by,
+                    reason=request.reason,
+                ) from error
+            raise
+
+    def _take_over(self, lease: Any, wait: float) -> Held:
+        self._own = held = self._with_monitor(Held(lease=lease, long=lease, newest=lease))
+        held.watch.in_block = held.watch.taken_over = True
+        held.watch.survives_stop = self._detaches(held, KeyboardInterrupt())
+        held.watch.wait = wait
+        return held
+
+    def _with_monitor(self, held: Held) -> Held:
+        admit = partial(proxy.admit, self.settings, self.vm, held)
+        monitor = JobMonitor(self.domain, self.runtime.create_event(), held, admit)
+        held.long.on_abort(monitor.stop)
+        held.long.on_lost(monitor.wakeup.set)
+        return held._replace(watch=monitor)
+
+    async def is_working(self, held: Held) -> bool:
+        """Return whether libvirt runs the kind of job that the recorded call of ``held`` begins."""
+        call = own_labels(held.long.labels).get(CALL)
+        if call is None or await self.runtime.query(state_of, self.domain) is not State.BUSY:
+            return False
+        expected = operation_for(held.long.kind, call)
+        # The target of a migration reports no operation, and neither does a job that just starts.
+        running = await self.runtime.query(operation_of, self.domain)
+        return expected is None or running in (expected, None)
+
+    async def _is_over(self, held: Held) -> bool:
+        """Return whether the work of the recorded call is certainly over, and record it if so."""
+        if held.long.ended or not has_call(held.long.labels):
+            return True
+        with suppress(libvirt.libvirtError, DistjobError):
+            await tracking.check_adopted(self.settings, held)
+            if not (held.watch.in_background or held.watch.outcome_unknown):
+                await tracking.forget_call(held)
+                return True
+        return False
+
+    # -- leaving ----------------------------------------------------------------------------------
+
+    @staticmethod
+    def _detaches(held: Held, error: BaseException) -> bool:
+        """Return whether the block of the job's lease detaches the job after ``error``."""
+        job = held.long._held  # noqa: SLF001
+        if job.detaches_on_error is not None:
+            return bool(job.detaches_on_error)
+        return bool(job.may_orphan or job.detaches) and is_interruption(error)
+
+    def stop(self, error: BaseException | None = None) -> bool:
+        """Abort or leave the work of this block's own job, because ``error`` leaves the block.
+
+        None stands for an interruption. Return whether the work is being aborted.
+        """
+        if self._own is None:
+            return False
+        error = KeyboardInterrupt() if error is None else error
+        monitor = self._own.watch
+        is_outage = self._orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)
+        is_detached = monitor.may_leave and self._detaches(self._own, error)
+        aborts = not (is_outage or is_detached or self._is_adopted)
+        if aborts:
+            monitor.stop()
+        elif monitor.may_leave and is_interruption(error):
+            monitor.leave()
+        return aborts
+
+    @asynccontextmanager
+    async def _finishing(self, held: Held) -> AsyncIterator[None]:
+        """After the body, wait for the work that remains, or abort or leave it as `stop` says."""
+        try:
+            yield
+        except BaseException as error:
+            aborts = self.stop(error)
+            if aborts or not is_interruption(error):
+                await self.abort_interrupted(held)
+            if aborts:
+                await self.await_background(held)
+            raise
+        await self.abort_interrupted(held)
+        if await self.await_background(held):
+            await self.runtime.query(held.watch.raise_if_failed)
+
+    async def abort_interrupted(self, held: Held) -> None:
+        """Abort the work that an interrupted call has left running, and wait for its end."""
+        monitor = held.watch
+        if monitor is None or (finish := monitor.abort_interrupted) is None:
+            return
+        monitor.abort_interrupted, was_stopping = None, monitor.stopping
+        monitor.stop()
+        try:
+            await finish()
+        finally:
+            monitor.stopping = was_stopping or held.long.abort_requested is not None
+
+    async def await_background(self, held: Held) -> bool:
+        """Wait for libvirt's background job. Return whether it was there and has ended."""
+        monitor = held.watch
+        if not monitor.in_background or held.long.ended:
+            return False
+        has_ended = partial(self.runtime.query, monitor.has_ended)
+        if not (monitor.may_leave or monitor.taken_over):
+            poll = partial(self.poll_once, held, has_ended)
+            await self.runtime.repeat_until(has_ended, poll, monitor.stop)
+            return True
+        while not await has_ended():  # an interruption ends only this wait
+            if monitor.leaving or await tracking.abort_needs_the_source(self.runtime, held):
+                return False
+            await self.poll_once(held)
+        return True
+
+    # -- calls ------------------------------------------------------------------------------------
+
+    async def run(self, call: PlannedCall, held: Held, invoke: Callable[[], Any]) -> Any:
+        """Make a long call in another thread. Report its progress, and forward an abort request."""
+        lease, monitor = held.long, held.watch
+        before = own_labels(lease.labels)
+        await tracking.before_call(self.settings, self.vm, call, held)
+        worker = Worker(monitor.follow(self.domain, call, invoke))
+        continues_alone = not proxy.is_connection(call.target)
+
+        def interrupt() -> None:
+            if monitor.may_leave and continues_alone:
+                worker.abandon()
+            else:
+                monitor.stop()
+
+        async def poll() -> None:
+            await self.poll_once(held, worker.is_done)
+            is_given_up = monitor.taken_over and not monitor.still_held()
+            if continues_alone and (monitor.leaving or is_given_up):
+                worker.abandon()
+
+        try:
+            await self.runtime.run_worker(worker, monitor.wakeup, poll, interrupt)
+        finally:
+            returned = worker.returned
+            if returned:
+                await tracking.after_call(self.runtime, held, before, worker.error)
+            elif worker.running:
+                finish = partial(self._await_call, held, worker, before, monitor.outcome_unknown)
+                monitor.outcome_unknown = True
+                if monitor.survives_stop:
+                    monitor.abort_interrupted = finish
+        if not returned:
+            raise self.not_held(held, call)
+        return worker.result()
+
+    async def _await_call(
+        self, held: Held, worker: Worker[Any], before: dict[str, str], was_unknown: bool
+    ) -> None:
+        """Wait for a call that was abandoned, for as long as the job is held."""
+
+        async def is_done() -> bool:
+            return worker.returned or not held.watch.still_held()
+
+        await self.runtime.repeat_until(is_done, partial(self.poll_once, held, is_done), proxy.noop)
+        if worker.returned:
+            held.watch.outcome_unknown = was_unknown and worker.error is not None
+            await tracking.after_call(self.runtime, held, before, worker.error)
+
+    def not_held(self, held: Held, call: PlannedCall) -> DistjobError:
+        """Return the error for a call that no longer waits for its work."""
+        try:
+            held.check()
+        except DistjobError as error:
+            return error
+        return NotOwner(f"VM {self.vm!r}: the job is being detached; {call.label} continues")
+
+    @asynccontextmanager
+    async def _polling(self, adopted: Held) -> AsyncIterator[None]:
+        """Monitor libvirt's current job in the background, until a long call or the exit."""
+        held, exited = self._with_monitor(adopted), False
+
+        async def is_over() -> bool:
+            is_replaced = exited or adopted.watch.has_called
+            return bool(is_replaced or await self.runtime.query(held.watch.has_ended))
+
+        async def poll() -> None:
+            with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
+                while not await is_over():
+                    await self.poll_once(held, is_over)
+
+        join: Callable[[], Awaitable[None] | None] = self.runtime.spawn(poll)
+        try:
+            yield
+        finally:
+            exited = True
+            held.watch.wakeup.set()
+            await result_of(join())
+
+    async def poll_once(self, held: Held, is_over: Condition | None = None) -> None:
+        """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
+        await self.runtime.wait(held.watch.wakeup, held.watch.interval)
+        held.watch.wakeup.clear()
+        if is_over is not None and await is_over():
+            return
+        if progress := await self.runtime.query(held.watch.poll):
+            await tracking.report_progress(self.settings.jobs, held, progress)

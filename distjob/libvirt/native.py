@@ -1,0 +1,90 @@
+"""Reach libvirt's own methods, also after `install` has patched them or a connection was closed."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import libvirt
+
+from distjob.libvirt import green
+
+ORIGINAL = "distjob_original"
+"""The attribute of a patched function that has libvirt's function."""
+_LOCAL_METHODS = frozenset({"name", "UUIDString", "getURI", "c_pointer"})
+"""Methods that the object answers itself, without a request to the daemon."""
+_CAPSULE_NAME = b"virConnectPtr"
+
+
+def unpatched(owner: Any, name: str) -> Callable[..., Any]:
+    """Return the method of a libvirt object, or function of a module, that acquires no job."""
+    # A wrapper in a subclass or on the instance would call the patched method again.
+    for base in type(owner).__mro__:
+        if (original := getattr(vars(base).get(name), ORIGINAL, None)) is not None:
+            return partial(original, owner)
+    found: Callable[..., Any] = getattr(owner, name)
+    if (original := getattr(found, ORIGINAL, None)) is None:
+        return found
+    return partial(original, owner) if hasattr(found, "__self__") else original
+
+
+def raw_of(value: Any) -> Any:
+    """Return the libvirt object behind a `Direct` or a ``tpool.Proxy``, or else ``value``."""
+    return value.raw if isinstance(value, Direct) else green.without_proxy(value)
+
+
+def direct(value: Any) -> Any:
+    """Return a `Direct` for a domain or a connection, and any other value unchanged."""
+    if isinstance(value, Direct):
+        return value
+    raw = raw_of(value)
+    return Direct(raw) if isinstance(raw, libvirt.virDomain | libvirt.virConnect) else value
+
+
+class Direct:
+    """A domain or a connection for distjob's own calls.
+
+    Its methods acquire no job, and do not block other greenlets. The connection of a domain keeps
+    working after ``close()``, as the domain does. Domains and connections in results are `Direct`.
+    """
+
+    def __init__(self, raw: Any, domain: Any = None) -> None:
+        self.raw = raw
+        self._domain = domain
+        """For a connection, a ``virDomain`` that keeps it open."""
+
+    def connect(self) -> Direct:
+        """Return the connection of this domain."""
+        return Direct(raw_of(self.raw.connect()), self.raw)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        is_closed = self._domain is not None and self.raw._o is None  # noqa: SLF001
+        method = unpatched(_connection_of(self._domain) if is_closed else self.raw, name)
+        if name in _LOCAL_METHODS:
+            return method
+        return lambda *args: direct(green.offload(method, *args))
+
+
+def _connection_of(domain: Any) -> Any:
+    """Return a new ``virConnect`` for the connection that a ``virDomain`` keeps open.
+
+    ``close()`` makes libvirt-python's object unusable, and it does not expose virDomainGetConnect.
+    """
+    get_connect, add_reference, new_capsule = _c_functions()
+    pointer = get_connect(domain.c_pointer())
+    if not pointer or add_reference(pointer) != 0:
+        raise libvirt.libvirtError("virDomainGetConnect() failed")
+    return libvirt.virConnect(new_capsule(pointer, _CAPSULE_NAME, None))
+
+
+@cache
+def _c_functions() -> tuple[Any, Any, Any]:
+    library, pointer = ctypes.CDLL(libvirt.libvirtmod.__file__), ctypes.c_void_p
+    capsule_type = ctypes.PYFUNCTYPE(ctypes.py_object, pointer, ctypes.c_char_p, pointer)
+    return (
+        ctypes.CFUNCTYPE(pointer, pointer)(("virDomainGetConnect", library)),
+        ctypes.CFUNCTYPE(ctypes.c_int, pointer)(("virConnectRef", library)),
+        capsule_type(("PyCapsule_New", ctypes.pythonapi)),
+    )

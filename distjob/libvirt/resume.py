@@ -1,0 +1,168 @@
+"""Resume a long call under a job that has had another owner.
+
+The new owner runs the same code again, and reaches the same call. The job's labels say whether the
+earlier owner had made it. libvirt's job is followed if it belongs to that call. Any other job of
+libvirt, such as one that virsh has begun, is waited for, and is never aborted or reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import libvirt
+
+from distjob._util import clock
+from distjob.errors import JobTimeout, WrongHost
+from distjob.libvirt import proxy, tracking
+from distjob.libvirt.evidence import State, has_arrived
+from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
+from distjob.libvirt.job_monitor import POLL_INTERVAL, operation_for
+from distjob.libvirt.long_jobs import LongJob
+from distjob.libvirt.plan import Held
+from distjob.libvirt.proxy import PlannedCall
+from distjob.rules.jobs import AsyncJob
+from distjob.rules.labels import CALL, CALL_ID, SOURCE, SOURCE_ID, TARGET, own_labels
+
+START = object()
+"""The result of `resume` if libvirt must get the call."""
+_SAVED = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_SAVED]
+_OPERATION_NAMES = {
+    getattr(libvirt, name): name.partition("OPERATION_")[2].lower().replace("_", " ")
+    for name in dir(libvirt)
+    if name.startswith("VIR_DOMAIN_JOB_OPERATION_")
+}
+
+
+async def resume(job: LongJob, call: PlannedCall, held: Held) -> Any:
+    """Return the result of ``call`` if an earlier owner's call has done its work, or else `START`.
+
+    Raises:
+        libvirt.libvirtError: The job was asked to abort, or a migration has left the guest paused.
+        WrongHost: The guest has disappeared from the source, and nothing shows where it is.
+        JobTimeout: libvirt runs another job on the domain.
+    """
+    monitor = held.watch
+    held.check()
+    await job.abort_interrupted(held)
+    if not monitor.has_called:
+        monitor.has_called = True
+        if (result := await _earlier_result(job, call, held)) is not START:
+            return result
+    if not (monitor.in_background or monitor.outcome_unknown):
+        await _await_other_job(job, call, held)
+    if held.long.abort_requested and operation_for(held.long.kind, call.label) is not None:
+        raise _aborted(call)
+    return START
+
+
+async def _earlier_result(job: LongJob, call: PlannedCall, held: Held) -> Any:
+    monitor, own = held.watch, own_labels(held.long.labels)
+    host = (await job.runtime.query(host_of, call.conn)).identity
+    at_source = host == own.get(SOURCE_ID)
+    is_same = _is_same(own, await tracking.describe(job.runtime, call), at_source=at_source)
+    monitor.outcome_unknown = CALL in own
+    monitor.in_background = await job.is_working(held)
+    monitor.backup_begun = False
+    if monitor.in_background and is_same and proxy.runs_in_background(call.needs.kind):
+        monitor.backup_begun, monitor.outcome_unknown = True, False
+        return 0
+    if monitor.in_background:
+        await _follow(job, call, held)
+    result = START
+    if is_same and call.target is not None:
+        result = await _migration_result(job, call, own_labels(held.long.labels), host)
+    elif is_same and CALL in own and call.needs.kind is AsyncJob.SAVE:
+        result = 0 if await job.runtime.query(_is_saved, job.domain) else START
+    if at_source or result is not START:
+        await tracking.forget_call(held)
+    return result
+
+
+def _is_same(own: Mapping[str, str], new: Mapping[str, str], *, at_source: bool) -> bool:
+    """Return whether the labels ``own`` record the call that ``new`` describes."""
+    if CALL_ID in own:
+        return own[CALL_ID] == new[CALL_ID]
+    # 0.4.0 recorded only the name of the call, and one of two names of its target.
+    return own.get(CALL) == new[CALL] and (at_source or own.get(TARGET) == new.get(TARGET))
+
+
+async def _follow(job: LongJob, call: PlannedCall, held: Held) -> None:
+    """Wait for the libvirt job of an earlier owner, as its call did."""
+    try:
+        has_ended = await job.await_background(held)
+    except libvirt.libvirtError:
+        raise
+    except BaseException:
+        held.watch.abort_interrupted = partial(_await_abort, job, held)
+        raise
+    held.check()
+    if not has_ended:
+        raise _aborted(call) if held.watch.stopping else job.not_held(held, call)
+
+
+async def _await_abort(job: LongJob, held: Held) -> None:
+    await job.await_background(held)
+
+
+async def _migration_result(
+    job: LongJob, call: PlannedCall, own: Mapping[str, str], host: str
+) -> Any:
+    query = job.runtime.query
+    state = await query(state_of, job.domain)
+    if state is State.STRANDED:
+        raise libvirt.libvirtError(
+            f"VM {job.vm!r}: an interrupted migration has left the guest paused, and it may run on"
+            f" host {own.get(TARGET)}. Destroy one copy, and resume the other"
+        )
+    if proxy.is_connection(call.target):
+        has_left = host != own.get(SOURCE_ID) or state in (State.MIGRATED, State.STOPPED)
+        new = await query(find_domain, call.target, job.vm) if has_left else None
+        return new if await query(state_of, new) is State.ACTIVE else START
+    placed = await tracking.placed_hosts(job.settings.jobs, job.vm)
+    if has_arrived(own, host, state, placed):
+        return 0
+    if host == own.get(SOURCE_ID) and await query(find_domain, call.conn, job.vm) is None:
+        raise WrongHost(
+            f"VM {job.vm!r}: the guest is no longer on host {own.get(SOURCE)}, and may have"
+            " arrived. Look the domain up on the target and repeat the call",
+            vm=job.vm,
+            hosts=placed,
+        )
+    return START
+
+
+def _is_saved(domain: Any) -> bool:
+    return state_of(domain) is State.STOPPED and list(domain.state()) == _SAVED
+
+
+async def _await_other_job(job: LongJob, call: PlannedCall, held: Held) -> None:
+    """Wait until libvirt runs no job on the domain, or an abort is requested."""
+    monitor = held.watch
+    deadline = clock.monotonic() + monitor.wait
+    while await job.runtime.query(state_of, job.domain) is State.BUSY:
+        held.check()
+        if held.long.abort_requested:
+            raise _aborted(call)
+        if monitor.leaving:
+            raise job.not_held(held, call)
+        if (remaining := deadline - clock.monotonic()) <= 0:
+            operation = _OPERATION_NAMES.get(await job.runtime.query(operation_of, job.domain))
+            raise JobTimeout(
+                f"VM {job.vm!r}: {call.label} was not called, because libvirt runs a job"
+                f" ({operation or 'unknown'}) that was begun without distjob. See virsh domjobinfo",
+                vm=job.vm,
+                job=held.long.job,
+            )
+        await job.runtime.wait(monitor.wakeup, min(remaining, POLL_INTERVAL))
+        monitor.wakeup.clear()
+
+
+def _aborted(call: PlannedCall) -> libvirt.libvirtError:
+    """Return an error with the code that libvirt gives for a job that was aborted."""
+    text = f"operation aborted: {call.label}: the job was asked to stop"
+    error = libvirt.libvirtError(text)
+    code, level = libvirt.VIR_ERR_OPERATION_ABORTED, libvirt.VIR_ERR_ERROR
+    error.err = (code, libvirt.VIR_FROM_DOMAIN, text, level, None, None, None, 0, 0)
+    return error

@@ -1,0 +1,112 @@
+"""Find the guests with a second claim that no migration explains.
+
+Such a claim is *left over* if its host has died in a migration, or has failed to release it. It
+blocks every later migration of the guest. Only the host that still runs the guest can tell it from
+the claim of a migration in progress: its ``sync`` clears the ``migrating`` flag of its own claim.
+
+``sync`` also enters the guest in the range ``conflicts``, so that a listing need not read all
+placements. An entry is a hint: readers check it against the placement, and each ``sync`` repairs
+the range. A namespace without ranges is scanned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from shlex import quote
+
+import msgspec
+
+from distjob.placement.protocol import read_many, scan
+from distjob.placement.rules import Placement
+from distjob.protocol import ranges
+from distjob.protocol.effects import Op
+from distjob.protocol.retry import with_retries, with_session
+from distjob.protocol.rewrite import commit_value, read_value
+from distjob.protocol.state import ClientState, Session
+from distjob.ranges import Stage
+from distjob.rules.keys import RangeKey
+
+_RANGE = "conflicts"
+
+
+class Conflict(msgspec.Struct, frozen=True, kw_only=True):
+    """A guest that several hosts claim outside a migration."""
+
+    vm: str
+    name: str
+    hosts: tuple[str, ...]
+    leftover: tuple[str, ...]
+    """The hosts whose claim a migration has left. Empty if the guest runs on several hosts."""
+    message: str
+    """The problem and its remedy."""
+
+
+def conflict_of(placement: Placement) -> Conflict | None:
+    """Return the conflict in ``placement``, if it has one."""
+    running = [claim.host for claim in placement.claims if not claim.migrating]
+    if len(placement.claims) < 2 or not running:
+        return None
+    guest = f"guest {placement.name!r} ({placement.vm})"
+    leftover = () if len(running) > 1 else tuple(one.host for one in placement.others(running[0]))
+    if leftover:
+        message = (
+            f"{guest} runs on host {running[0]!r}, but cannot migrate: host {leftover[0]!r} still"
+            f" has the claim of an earlier migration. {remedy(placement.vm, leftover[0])}"
+        )
+    else:
+        message = (
+            f"{guest} is on the hosts {' and '.join(map(repr, placement.hosts))}. Destroy all"
+            " copies but one, or run distjob libvirt sync on a host that no longer runs it"
+        )
+    return Conflict(
+        vm=placement.vm,
+        name=placement.name,
+        hosts=placement.hosts,
+        leftover=leftover,
+        message=message,
+    )
+
+
+def remedy(vm: str, host: str) -> str:
+    """Say how the leftover claim of ``host`` is removed."""
+    return (
+        "If that host is up, run distjob libvirt sync there, and destroy a paused copy. If it is"
+        f" powered off, run: distjob placement release {quote(vm)} --host {quote(host)}"
+        " --powered-off"
+    )
+
+
+def find_conflicts(state: ClientState) -> Op[list[Conflict]]:
+    """Return the conflicts that a ``sync`` has seen. Raises `BackendUnavailable`."""
+
+    def attempt() -> Op[list[Placement]]:
+        state.check_open()
+        if (yield from ranges.current_stage(state, state.session)) < Stage.RANGES:
+            return (yield from scan(state))
+        return (yield from read_many(state, (yield from _listed())))
+
+    return [*filter(None, map(conflict_of, (yield from with_retries(state, attempt))))]
+
+
+def publish(state: ClientState, vms: Collection[str]) -> Op[None]:
+    """Enter ``vms`` in the range, and remove the guests whose conflict is over.
+
+    Raises `BackendUnavailable` or `ClientClosed`.
+    """
+
+    def attempt(session: Session) -> Op[None]:
+        if (yield from ranges.current_stage(state, session)) < Stage.RANGES:
+            return
+        listed = set((yield from _listed()))
+        others = yield from read_many(state, listed.difference(vms))
+        changes: dict[str, bytes | None] = dict.fromkeys(set(vms) - listed, b"{}")
+        changes |= {one.vm: None for one in others if conflict_of(one) is None}
+        for vm, value in changes.items():
+            key = RangeKey(_RANGE, vm)
+            yield from commit_value(session, key, (yield from read_value(key)).version, value)
+
+    return with_session(state, attempt)
+
+
+def _listed() -> Op[Collection[str]]:
+    return (yield from ranges.list_range(_RANGE, lambda *_: None))

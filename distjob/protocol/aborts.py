@@ -1,0 +1,135 @@
+"""Keep a call from losing an abort request when it requests its async job again.
+
+An operator can abort a job as soon as it is granted, which may be long before its call returns. The
+call may then give the job back, or lose it with its session, and the next ticket would have no
+abort request. So **a call requests an async job again only if it knows that its last ticket was not
+aborted**:
+
+- While the ticket's session lives, only this client or an eviction can remove the ticket. The
+  client sees what it removes (`Cleanup.aborted`), and evicting an aborted job leaves a notice.
+- After the session has ended, any client can remove the ticket. The call goes on only if the record
+  still shows the ticket, or a job that has blocked it all the time.
+"""
+
+from __future__ import annotations
+
+from distjob.errors import BackendUnavailable, JobEvicted
+from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.retry import ENDED_BY_STORE, GRACE, backoff, lose_session
+from distjob.protocol.state import ClientState, HeldJob, Session
+from distjob.protocol.update import read_record
+from distjob.protocol.wait import probe
+from distjob.protocol.withdraw import abandon_now
+from distjob.rules.eviction import cancellation_of
+from distjob.rules.keys import Key
+from distjob.rules.messages import owner_name, shown
+from distjob.rules.queue import Record
+from distjob.rules.ticket import AsyncHolder, Holder, Owner, Ticket
+
+
+class AbortCheck:
+    """The last ticket of one call on one VM, until it is known not to have been aborted."""
+
+    __slots__ = ("_last", "blockers", "job")
+
+    def __init__(self) -> None:
+        self._last: tuple[Key, Ticket, Session] | None = None
+        self.job: HeldJob | None = None
+        """The ticket's job, if the call has held it."""
+        self.blockers: tuple[Holder, ...] = ()
+        """The jobs for which the ticket has waited."""
+
+    def track(self, key: Key, ticket: Ticket, session: Session) -> None:
+        """Note that this ticket is in the record, or may have been."""
+        self._last = key, ticket, session
+
+    def clear(self) -> None:
+        """Note that the ticket has left the record without an abort request."""
+        self._last, self.job, self.blockers = None, None, ()
+
+    def run(self, state: ClientState, deadline: float | None) -> Op[None]:
+        """Return when the call can request its job again. Its last ticket is then given up.
+
+        Without a ``deadline``, make one attempt, and leave the rest to the next run.
+
+        Raises:
+            JobEvicted: The ticket was aborted, or evicted with a notice.
+            BackendUnavailable: The store does not answer by ``deadline``, or no longer shows
+                whether the ticket was aborted.
+        """
+        failures = 0
+        while self._last is not None:
+            key, ticket, session = self._last
+            state.check_open()
+            self._raise_if_aborted(state, key, ticket, key.kind.empty)
+            state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+            record, cause = None, "the store has not ended its former session"
+            try:
+                record = yield from _final_record(state, key, ticket, session)
+            except BackendUnavailable as error:
+                cause = str(error)
+            if record is not None:
+                self._raise_if_aborted(state, key, ticket, record)
+                if not (session.alive or self._is_accounted_for(ticket, record)):
+                    raise untraceable(key)
+                self.clear()
+            elif deadline is None:
+                return
+            elif failures and state.clock.monotonic() >= deadline:
+                raise BackendUnavailable(f"{key}: the request could not be repeated: {cause}")
+            else:
+                failures += 1
+                yield from perform(Wait(backoff(failures)))
+
+    def _raise_if_aborted(
+        self, state: ClientState, key: Key, ticket: Ticket, record: Record
+    ) -> None:
+        removed = (notice for notice in state.cleanup.aborted if notice.ticket == ticket.id)
+        held = self.job.abort if self.job else None
+        if found := held or next(removed, None) or cancellation_of(record, ticket.id):
+            raise cancelled(key, "cancelled", found.by, found.reason)
+
+    def _is_accounted_for(self, ticket: Ticket, record: Record) -> bool:
+        """Return whether ``record`` would show an abort of this ticket, whose session has ended."""
+        # An abort wakes the owner, so it now finds the session ended. Only an orphan would get it.
+        if (own := record.owned(ticket.id)) is not None:
+            return not own.outlives
+        return record.waits(ticket.id) or any(
+            record.has_holder(job)
+            if isinstance(job, AsyncHolder)
+            else record.holder_of(job.ticket.id)
+            for job in self.blockers
+        )
+
+
+def _final_record(
+    state: ClientState, key: Key, ticket: Ticket, session: Session
+) -> Op[Record | None]:
+    """Return a record after which the ticket cannot be granted, or None if there is none yet."""
+    if session.is_valid(state.clock.monotonic()):
+        if not (yield from abandon_now(state, session, key, ticket.id, may_orphan=ticket.stays)):
+            raise BackendUnavailable("the store did not confirm the removal of its last ticket")
+        ended, _ = yield from probe(state, frozenset((session.id,)))
+        if not ended and session.alive:
+            return key.kind.empty
+        yield from lose_session(state, session, ENDED_BY_STORE)
+    elif session.alive:  # after a freeze, this call can run before the keep-alive loop
+        yield from lose_session(state, session, session.timeout_reason)
+    # Housekeeping soon closes a lost session that the store has kept.
+    ended, _ = yield from probe(state, frozenset((session.id,)))
+    return (yield from read_record(state, key)).record if ended else None
+
+
+def cancelled(key: Key, how: str, by: Owner, reason: str) -> JobEvicted:
+    """Return the error of a request for ``key`` that an operator has stopped. ``how`` is a verb."""
+    why = f": {shown(reason)}" if reason else ", who gave no reason"
+    text = f"{key}: the request was {how} by {owner_name(by)}{why}. It is no longer queued"
+    return JobEvicted(text, by=by, reason=reason, **key.fields)
+
+
+def untraceable(key: Key) -> BackendUnavailable:
+    """Return the error of a request whose cancellation would have been removed with its session."""
+    return BackendUnavailable(
+        f"{key}: the request has lost its session, and may have been aborted meanwhile."
+        " Nothing is held; repeat the request if it is still wanted"
+    )

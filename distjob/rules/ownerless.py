@@ -1,0 +1,83 @@
+"""Tell whether an async job without an owner awaits a worker, an operator or any new owner.
+
+An *accepted* job waits for a worker (`distjob.worker`). Its request carries an `Acceptance`, which
+moves into the holder's extension data when the job is first detached. So a job is accepted by one
+commit, and stays accepted through new labels and through adoptions by earlier releases.
+
+A *manual hold* is a maintenance job that was detached on purpose, and waits for an operator.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from distjob.rules.jobs import AsyncJob
+from distjob.rules.labels import EXCLUSIVE, decode_labels
+from distjob.rules.ticket import AsyncHolder, Holder, Left
+
+
+class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The state of a job that `distjob.worker.accept` has accepted."""
+
+    ticket: str
+    """The ticket that ``accept`` returned. It stays the same when workers adopt the job."""
+    attempts: int = 0
+    """How often a handler was started, without the attempts that a stop or a lost lease ended."""
+    interrupted: bool = False
+    """Whether a stop or a lost lease has ended the last attempt."""
+    error: str = ""
+    """The exception that ended the last attempt, with its text. It can name hosts."""
+    given_up: bool = False
+    """Whether the attempts are used up, and the job is kept because its work may continue."""
+
+
+class _Extension(msgspec.Struct):
+    accepted: Acceptance | None = None
+    was_hold: bool = False
+    """The present owner has adopted a manual hold."""
+
+
+def _decode(more: msgspec.Raw) -> _Extension:
+    try:
+        return msgspec.json.decode(more, type=_Extension) if more else _Extension()
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _Extension()  # Data of another shape belongs to a newer release.
+
+
+def with_fields(more: msgspec.Raw, **new: object) -> msgspec.Raw:
+    """Return the extension data ``more`` with the fields ``new``."""
+    try:
+        fields = msgspec.json.decode(more, type=dict[str, msgspec.Raw]) if more else {}
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return more  # Data of another shape belongs to a newer release, and must be preserved.
+    return msgspec.Raw(msgspec.json.encode(fields | new))
+
+
+def acceptance_of(more: msgspec.Raw) -> Acceptance | None:
+    """Return the acceptance in the extension data of a holder or a ticket, if it has one."""
+    return _decode(more).accepted
+
+
+def complete_acceptance(job: AsyncHolder) -> AsyncHolder:
+    """Return a job that was just detached as an accepted one, if its request asks for that."""
+    if (accepted := acceptance_of(job.ticket.more)) is None:
+        return job
+    # `abort` selects a job by any of its ``tickets``, in release 0.4.0 too.
+    more = with_fields(job.more, accepted=accepted, tickets=[accepted.ticket])
+    return msgspec.structs.replace(job, more=more, outlives=True)
+
+
+def is_manual_hold(job: Holder) -> bool:
+    """Return whether ``job`` is a manual hold, as `JobStatus.on_hold` does."""
+    return (
+        isinstance(job, AsyncHolder)
+        and job.ticket.kind is AsyncJob.MAINTENANCE
+        and job.owner_gone is Left.DETACHED
+        and EXCLUSIVE not in decode_labels(job.ticket.more)
+        and acceptance_of(job.more) is None
+    )
+
+
+def was_manual_hold(job: AsyncHolder) -> bool:
+    """Return whether ``job`` was a manual hold when it was last adopted."""
+    return _decode(job.more).was_hold

@@ -1,0 +1,28 @@
+"""Accept long jobs, carry them out in workers, and look up how they ended.
+
+Example::
+
+    ticket = worker.accept(jobs, "vm-42", "backup", labels={"pool": "cold"})  # in an API
+    worker.run(jobs, {"backup": back_up})                                     # in each worker
+    worker.outcome(jobs, "vm-42", ticket).state                               # "done"
+
+`distjob.worker.aio` has the same functions for asyncio.
+
+An accepted job is an async job without an owner, so its VM is reserved from then on. Workers scan
+the busy VMs, and adopt such jobs. The job itself has its arguments and counts its attempts, and the
+history has its outcome. Only one worker holds a job at a time, but a handler can be started again
+after any of its lines, and must be safe to repeat.
+
+    rules.py      tickets, outcomes, and the decisions of a worker, as pure functions
+    protocol.py   accept a job, change its state, write and read its outcome, delegate (sans-IO)
+    attempt.py    what a worker does with one job that it has adopted
+    loop.py       finds and adopts jobs, within the bound on concurrency
+    blocking.py   the functions for threads
+    aio.py        the functions for asyncio
+"""
+
+from distjob.errors import JobFailed
+from distjob.worker.blocking import accept, delegate, outcome, run
+from distjob.worker.rules import JobOutcome
+
+__all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run"]

@@ -1,0 +1,172 @@
+"""The lock driver's C file under the sanitizers, with bad settings and an agent that misbehaves."""
+
+from __future__ import annotations
+
+import socket
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from support.lock_driver import Caller
+
+pytestmark = pytest.mark.xdist_group("lock_driver")
+
+VM = "00ff10e0-52d1-4c6b-9a57-0f2c7d1e8a33"
+
+
+@pytest.fixture(scope="module")
+def built() -> Iterator[Caller]:
+    with tempfile.TemporaryDirectory(prefix="distjob-") as folder:
+        yield Caller(Path(folder), "-DREPORTS")
+
+
+@pytest.fixture(scope="module")
+def impatient() -> Iterator[Caller]:
+    """Provide a driver that waits for 0.2 s, in a libvirt without the function for errors."""
+    with tempfile.TemporaryDirectory(prefix="distjob-") as folder:
+        yield Caller(Path(folder), "-DSILENCE_MS=200")
+
+
+@pytest.fixture
+def call(built: Caller) -> Caller:
+    built.reset()
+    return built
+
+
+@contextmanager
+def agent(call: Caller, *scripts: list[bytes]) -> Iterator[list[list[bytes]]]:
+    """Answer one connection with the packets of each script. Yield the fields of the requests."""
+    requests = []
+
+    def serve() -> None:
+        with suppress(OSError):  # the driver has not called
+            for script in scripts:
+                with listener.accept()[0] as connection:
+                    requests.append(connection.recv(1 << 17).split(b"\0"))
+                    for packet in script:
+                        connection.send(packet)
+
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(str(call.socket))
+        listener.listen()
+        (thread := threading.Thread(target=serve)).start()
+        try:
+            yield requests
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            thread.join()
+            call.socket.unlink()
+
+
+@pytest.mark.parametrize("name", ["web", "", "a b %s%n <é>", "x" * 5000])
+def test_a_resume_is_forwarded_with_the_guest_and_its_state(call: Caller, name: str) -> None:
+    with agent(call, [b".", b".", b"+token"]) as requests:
+        assert call("acquire", VM, 2**31 - 1, "old", name=name) == "+"
+    fields = ["distjob/1", "resume", VM.replace("-", ""), "2147483647", "old", name, ""]
+    assert requests == [[field.encode() for field in fields]]
+
+
+@pytest.mark.parametrize(("which", "verb"), [("release", b"pause"), ("inquire", b"migrate")])
+def test_libvirt_gets_the_agents_state(call: Caller, which: str, verb: bytes) -> None:
+    with agent(call, [b"+token"]) as requests:
+        assert call(which, VM, 7) == "+token"
+    assert requests[0][1] == verb
+
+
+@pytest.mark.parametrize("which", ["acquire", "inquire"])
+@pytest.mark.parametrize(
+    ("reply", "error"),
+    [
+        (b"-100%s%n refused", "error 87 from 42: distjob: 100%s%n refused"),
+        (b"-" + b"x" * 100_000, "distjob: xxx"),
+        (b"-", "error 87 from 42: distjob: "),
+        (b"yes", "Protocol error"),
+        (b"\0+", "Protocol error"),
+    ],
+    ids=["format", "long", "empty", "unknown", "zero"],
+)
+def test_every_reply_but_a_permission_is_an_error(call, which, reply, error) -> None:
+    with agent(call, [reply]):
+        result = call(which, VM, 7)
+    assert result.startswith("-")
+    assert error in result
+
+
+def test_a_call_is_repeated_if_the_agent_dies_before_its_reply(call: Caller) -> None:
+    with agent(call, [], [b"."], [b"+token"]) as requests:
+        assert call("inquire", VM, 7) == "+token"
+    assert requests == [requests[0]] * 3
+
+
+@pytest.mark.parametrize("which", ["acquire", "inquire"])
+def test_a_missing_or_silent_agent_is_an_error(impatient: Caller, which: str) -> None:
+    error = f"-distjob: the agent does not answer at {impatient.socket}"
+    assert impatient(which, VM, 7).startswith(f"{error} (No such file or directory)")
+    with agent(impatient):
+        assert impatient(which, VM, 7).startswith(f"{error} (Connection timed out)")
+
+
+def test_a_pause_always_gets_a_state(impatient: Caller) -> None:
+    assert impatient("release", VM, 7) == "+unknown"
+    for scripts in ([], [[]], [[b"-no"]], [[b"+"]]):
+        with agent(impatient, *scripts):
+            assert impatient("release", VM, 7) == "+unknown"
+
+
+@pytest.mark.parametrize(
+    ("which", "pid"), [("spawn", 7), ("detach", 7), ("inquire", 0), ("inquire", -1)]
+)
+def test_calls_that_let_nothing_run_need_no_agent(impatient: Caller, which: str, pid: int) -> None:
+    assert impatient(which, VM, pid) == "+"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'socket="{}"',
+        "\ufeff# the agent\r\n\r\n\tsocket  =  '{}'  # its socket\r\n",
+        'socket = "/an/earlier/line/that/is/longer/than/the/path/in/the/last/one"\nsocket = "{}"\n',
+        "#" + "x" * 10_000 + '\nsocket = "{}"\n',
+    ],
+    ids=["dense", "windows", "twice", "long-comment"],
+)
+def test_ordinary_spellings_of_the_setting_are_accepted(call: Caller, text: str) -> None:
+    call.settings.write_bytes(text.format(call.socket).encode())
+    with agent(call, [b"+"]):
+        assert call("acquire", VM, 7) == "+"
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (None, "cannot read"),
+        ("", 'needs a line socket = "PATH"'),
+        ('#socket = "/a"', 'needs a line socket = "PATH"'),
+        ('\nsoket = "/a"', "line 2: the only setting is"),
+        ('sockets = "/a"', "the only setting is"),
+        ("socket", "the only setting is"),
+        ("socket =", "needs quotation marks"),
+        ("socket = /a", "needs quotation marks"),
+        ('socket = "/a', "needs quotation marks"),
+        ('socket = "/a" b', "only a comment may follow"),
+        ('socket = ""', "must be absolute"),
+        ('socket = "a"', "must be absolute"),
+        (f'socket = "/{"a" * 107}"', "too long"),
+    ],
+)
+def test_wrong_settings_keep_the_driver_from_loading(call: Caller, text, error: str) -> None:
+    call.settings.unlink()
+    if text is not None:
+        call.settings.write_text(text)
+    result = call("spawn", VM, 7)
+    assert result.startswith("-")
+    assert str(call.settings) in result
+    assert error in result
+
+
+def test_another_version_of_the_interface_is_refused(call: Caller) -> None:
+    assert "has the version 2000000, not 1000000" in call("spawn", VM, 7, version=2_000_000)

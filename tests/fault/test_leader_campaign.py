@@ -1,0 +1,143 @@
+"""Kill, unplug and restart the leader of a cluster, while healthy controllers hold jobs.
+
+The servers are those of the compose files in deploy/, and the TTL and the timeout are those of the
+settings beside them. `make leader-campaign STORE=etcd ROUNDS=20` runs more rounds, and also pauses
+the leader. It passes its options in the environment variable DISTJOB_LEADER_CAMPAIGN.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+import pytest
+import yaml
+
+from distjob import LeaseLost
+from distjob._util import clock
+from distjob.config import load, open_backend, open_backend_async
+from distjob.config.backends import find
+from distjob.hooks import Renewed
+from distjob.testing.contract import try_until
+from support.fixtures.stores import AsyncOpener, Opener
+from support.servers import EtcdCluster, EtcdNode, ZookeeperCluster, ZookeeperNode, wait_for
+from support.servers.containers import composed
+from support.servers.plan import DEPLOYMENTS, prepared, required, skip_missing
+
+OPTIONS = dict(word.split("=", 1) for word in os.environ.get("DISTJOB_LEADER_CAMPAIGN", "").split())
+ROUNDS = int(OPTIONS.get("ROUNDS", "1"))
+FAULTS = ("kill", "unplug", "restart", *(["pause"] if OPTIONS else []))
+CONTROLLERS = 12
+"""Half of them use asyncio. Their renewals are evenly spread, so one is due at every fault."""
+
+
+@contextmanager
+def shipped_cluster(kind, namespace) -> Iterator[tuple]:
+    """Yield the three servers of a compose file, and the shipped settings with their addresses."""
+    plan, prefix = required(prepared(kind)), f"DISTJOB_{kind.upper()}"
+    if plan.origin != "docker":
+        skip_missing("the compose files need Docker")
+    shipped = yaml.safe_load((DEPLOYMENTS / kind / "cluster.distjob.yaml").read_text())
+    image = {f"{prefix}_IMAGE": plan.target}
+    with composed(f"{kind}/cluster.compose.yaml", image, net=f"{prefix}_NET") as services:
+        if kind == "etcd":
+            cluster = EtcdCluster([EtcdNode(m, m.address, 2379) for m in services.values()])
+            section = {"endpoints": cluster.endpoints}
+        else:
+            nodes = [ZookeeperNode(m, m.address, 2181) for m in services.values()]
+            cluster = ZookeeperCluster(nodes)
+            section = {"hosts": cluster.hosts}
+        wait_until_ready(cluster)
+        section["timeout"] = shipped[kind]["timeout"]
+        yield cluster, load({"namespace": namespace, "session": shipped["session"], kind: section})
+
+
+def wait_until_ready(cluster):
+    for node in cluster.nodes:
+        node.wait_until_ready()
+    cluster.leader()
+
+
+def hold_jobs(closing, settings, vms, hook):
+    """Begin a job on each VM with a new controller, and return the leases."""
+    ttl, leases, started = settings.session.ttl, [], clock.monotonic()
+    openers = (
+        Opener(partial(open_backend, settings)),
+        AsyncOpener(partial(open_backend_async, settings)),
+    )
+    for number, vm in enumerate(vms):
+        time.sleep(max(0.0, started + number * ttl / 3 / len(vms) - clock.monotonic()))
+        # A server that has just started can be slower than the timeout.
+        client = try_until(partial(openers[number % 2].client, ttl=ttl, hooks=[hook]))
+        closing.callback(client.__exit__, None, None, None)
+        leases.append(client.begin(vm, "modify"))
+    return leases
+
+
+def wait_for_renewals(leases, ttl):
+    """Wait until each lease is lost, or was extended by a renewal that is sent after this call."""
+    deadline = clock.monotonic() + 0.9 * ttl + 0.01
+
+    def is_decided(lease):
+        return clock.monotonic() + lease.remaining > deadline or lease.lost
+
+    wait_for(lambda: all(map(is_decided, leases)), "a renewal of every lease")
+
+
+def inject(fault, cluster, leases, ttl):
+    """Keep the leader away until every controller has had to renew without it."""
+    leader, started = cluster.leader(), clock.monotonic()
+    if fault == "restart":
+        leader.stop()
+        leader.start()
+    else:
+        {"kill": leader.kill, "unplug": leader.cut_off, "pause": leader.pause}[fault]()
+        wait_for_renewals(leases, ttl)
+    if fault == "pause":  # until the sessions have expired by the old leader's clock
+        time.sleep(max(0.0, started + 1.2 * ttl - clock.monotonic()))
+    leader.heal()
+    wait_until_ready(cluster)
+    wait_for_renewals(leases, ttl)
+
+
+@pytest.mark.timeout(300 * ROUNDS + 120)
+@pytest.mark.xdist_group("leaders")
+@pytest.mark.parametrize("kind", ["etcd", "zookeeper"])
+def test_no_lease_is_lost_with_its_leader(kind, fresh_namespace):
+    lost, latest, reasons = Counter(), Counter(), set()
+
+    def note_delay(fault, event):
+        if isinstance(event, Renewed):
+            latest[fault] = max(latest[fault], event.late)
+
+    with shipped_cluster(kind, fresh_namespace) as (cluster, settings):
+        ttl = settings.session.ttl
+        with ExitStack() as closing:
+            store = try_until(partial(open_backend, settings))
+            closing.callback(store.close)
+            findings = [f for f in find(kind).examine(store) if "silent leader" in f.what]
+        for number, fault in enumerate(FAULTS * ROUNDS):
+            with ExitStack() as closing:
+                vms = [f"vm-{number}-{n}" for n in range(CONTROLLERS)]
+                leases = hold_jobs(closing, settings, vms, partial(note_delay, fault))
+                inject(fault, cluster, leases, ttl)
+                for lease in leases:
+                    try:
+                        lease.end()
+                    except LeaseLost as error:
+                        lost[fault] += 1
+                        reasons.add(f"{fault}: {str(error).partition(': ')[2]}")
+        print(f"\n{kind} {cluster.nodes[0].version}, TTL {ttl:g} s, {ROUNDS} rounds")
+    for fault in FAULTS:
+        print(
+            f"{fault:8} {lost[fault]} of {CONTROLLERS * ROUNDS} leases lost;"
+            f" the latest renewal was {latest[fault]:.1f} s late"
+        )
+    print(*sorted(reasons), sep="\n")
+    del lost["pause"]  # etcd's old leader may revoke live leases when it resumes
+    assert not lost
+    assert [finding.level for finding in findings] == ["ok"]

@@ -1,0 +1,189 @@
+"""Build the lock driver, and give it with an agent to the private daemons of `started_hosts`."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from support.fixtures.hosts import GUEST, ROOT, HookedHost, started_hosts
+from support.libvirt_campaign.observer import Observer
+from support.plugins.processes import end
+from support.servers.node import wait_for
+from support.servers.plan import skip_missing_libvirt
+
+SOURCE = ROOT / "distjob/hypervisor/data/lock_driver.c"
+WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Wpedantic", "-Wconversion", "-Wshadow", "-Werror")
+SETTING = 'lock_manager = "distjob"\n'
+
+
+def compile_c(*arguments: object) -> None:
+    """Run the C compiler, with warnings as errors."""
+    compiler = shutil.which("cc") or skip_missing_libvirt("no cc: install Debian's gcc")
+    subprocess.run([compiler, *WARNINGS, *map(str, arguments), "-ldl"], check=True)
+
+
+def listens(path: Path) -> bool:
+    """Return whether an agent accepts connections."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
+        return probe.connect_ex(str(path)) == 0
+
+
+class Agent:
+    """The agent of ``host``, with the daemon's user and the hook's settings."""
+
+    def __init__(self, host: HookedHost) -> None:
+        self.socket = host.daemon.folder / "agent"
+        self.log = host.daemon.folder / "agent.log"
+        self._host = host
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def launch(self) -> None:
+        """Kill the agent if it runs, and start another. Do not wait until it listens."""
+        self.close()
+        command = [str(self._host.command), "libvirt", "agent", "--socket", str(self.socket)]
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(self._host.daemon.beside(command), stderr=log, cwd="/")
+
+    def wait(self) -> None:
+        def is_ready() -> bool:
+            assert self._process.poll() is None, self.log.read_text()
+            return listens(self.socket)
+
+        wait_for(is_ready, "the agent listens")
+
+    def restart(self) -> None:
+        self.launch()
+        self.wait()
+
+    def send_signal(self, how: signal.Signals) -> None:
+        self._process.send_signal(how)
+
+    def close(self) -> None:
+        if self._process is not None:
+            end(self._process)
+
+
+class Fleet:
+    """Hosts with the hook and an agent. Their daemons load the driver after `use_driver`."""
+
+    def __init__(self, hosts: Sequence[HookedHost], folder: Path) -> None:
+        self.hosts = hosts
+        self.folder = folder
+        self.agents = {host: Agent(host) for host in hosts}
+        compile_c("-shared", "-fPIC", "-O2", "-o", folder / "distjob.so", SOURCE)
+        (folder / "distjob.so").chmod(0o755)
+        (folder / "firmware").write_bytes(b"\xf4" * (64 << 10))  # HLT: a guest takes no CPU time
+        (folder / "firmware").chmod(0o644)
+        for host, agent in self.agents.items():
+            host.daemon.environment["LIBVIRT_LOCK_MANAGER_PLUGIN_DIR"] = str(folder)
+            settings = host.daemon.folder / "config/libvirt/qemu-distjob.conf"
+            settings.write_text(f'socket = "{agent.socket}"\n')
+            settings.chmod(0o644)
+
+    def use_driver(self, *hosts: HookedHost) -> None:
+        """Give exactly ``hosts`` the driver. A daemon restarts if that changes its settings."""
+        for host in self.hosts:
+            file = host.daemon.folder / "config/libvirt/qemu.conf"
+            old = file.read_text()
+            if (new := old.replace(SETTING, "") + SETTING * (host in hosts)) != old:
+                file.write_text(new)
+                host.restart()
+
+    def configure(self, store: Mapping[str, Any], **variables: str) -> None:
+        """Configure the hooks, with enough time for a migration on a busy machine."""
+        for host in self.hosts:
+            host.configure(store, DISTJOB_HOOK_MIGRATION_TIMEOUT="120", **variables)
+
+    def use_store(self, store: Mapping[str, Any]) -> None:
+        """Configure the hooks, and restart the agents."""
+        self.configure(store)
+        for agent in self.agents.values():
+            agent.launch()
+        for agent in self.agents.values():
+            agent.wait()
+
+    @contextmanager
+    def observed(self) -> Iterator[Observer]:
+        """Yield an observer for the guests of `define`, and remove the guests afterwards."""
+        daemons = {host.name: host.daemon.folder for host in self.hosts}
+        with ExitStack() as stack:
+            socket_file = self.folder / f"qmp-{uuid.uuid4().hex[:8]}"
+            observer = stack.enter_context(closing(Observer(socket_file, daemons)))
+            for host in self.hosts:
+                stack.callback(host.remove_guests)
+            yield observer
+
+    def define(self, name: str, observer: Observer, *, ballast: int = 0, devices: str = "") -> str:
+        """Define a guest with ``ballast`` MiB of data on every host, and return its UUID."""
+        values = ["-bios", self.folder / "firmware", *observer.qemu_arguments]
+        if ballast:
+            file = self.hosts[0].ballast(ballast)
+            values += ["-device", f"loader,file={file},addr=0x1000000,force-raw=on"]
+        arguments = "".join(f"<qemu:arg value='{value}'/>" for value in values)
+        loader, vm = f"<qemu:commandline>{arguments}</qemu:commandline>", str(uuid.uuid4())
+        xml = GUEST.format(name=name, uuid=vm, memory=16 + ballast, devices=devices, loader=loader)
+        for host in self.hosts:
+            host.conn.defineXML(xml)
+        return vm
+
+
+@contextmanager
+def started_fleet(count: int) -> Iterator[Fleet]:
+    """Run ``count`` hosts. Call `Fleet.use_store` and `use_driver` before starting a guest."""
+    with ExitStack() as stack:
+        hosts = stack.enter_context(started_hosts(count))
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="distjob-")))
+        folder.chmod(0o777)  # the daemons create sockets and disks here
+        fleet = Fleet(hosts, folder)
+        for agent in fleet.agents.values():
+            stack.callback(agent.close)
+        yield fleet
+
+
+@contextmanager
+def frozen(process: Any) -> Iterator[None]:
+    """Stop an agent or a daemon in the block."""
+    process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            process.send_signal(signal.SIGCONT)
+
+
+class Caller:
+    """Makes libvirt's calls to a driver that is built with the sanitizers, each in a process.
+
+    ``defines`` are further arguments for the compiler.
+    """
+
+    def __init__(self, folder: Path, *defines: str) -> None:
+        self.socket, self.settings = folder / "agent", folder / "qemu-distjob.conf"
+        self._command = [folder / "call", folder / "distjob.so", self.settings]
+        flags = ("-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", *defines)
+        compile_c(*flags, "-shared", "-fPIC", "-o", folder / "distjob.so", SOURCE)
+        main = ROOT / "tests/scripts/call_lock_driver.c"
+        compile_c(*flags, "-rdynamic", "-o", folder / "call", main)
+        self.reset()
+
+    def reset(self) -> None:
+        self.settings.write_text(f'socket = "{self.socket}"\n')
+
+    def __call__(
+        self, call: str, vm: str, pid: int, *state: str, name: str = "web", version: int = 1_000_000
+    ) -> str:
+        """Return "+" and the state, or "-" and the error. Fail if a sanitizer reports anything."""
+        arguments = (version, call, uuid.UUID(vm).hex, pid, name, *state)
+        # The sanitizer of GCC 12 can crash at its start if the kernel randomizes many address bits.
+        command = ["setarch", "-R", *self._command, *map(str, arguments)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+        assert result.returncode in (0, 10), result.stderr
+        return f"-{result.stderr}" if result.returncode else f"+{result.stdout}{result.stderr}"

@@ -1,0 +1,183 @@
+"""Jobs that a program has accepted: their labels, their blocks, and what reconciliation leaves."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from contextlib import closing
+
+import pytest
+
+import distjob
+from distjob.rules.labels import has_call, own_labels, with_own_labels
+from distjob.testing.memory import MemoryStore
+from support.wrappers import APIS, Controller
+
+MINE = {"name": "n", "source": "s", "target": "t", "call": "c", "owner": "o"}
+MINE |= {f"more-{number}": "" for number in range(11)}
+
+
+@pytest.fixture(params=APIS)
+def me(request, env):
+    with closing(Controller(request.param, env.server, ttl=60)) as controller:
+        yield controller
+
+
+def accept(env, kind, **labels):
+    env.jobs.begin_async(env.vm, kind, on_owner_loss="orphan", labels=labels).detach()
+
+
+def is_kept(env):
+    env.domains.reconcile(env.conn)
+    return env.jobs.status(env.vm).long is not None
+
+
+@pytest.mark.parametrize("how", ["dom.job", "dom.adopt", "lease"])
+def test_callers_labels_are_unchanged_during_and_after_a_call(env, me, how):
+    seen, dom = [], me.domains.domain(env.raw)
+    env.raw.migrateToURI = lambda duri="": seen.append(env.jobs.status(env.vm).long.labels)
+    if how == "dom.job":
+        block = dom.job("migration out", labels=MINE)
+    else:
+        accept(env, "migration out", **MINE)
+        lease = how == "lease" and me.do(me.jobs.adopt(env.vm, "migration out"))
+        block = dom.job(lease) if lease else dom.adopt("migration out")
+    with me.block(block) as held:
+        me.do(dom.migrateToURI("test://host-b/default"))
+        seen.append(held.lease.labels)
+    assert [labels.items() >= MINE.items() for labels in seen] == [True, True]
+    assert [has_call(labels) for labels in seen] == [True, False]
+    assert own_labels(seen[0])["target"] == "host-b"
+    assert held.lease.ended == (how != "lease")
+    if how == "lease":
+        me.do(lease.end())
+
+
+def test_label_that_the_caller_replaces_later_becomes_the_callers():
+    labels = with_own_labels({}, {"source": "a", "target": "b"}) | {"source": "mine"}
+    labels = with_own_labels(labels, {"source": "c"})
+    assert (labels["source"], "target" in labels) == ("mine", False)
+    assert own_labels(labels) == {"source": "c"}
+
+
+def test_orphan_with_the_labels_of_0_4_0_is_ended(env, me):
+    with env.dom.job("save") as held:
+        old = {key: held.lease.labels[key] for key in ("name", "source", "_source")}
+    accept(env, "save", **old, call="virDomainManagedSave")
+    assert [orphan.ended for orphan in me.do(me.domains.reconcile(env.conn))] == [True]
+
+
+@pytest.mark.parametrize("moment", ["before the call", "in the call", "after the call"])
+@pytest.mark.parametrize("begun_by", ["begin_async", "a block", "a block with on_error"])
+def test_reconciliation_keeps_a_job_whose_worker_has_crashed(env, begun_by, moment):
+    jobs = distjob.Client(MemoryStore(env.server))
+    dom = type(env.domains)(jobs).domain(env.raw)
+    block = dom.adopt("dump")
+    if begun_by == "begin_async":
+        accept(env, "dump")
+    elif begun_by == "a block":
+        with env.dom.job("dump") as held:
+            held.lease.detach()
+    else:
+        block = dom.job("dump", on_error="detach")
+    env.raw.coreDump = lambda: moment == "in the call" and jobs.close()
+    with pytest.raises(distjob.DistjobError), block:  # noqa: PT012
+        if moment != "before the call":
+            dom.coreDump()
+        jobs.close()
+    assert env.jobs.status(env.vm).long.left == "orphaned"
+    assert is_kept(env)
+
+
+def test_lease_is_detached_by_its_own_block_if_libvirt_may_still_work(env, me, libvirt):
+    def break_connection():
+        env.conn.isAlive = lambda: False
+        env.raw.jobInfo = env.raw.coreDump = fail
+        fail()
+
+    def fail():
+        raise libvirt.libvirtError("the connection is closed")
+
+    dom, env.raw.coreDump = me.domains.domain(env.raw), break_connection
+    with (
+        pytest.raises(libvirt.libvirtError),
+        me.block(me.jobs.begin_async(env.vm, "dump")) as job,
+        me.block(dom.job(job)),
+    ):
+        me.do(dom.coreDump())
+    assert env.jobs.status(env.vm).long.left == "detached"
+
+
+def test_next_owner_of_a_finished_save_does_not_repeat_it(env, me):
+    jobs = distjob.Client(MemoryStore(env.server))
+    dom, save = type(env.domains)(jobs).domain(env.raw), env.raw.managedSave
+    env.raw.managedSave = lambda: save() or jobs.close()
+    with pytest.raises(distjob.DistjobError):
+        dom.managedSave()
+    env.raw.managedSave, dom = pytest.fail, me.domains.domain(env.raw)
+    with me.block(dom.adopt("save")):
+        assert me.do(dom.managedSave()) == 0
+    assert env.jobs.status(env.vm).idle
+
+
+def test_interrupted_call_is_aborted_before_the_blocks_next_change(env):
+    events, started, aborted = [], threading.Event(), threading.Event()
+    env.raw.coreDump = lambda: started.set() or events.append(aborted.wait(60))
+    env.raw.abortJob, env.raw.suspend = aborted.set, lambda: events.append("suspend")
+
+    async def main():
+        async with env.async_domain() as dom, dom.job("dump"):
+            task = asyncio.create_task(dom.coreDump())
+            await asyncio.to_thread(started.wait, 60)
+            task.cancel()
+            await asyncio.wait([task])
+            assert not aborted.is_set()
+            await dom.suspend()
+
+    asyncio.run(main())
+    assert (events, env.jobs.status(env.vm).idle) == ([True, "suspend"], True)
+
+
+def test_block_and_adoption_take_the_options_of_the_client(env, me):
+    dom = me.domains.domain(env.raw)
+    with pytest.raises(KeyError), me.block(dom.job("dump", on_error="detach")):
+        raise KeyError
+    with pytest.raises(distjob.WrongJob), me.block(dom.adopt("dump", ticket="other")):
+        pass
+    ticket = env.jobs.status(env.vm).long.ticket
+    with pytest.raises(KeyError), me.block(dom.adopt("dump", ticket=ticket, on_error="detach")):
+        raise KeyError
+    with me.block(dom.adopt("dump", hold=500)) as held:
+        assert held.lease._held.hold_until < math.inf
+    for job in ("dump", "modify"):
+        with me.block(dom.job(job, hold=500, labels={"a": "b"})) as held:
+            assert (held.lease._held.hold_until < math.inf, held.lease.labels["a"]) == (True, "b")
+
+
+@pytest.mark.parametrize("job", ["modify", "dump"])
+def test_event_cancels_the_wait_of_a_block(env, job):
+    (cancel := threading.Event()).set()
+    with (
+        distjob.Client(MemoryStore(env.server)) as other,
+        other.begin(env.vm, "modify"),
+        pytest.raises(distjob.JobCancelled),
+        env.dom.job(job, cancel=cancel),
+    ):
+        pass
+
+
+def test_option_that_would_have_no_effect_is_refused(env):
+    with pytest.raises(distjob.BadRequest, match="remove on_error="):
+        env.dom.job("modify", on_error="detach")
+    with env.jobs.begin_async("other", "dump") as job:
+        with pytest.raises(distjob.BadRequest, match="a lease on the domain's UUID"):
+            env.dom.job(job)
+        with pytest.raises(distjob.BadRequest, match="remove labels="):
+            env.dom.job(job, labels={"a": "b"})
+    with (
+        env.dom.job("modify"),
+        pytest.raises(distjob.BadRequest, match="pass hold= to that block"),
+        env.dom.job("query", hold=5),
+    ):
+        pass

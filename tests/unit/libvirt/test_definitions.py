@@ -1,0 +1,234 @@
+"""A ``defineXML`` that is based on an outdated read is refused, through every API.
+
+``other`` is a controller whose calls the program does not see.
+"""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from importlib import import_module
+
+import pytest
+
+from distjob import BadRequest, StaleDefinition
+from support.libvirt import DOMAIN
+from support.libvirt_install import open_program
+from support.wait import until
+
+SECURE, INACTIVE, CONFIG = 1, 2, 2
+DESCRIPTION, TITLE = 0, 1
+UUID = "0d8f0c2e-5f3b-4d0c-9b7e-5a4f1a3c9d10"
+
+
+@pytest.fixture
+def other(env):
+    return import_module("distjob.libvirt.native").Direct(env.raw)
+
+
+def describe(dom, text):
+    dom.setMetadata(DESCRIPTION, text, None, None, CONFIG)
+
+
+def titled(xml, title="mine"):
+    return re.sub("<title>.*</title>", "", xml).replace("</name>", f"</name><title>{title}</title>")
+
+
+@pytest.mark.parametrize("flags", [0, INACTIVE, INACTIVE | SECURE])
+def test_outdated_edit_is_refused_until_the_xml_is_read_again(env, program, other, flags):
+    xml = program.call(env.raw, "XMLDesc", flags)
+    describe(other, "theirs")
+    for _ in range(2):
+        with pytest.raises(StaleDefinition, match="changed the definition since XMLDesc") as raised:
+            program.on_connection("defineXML", titled(xml))
+    assert raised.value.vm == env.vm
+    assert env.jobs.status(env.vm).idle
+    program.on_connection("defineXML", titled(program.call(env.raw, "XMLDesc", INACTIVE)))
+    assert "theirs" in other.XMLDesc(INACTIVE)
+    assert "mine" in other.XMLDesc(INACTIVE)
+
+
+@pytest.mark.parametrize("api", ["threads", "asyncio", "install"])
+def test_change_by_the_holder_during_the_wait_survives(env, other, api):
+    with open_program(api, env.server, env.conn, wait=60) as program, ThreadPoolExecutor() as pool:
+
+        def edit():
+            program.on_connection("defineXML", titled(program.call(env.raw, "XMLDesc")))
+
+        with env.jobs.begin(env.vm, "modify"):
+            editing = pool.submit(edit)
+            until(lambda: env.jobs.status(env.vm).waiters)
+            describe(other, "theirs")
+            if api != "asyncio":  # where the only task is busy
+                program.call(env.raw, "XMLDesc")
+        assert isinstance(editing.exception(), StaleDefinition)
+    assert "theirs" in other.XMLDesc(INACTIVE)
+
+
+def test_own_changes_cause_no_refusal(env, program):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    program.call(env.raw, "setMetadata", DESCRIPTION, "own", None, None, CONFIG)
+    program.on_connection("defineXML", titled(xml, "first"))
+    program.on_connection("defineXML", titled(xml, "second"))
+    program.call(env.raw, "undefine")
+    program.call(env.raw, "destroy")
+    program.on_connection("defineXML", titled(xml, "third"))
+
+
+@pytest.mark.parametrize("order", ["own first", "other first"])
+def test_own_change_does_not_hide_another_change(env, program, other, order):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    changes = [
+        lambda: program.call(env.raw, "setMetadata", TITLE, "own", None, None, CONFIG),
+        lambda: describe(other, "theirs"),
+    ]
+    for change in changes if order == "own first" else reversed(changes):
+        change()
+    with pytest.raises(StaleDefinition):
+        program.on_connection("defineXML", titled(xml))
+
+
+def test_domain_can_be_defined_again_after_the_programs_own_undefine(env, program, other):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    describe(other, "theirs")
+    program.call(env.raw, "undefine")
+    program.on_connection("defineXML", titled(xml))
+    assert other.isPersistent()
+
+
+def test_later_read_does_not_hide_another_change(env, program, other):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    describe(other, "theirs")
+    program.call(env.raw, "XMLDesc", INACTIVE)
+    program.call(env.raw, "XMLDesc", INACTIVE)
+    with pytest.raises(StaleDefinition):
+        program.on_connection("defineXML", titled(xml))
+
+
+def test_change_that_was_read_can_be_reverted(env, program, other):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    describe(other, "theirs")
+    program.call(env.raw, "XMLDesc", INACTIVE)
+    program.on_connection("defineXML", xml)
+    assert "theirs" not in other.XMLDesc(INACTIVE)
+
+
+def test_change_of_the_running_guest_or_without_a_read_causes_no_refusal(env, program, other):
+    describe(other, "theirs")
+    program.on_connection("defineXML", titled(other.XMLDesc(INACTIVE)))
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    other.suspend()
+    other.setMetadata(DESCRIPTION, "live", None, None, 1)
+    program.on_connection("defineXML", titled(xml, "second"))
+
+
+def test_domain_that_another_has_undefined_is_refused_once(env, program, other):
+    xml = program.call(env.raw, "XMLDesc")
+    other.destroy()
+    other.undefine()
+    with pytest.raises(StaleDefinition, match="undefined"):
+        program.on_connection("defineXML", xml)
+    assert env.conn.listAllDomains() == []
+    program.on_connection("defineXML", xml)
+
+
+def test_transient_domain_can_be_defined_after_it_has_stopped(env, program, other):
+    other.undefine()
+    xml = program.call(env.raw, "XMLDesc")
+    other.destroy()
+    program.on_connection("defineXML", xml)
+
+
+def test_edit_of_another_threads_read_is_accepted_only_if_that_read_is_current(env, other):
+    with ThreadPoolExecutor(1) as pool:
+        old = env.dom.XMLDesc(INACTIVE)
+        describe(other, "theirs")
+        new = pool.submit(env.dom.XMLDesc, INACTIVE).result()
+        with pytest.raises(StaleDefinition):
+            env.domains.defineXML(env.conn, titled(old))
+        env.domains.defineXML(env.conn, titled(new))
+    describe(other, "newer")
+    with ThreadPoolExecutor(1) as pool:
+        error = pool.submit(env.domains.defineXML, env.conn, titled(new)).exception()
+    assert isinstance(error, StaleDefinition)
+
+
+def test_threads_that_repeat_refused_edits_lose_no_update(env, other):
+    env.domains.defineXML(env.conn, titled(other.XMLDesc(INACTIVE), 0))
+
+    def increment(_):
+        while True:
+            xml = env.dom.XMLDesc(INACTIVE)
+            with suppress(StaleDefinition):
+                count = int(re.search(r"<title>(\d+)", xml)[1])
+                return env.domains.defineXML(env.conn, titled(xml, count + 1))
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(increment, range(40)))
+    assert other.metadata(TITLE, None, CONFIG) == "40"
+
+
+def test_unwrapped_change_inside_the_block_of_the_read_causes_no_refusal(env):
+    with env.dom.job("modify"):
+        xml = env.dom.XMLDesc(INACTIVE)
+        describe(env.raw, "own")
+        env.domains.defineXML(env.conn, titled(xml))
+
+
+def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch):
+    definitions = import_module("distjob.libvirt.definitions")
+    monkeypatch.setattr(definitions, "MAX_DOMAINS", 3)
+    for number in range(6):
+        dom = env.domains.defineXML(env.conn, DOMAIN % (f"vm-{number}", ""))
+        for _ in range(3):
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(dom.XMLDesc).result()
+    kept = definitions.of_client(env.jobs)._domains
+    assert len(kept) == 3
+    assert sum(len(reads.by_caller) for reads in kept.values()) <= 1
+
+
+# -- the caller's XML -----------------------------------------------------------------------------
+
+WRITTEN = """<?xml version='1.0' encoding="UTF-8"?>
+<!-- größe > 1 --><domain type='test' note="a > b" xmlns:app='urn:app'>{}
+  <name>new</name>{}<memory>8388608</memory><description><![CDATA[<uuid>x</uuid>]]></description>
+  <metadata><app:id><uuid>1</uuid></app:id></metadata><os><type>hvm</type></os>
+</domain>"""
+
+
+@pytest.mark.parametrize("method", ["defineXML", "createXML"])
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        ("", ("<uuid>UUID</uuid>", "")),
+        ("<uuid/>", ("", "<uuid>UUID</uuid>")),
+        ("<uuid></uuid>", ("", "<uuid>UUID</uuid>")),
+        (f"<uuid> {UUID.upper()} </uuid>", ("", f"<uuid> {UUID.upper()} </uuid>")),
+    ],
+)
+def test_xml_reaches_libvirt_as_written_apart_from_a_uuid(
+    env, program, libvirt, monkeypatch, method, written, expected
+):
+    name, sent = {"defineXML": "virDomainDefineXML", "createXML": "virDomainCreateXML"}[method], []
+    original = getattr(libvirt.libvirtmod, name)
+    monkeypatch.setattr(
+        libvirt.libvirtmod, name, lambda *args: sent.append(args[1]) or original(*args)
+    )
+    program.on_connection(method, WRITTEN.format("", written))
+    uuid = env.conn.lookupByName("new").UUIDString()
+    assert sent == [WRITTEN.format(*expected).replace("UUID", uuid)]
+
+
+def test_uuid_in_sysinfo_names_the_domain_as_in_libvirt(env, program):
+    entry = f"<sysinfo type='smbios'><system><entry name='uuid'>{UUID}</entry></system></sysinfo>"
+    program.on_connection("defineXML", DOMAIN % ("new", entry))
+    assert env.conn.lookupByName("new").UUIDString() == UUID
+
+
+@pytest.mark.parametrize("xml", ["", "<domain>", None])
+def test_malformed_xml_is_a_libvirt_error_too(program, libvirt, xml):
+    with pytest.raises(BadRequest, match="domain XML") as raised:
+        program.on_connection("defineXML", xml)
+    assert isinstance(raised.value, libvirt.libvirtError)

@@ -1,0 +1,95 @@
+"""Calls use the job of an enclosing ``distjob run``, through every API."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from distjob import BadRequest, JobTimeout, LeaseLost
+from distjob.cli.run.execute import _job_variables
+
+RUNNING, PAUSED = 1, 3
+
+
+@pytest.fixture
+def export(monkeypatch):
+    """Return a function that sets the variables of ``distjob run`` for some leases."""
+
+    def export(*leases):
+        for name, value in _job_variables(leases).items():
+            monkeypatch.setenv(name, value)
+
+    return export
+
+
+def test_modify_covers_every_call(env, program, export):
+    with env.jobs.begin("another", "modify") as first, env.jobs.begin(env.vm, "modify") as lease:
+        export(first, lease)
+        for name in ("suspend", "memoryStats", "destroy", "create", "shutdown"):
+            program.call(env.raw, name)
+        program.on_connection("defineXML", program.call(env.raw, "XMLDesc"))
+    assert not env.raw.isActive()
+
+
+def test_weaker_job_refuses_a_call_at_once(env, program, export):
+    with env.jobs.begin(env.vm, "query") as lease:
+        export(lease)
+        for name in ("suspend", "destroy", "managedSave"):
+            with pytest.raises(BadRequest, match="runs under query"):
+                program.call(env.raw, name)
+    assert env.raw.state()[0] == RUNNING
+
+
+def test_call_under_an_async_job_still_waits_for_the_sync_slot(env, program, export):
+    with env.jobs.begin_async(env.vm, "save") as lease:
+        export(lease)
+        with env.jobs.begin(env.vm, "query"), pytest.raises(JobTimeout):
+            program.call(env.raw, "suspend")
+        program.call(env.raw, "suspend")
+        with pytest.raises(BadRequest, match="runs under async save"):
+            program.call(env.raw, "snapshotCreateXML", "<domainsnapshot/>")
+        assert program.call(env.raw, "managedSave") == 0
+
+
+@pytest.mark.parametrize("how", ["ended", "other store"])
+def test_job_that_the_store_does_not_show_covers_nothing(env, program, export, monkeypatch, how):
+    with env.jobs.begin(env.vm, "modify") as lease:
+        export(lease)
+    with env.jobs.begin(env.vm, "modify") as newer:
+        if how == "other store":  # whose job has the same token
+            monkeypatch.setenv("DISTJOB_FENCE", str(newer.fence))
+        with pytest.raises(LeaseLost if program.api == "install" else JobTimeout):
+            program.call(env.raw, "suspend")
+    assert env.raw.state()[0] == RUNNING
+
+
+def test_block_has_the_fence_of_the_job_and_notices_its_loss(env, export):
+    lease = env.jobs.begin(env.vm, "modify")
+    export(lease)
+    with env.dom.job("modify") as held:
+        assert (held.fence, held.state[0]) == (lease.fence, RUNNING)
+        env.dom.suspend()
+        lease.end()
+        with pytest.raises(LeaseLost):
+            env.dom.resume()
+    assert env.raw.state()[0] == PAUSED
+
+
+PROGRAM = """
+import libvirt, distjob.libvirt
+distjob.libvirt.install()
+dom = libvirt.open("test:///default").lookupByName("test")
+dom.destroy()
+dom.create()
+"""
+
+
+@pytest.mark.long
+def test_program_under_the_command_does_not_wait_for_it(libvirt, tmp_path, monkeypatch):
+    (tmp_path / "distjob.yaml").write_text("{sqlite: {path: jobs.db}, job: {wait: 0}}")
+    monkeypatch.setenv("DISTJOB_CONFIG", str(tmp_path / "distjob.yaml"))
+    vm = libvirt.open("test:///default").lookupByName("test").UUIDString()
+    run = [sys.executable, "-m", "distjob", "run", vm, "--job", "modify", "--"]
+    subprocess.run([*run, sys.executable, "-c", PROGRAM], check=True, timeout=100)

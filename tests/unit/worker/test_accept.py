@@ -1,0 +1,173 @@
+"""Accepting a job: its status, idempotency keys, failures, and outcomes without a worker."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import distjob
+from distjob import BadRequest, ConfigError, JobTimeout, OutcomeUnknown, WrongJob, worker
+from distjob.testing import crash
+from distjob.testing.memory import MemoryServer, MemoryStore
+from distjob.worker import aio, protocol
+from support.wait import until
+from support.workers import InterruptedStore
+
+
+@pytest.mark.parametrize("kind", ["backup", "maintenance"])
+def test_accepted_job_reserves_the_vm_and_is_neither_an_orphan_nor_a_hold(settings, jobs, kind):
+    api = distjob.connect(settings)
+    ticket = worker.accept(api, "vm", kind, labels={"pool": "cold"})
+    crash(api)
+    job = jobs.status("vm").long
+    assert (job.awaits_worker, job.needs_owner, job.on_hold) == (True, False, False)
+    assert (job.labels, job.accepted) == ({"pool": "cold"}, distjob.Acceptance(ticket))
+    assert jobs.orphans() == []
+    assert worker.outcome(jobs, "vm", ticket).state == "waiting"
+    with pytest.raises(JobTimeout, match="waiting for a worker"):
+        worker.accept(jobs, "vm", kind, wait=0)
+
+
+def test_same_key_returns_the_same_job_also_after_its_end(jobs):
+    ticket = worker.accept(jobs, "vm", "backup", key="request 7")
+    assert worker.accept(jobs, "vm", "backup", key="request 7", wait=0) == ticket
+    jobs.discard("vm")
+    assert worker.accept(jobs, "vm", "backup", key="request 7") == ticket
+    assert jobs.status("vm").idle
+    assert worker.accept(jobs, "vm", "backup", key="request 8") != ticket
+    assert worker.accept(jobs, "vm", "backup", key="request 7", wait=0) == ticket
+
+
+@pytest.mark.parametrize("other", [{"kind": "save"}, {"kind": "backup", "labels": {"a": "b"}}])
+def test_key_of_another_request_is_refused(jobs, other):
+    worker.accept(jobs, "vm", "backup", key="k")
+    with pytest.raises(BadRequest, match="key was already used"):
+        worker.accept(jobs, "vm", key="k", **other)
+
+
+def test_requests_with_one_key_that_wait_together_get_one_job(jobs):
+    with ThreadPoolExecutor() as pool:
+        with jobs.begin("vm", "modify"):
+            calls = [
+                pool.submit(worker.accept, jobs, "vm", "backup", key="k", wait=3600) for _ in "abc"
+            ]
+            until(lambda: len(jobs.status("vm").waiters) == 3)
+        assert len({call.result(30) for call in calls}) == 1
+    until(lambda: not jobs.status("vm").waiters)
+
+
+def test_cancelled_accept_leaves_an_accepted_job_or_none(settings, jobs):
+    async def cancel_after(steps):
+        async with distjob.aio.connect(settings) as api:
+            task = asyncio.create_task(aio.accept(api, f"vm-{steps}", "backup", key="k"))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            return task.cancelled()
+
+    steps = 0
+    while asyncio.run(cancel_after(steps)):
+        steps += 1
+    found = [jobs.status(f"vm-{step}").long for step in range(steps + 1)]
+    assert all(job is None or job.awaits_worker for job in found)
+    assert (steps > 3, found[0], found[-1].awaits_worker) == (True, None, True)
+
+
+@pytest.mark.parametrize(("commits", "is_accepted"), [(1, False), (2, True)])
+def test_accept_that_is_interrupted_after_a_commit_can_be_repeated(commits, is_accepted):
+    server = MemoryServer()
+    with distjob.Client(InterruptedStore(server, commits)) as api, pytest.raises(KeyboardInterrupt):
+        worker.accept(api, "vm", "backup", key="k")
+    with distjob.Client(MemoryStore(server)) as jobs:
+        assert bool(jobs.list()) == is_accepted
+        ticket = worker.accept(jobs, "vm", "backup", key="k", wait=0)
+        assert worker.outcome(jobs, "vm", ticket).state == "waiting"
+
+
+@pytest.mark.parametrize("history", [True, False])
+def test_discard_and_evict_write_the_outcome_before_they_return(settings, jobs, history):
+    first, second = (worker.accept(jobs, vm, "backup") for vm in "ab")
+    with distjob.connect(settings | {"controller": "eve", "history": history}) as operator:
+        operator.discard("a")
+        operator.evict("b", [operator.status("b").long.ticket], reason="wrong pool")
+        found = [worker.outcome(jobs, "a", first), worker.outcome(jobs, "b", second)]
+    assert [(each.state, each.by.controller, each.reason) for each in found] == [
+        ("aborted", "eve", None),
+        ("aborted", "eve", "wrong pool"),
+    ]
+
+
+def test_job_that_is_adopted_and_ended_without_a_worker_has_an_outcome(settings, jobs):
+    ticket = worker.accept(jobs, "vm", "backup")
+    with distjob.connect(settings) as other:
+        other.adopt("vm", "backup").detach()
+        with pytest.raises(ZeroDivisionError), other.adopt("vm", "backup"):
+            raise ZeroDivisionError
+        other.begin_async("vm", "backup").end()  # a later job
+    found = worker.outcome(jobs, "vm", ticket)
+    assert (found.state, found.error) == ("failed", "ZeroDivisionError")
+
+
+def test_end_that_nobody_recorded_is_not_guessed_from_a_later_job(settings, jobs, monkeypatch):
+    monkeypatch.setattr(protocol, "REPORT_WAIT", 0)
+    ticket = worker.accept(jobs, "vm", "backup")
+    with distjob.connect(settings | {"history": False}) as other:
+        other.adopt("vm", "backup").end()
+    jobs.begin_async("vm", "backup").end()
+    with pytest.raises(OutcomeUnknown, match="no controller has recorded how"):
+        worker.outcome(jobs, "vm", ticket)
+
+
+def test_outcome_says_that_the_history_is_off(settings):
+    with distjob.connect(settings | {"history": False}) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        assert worker.outcome(jobs, "vm", ticket).state == "waiting"
+        jobs.discard("vm")
+        with pytest.raises(ConfigError, match="the history is off; set 'history: true'"):
+            worker.outcome(jobs, "vm", ticket)
+
+
+def test_unknown_ticket_is_refused(jobs):
+    with jobs.begin("vm", "modify") as lease:
+        pass
+    for ticket in "nonsense", lease.ticket:
+        with pytest.raises(WrongJob, match="no accepted job has the ticket"):
+            worker.outcome(jobs, "vm", ticket)
+
+
+async def later(_job):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda jobs: worker.accept(jobs, "vm", "modify"), "modify"),
+        (lambda jobs: worker.accept(jobs, "vm", "backup", key=7), "key must be"),
+        (lambda jobs: worker.accept(jobs, "vm", "backup", labels={"n": 1}), "label 'n'"),
+        (lambda jobs: worker.outcome(jobs, "vm", ""), "ticket must be"),
+        (lambda jobs: worker.run(jobs, print), "handlers must map"),
+        (lambda jobs: worker.run(jobs, {"drain": print}), "drain"),
+        (lambda jobs: worker.run(jobs, {"backup": print}, concurrency=0), "concurrency must"),
+        (lambda jobs: worker.run(jobs, {"backup": later}), "use distjob.worker.aio"),
+        (lambda jobs: asyncio.run(aio.accept(jobs, "vm", "backup")), "use distjob.worker"),
+    ],
+)
+def test_invalid_argument_is_named(jobs, call, message):
+    with pytest.raises(BadRequest, match=message):
+        call(jobs)
+    assert jobs.list() == []
+
+
+@pytest.mark.parametrize("name", ["accept", "run", "outcome", "delegate"])
+def test_both_apis_have_the_same_parameters(name):
+    def parameters(module):
+        found = inspect.signature(getattr(module, name)).parameters.values()
+        return [(each.name, each.kind, each.default) for each in found if each.name != "stop"]
+
+    assert parameters(worker) == parameters(aio)
+    assert worker.__all__ == aio.__all__
