@@ -126,8 +126,7 @@ class Guard:
 
         After any error the fence is not admitted, and the caller must not change the resource.
         """
-        with self._exclusively(vm, fence, token, slot):
-            pass
+        self._file.write(self._admission(vm, fence, token, slot))
 
     @overload
     def exclusively(self, vm: str, fence: Fence) -> AbstractContextManager[None]: ...
@@ -168,6 +167,20 @@ class Guard:
 
     @contextmanager
     def _exclusively(self, vm: str, fence: object, token: object, slot: object) -> Iterator[None]:
+        raise_marks = self._admission(vm, fence, token, slot)
+        # New marks must be committed before the body runs, and the commit releases the lock. So
+        # check again in a new transaction, until one finds nothing to write.
+        changed = True
+        while changed:
+            with self._file.transaction() as conn:
+                changed = raise_marks(conn)
+                if not changed:
+                    yield
+
+    def _admission(
+        self, vm: str, fence: object, token: object, slot: object
+    ) -> Callable[[Connection], bool]:
+        """Validate the arguments of `admit`, and return `_MarksFile.raise_marks` for them."""
         name = check_vm(vm).encode()
         if token is not None or slot is not None:
             from distjob._compat.guard import fence_for_slot
@@ -175,14 +188,8 @@ class Guard:
             fence = fence_for_slot(slot if fence is None else fence, token)
         if not isinstance(fence, Fence):
             raise BadRequest(f"expected a Fence (lease.fence), got {type(fence).__name__}")
-        # New marks must be committed before the body runs, and the commit releases the lock. So
-        # check again in a new transaction, until one finds nothing to write.
-        changed, origin = True, origin_of(fence) or self._default_origin
-        while changed:
-            with self._file.transaction() as conn:
-                changed = self._file.raise_marks(conn, name, fence, origin)
-                if not changed:
-                    yield
+        origin = origin_of(fence) or self._default_origin
+        return lambda conn: self._file.raise_marks(conn, name, fence, origin)
 
     def highest(self, vm: str, slot: Slot | str) -> int:
         """Return the mark of a slot. Fences with a smaller token in this slot are rejected.
@@ -213,10 +220,8 @@ class Guard:
         Args:
             vm: The name of the VM.
         """
-        name = check_vm(vm).encode()
-        with self._file.transaction() as conn, self._file.translating_errors():
-            keys = [(key,) for key in _keys(name).values()]
-            conn.executemany("DELETE FROM marks WHERE vm = ?", keys)
+        keys = [(key,) for key in _keys(check_vm(vm).encode()).values()]
+        self._file.write(lambda conn: conn.executemany("DELETE FROM marks WHERE vm = ?", keys))
 
     def close(self) -> None:
         """Close the file. Later calls raise `ClientClosed`; closing again does nothing."""

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 from distjob._util.sqlitefile.faults import FileFault
@@ -90,12 +89,6 @@ class Database(SqliteFile):
         super().__init__(path, timeout)
         self.real_path = Path(os.path.realpath(path))
         """The path without symbolic links, so that all processes agree on the files next to it."""
-
-    @contextmanager
-    def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Run the body in a write transaction, and translate the SQLite errors that it raises."""
-        with super().transaction() as conn, self.translating_errors():
-            yield conn
 
     def change_marker(self) -> tuple[int, int]:
         """Return a value that differs from the last one if another connection may have written."""

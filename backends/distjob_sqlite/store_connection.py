@@ -20,9 +20,8 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from distjob._util import clock
@@ -49,6 +48,8 @@ from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
 from distjob_sqlite.settings import FILE
 from distjob_sqlite.subscription import SqliteSubscription, decode_vm_name
+
+T = TypeVar("T")
 
 _VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
 """Separate lanes of `Runtime.run_blocking`, so that commits cannot delay a renewal."""
@@ -110,43 +111,42 @@ class SqliteStoreConnection:
     async def open(self, ttl: float, owner: str) -> str:
         session = secrets.token_hex(15) + ranges.SESSION_SUFFIX
 
-        def insert() -> None:
-            with self._transaction_with_purge() as (conn, now):
-                self.database.check_identity(conn)
-                conn.execute(
-                    "INSERT INTO session (id, namespace, owner, boot, ttl, deadline)"
-                    " VALUES (?, ?, ?, ?, ?, ?)",
-                    (session, self._namespace, owner, self._clock_name, ttl, now + ttl),
-                )
+        def insert(conn: sqlite3.Connection, now: float) -> None:
+            self.database.check_identity(conn)
+            conn.execute(
+                "INSERT INTO session (id, namespace, owner, boot, ttl, deadline)"
+                " VALUES (?, ?, ?, ?, ?, ?)",
+                (session, self._namespace, owner, self._clock_name, ttl, now + ttl),
+            )
 
-        await self._runtime.run_blocking(insert, lane=_SESSIONS_LANE)
+        await self._runtime.run_blocking(lambda: self._purge_and_write(insert), lane=_SESSIONS_LANE)
         self._subscription.add_session(session)
         return session
 
     async def renew(self, session: str) -> bool:
-        def update() -> bool:
-            with self._transaction_with_purge() as (conn, now):
-                renewed = conn.execute(
-                    "UPDATE session SET deadline = ? + ttl WHERE id = ? AND boot = ?",
-                    (now, session, self._clock_name),
-                ).rowcount
-                conn.execute(
-                    "DELETE FROM mail WHERE session = ? AND version <= ?",
-                    (session, self._subscription.delivered(session)),
-                )
+        def update(conn: sqlite3.Connection, now: float) -> bool:
+            renewed = conn.execute(
+                "UPDATE session SET deadline = ? + ttl WHERE id = ? AND boot = ?",
+                (now, session, self._clock_name),
+            ).rowcount
+            conn.execute(
+                "DELETE FROM mail WHERE session = ? AND version <= ?",
+                (session, self._subscription.delivered(session)),
+            )
             return bool(renewed)
 
-        alive = await self._runtime.run_blocking(update, lane=_SESSIONS_LANE)
+        alive = await self._runtime.run_blocking(
+            lambda: self._purge_and_write(update), lane=_SESSIONS_LANE
+        )
         if not alive:
             self._forget(session)
         return alive
 
     async def end(self, session: str) -> None:
-        def delete() -> None:
-            with self.database.transaction() as conn:
-                conn.execute("DELETE FROM session WHERE id = ?", (session,))
+        def delete(conn: sqlite3.Connection) -> None:
+            conn.execute("DELETE FROM session WHERE id = ?", (session,))
 
-        await self._runtime.run_blocking(delete, lane=_SESSIONS_LANE)
+        await self._runtime.run_blocking(lambda: self.database.write(delete), lane=_SESSIONS_LANE)
         self._forget(session)
 
     async def settle(self, session: str) -> None:
@@ -170,8 +170,8 @@ class SqliteStoreConnection:
         def query_all() -> dict[str, float]:
             results = {session: query_one(session) for session in sessions}
             if not all(is_local for is_local, _ in results.values()):
-                with self._transaction_with_purge():
-                    pass  # The purge observes sessions of other clocks, and expires them.
+                # The purge observes sessions of other clocks, and expires them.
+                self._purge_and_write(lambda *_: None)
                 results = {session: query_one(session) for session in sessions}
             remaining = {session: seconds for session, (_, seconds) in results.items()}
             # A live client whose session was deleted learns of it now, not at its next renewal.
@@ -181,10 +181,13 @@ class SqliteStoreConnection:
 
         return await self._runtime.run_blocking(query_all, lane=_SESSIONS_LANE)
 
-    @contextmanager
-    def _transaction_with_purge(self) -> Iterator[tuple[sqlite3.Connection, float]]:
-        """Begin a transaction, delete expired sessions, and yield the connection and the time."""
-        with self.database.transaction() as conn:
+    def _purge_and_write(self, action: Callable[[sqlite3.Connection, float], T]) -> T:
+        """Delete expired sessions, and call ``action`` with the connection and the time.
+
+        Both happen in one transaction.
+        """
+
+        def purge(conn: sqlite3.Connection) -> tuple[T, list[str]]:
             now = clock.monotonic()
             candidates = conn.execute(
                 _SELECT_EXPIRED_OR_FOREIGN, (self._clock_name, now)
@@ -194,8 +197,11 @@ class SqliteStoreConnection:
                 conn.execute(_DELETE_EXPIRED, (self._clock_name, now))
             if len(expired) < len(candidates):
                 expired += self._foreign_sessions.purge(conn)
-            yield conn, now
+            return action(conn, now), expired
+
+        result, expired = self.database.write(purge)
         notify.remove_fifos(self.database.real_path, expired)
+        return result
 
     def _forget(self, session: str) -> None:
         self._subscription.remove_session(session)
@@ -215,49 +221,53 @@ class SqliteStoreConnection:
     ) -> Reply:
         mark, name = self._settling.mark(author), vm.encode()
 
-        def commit() -> Reply:
-            with self.database.transaction() as conn:
-                state = self._read_write_state(conn, name, expected, author, mark)
-                if not isinstance(state, _WriteState):
-                    return state
-                if state.current_version != expected:
-                    return Stale(version=state.current_version, value=state.value)
+        def write(conn: sqlite3.Connection) -> Reply:
+            state = self._read_write_state(conn, name, expected, author, mark)
+            if not isinstance(state, _WriteState):
+                return state
+            if state.current_version != expected:
+                return Stale(version=state.current_version, value=state.value)
 
-                gone = set()
-                for session in wake:
-                    wakeup = name, state.next_version, session, self._clock_name, state.now
-                    if not conn.execute(_INSERT_WAKEUP, wakeup).rowcount:
-                        gone.add(session)
-                if gone:
-                    conn.execute("ROLLBACK")
-                    return Gone(sessions=frozenset(gone))
-                if value is not None:
-                    conn.execute(_UPSERT_RECORD, (self._namespace, name, state.next_version, value))
-                elif state.current_version != ABSENT:
-                    conn.execute(_DELETE_RECORD, (self._namespace, name))
-                conn.execute("UPDATE meta SET version = ?", (state.next_version,))
-            # Signal after the commit, when the rows are visible.
-            notify.signal(self.database.real_path, wake)
+            gone = set()
+            for session in wake:
+                wakeup = name, state.next_version, session, self._clock_name, state.now
+                if not conn.execute(_INSERT_WAKEUP, wakeup).rowcount:
+                    gone.add(session)
+            if gone:
+                conn.execute("ROLLBACK")
+                return Gone(sessions=frozenset(gone))
+            if value is not None:
+                conn.execute(_UPSERT_RECORD, (self._namespace, name, state.next_version, value))
+            elif state.current_version != ABSENT:
+                conn.execute(_DELETE_RECORD, (self._namespace, name))
+            conn.execute("UPDATE meta SET version = ?", (state.next_version,))
             return Committed(version=state.next_version)
+
+        def commit() -> Reply:
+            reply = self.database.write(write)
+            if isinstance(reply, Committed):  # Signal after the commit, when the rows are visible.
+                notify.signal(self.database.real_path, wake)
+            return reply
 
         return await self._runtime.run_blocking(commit, lane=_VALUES_LANE)
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         mark, name = self._settling.mark(author), vm.encode()
 
-        def append() -> Versioned | Gone | Settled:
-            with self.database.transaction() as conn:
-                state = self._read_write_state(conn, name, ABSENT, author, mark)
-                if not isinstance(state, _WriteState):
-                    return state
-                if state.value is None:
-                    return Versioned(version=ABSENT, value=None)
-                value = appended(state.value, state.current_version, line)
-                conn.execute(_UPSERT_RECORD, (self._namespace, name, state.next_version, value))
-                conn.execute("UPDATE meta SET version = ?", (state.next_version,))
+        def append(conn: sqlite3.Connection) -> Versioned | Gone | Settled:
+            state = self._read_write_state(conn, name, ABSENT, author, mark)
+            if not isinstance(state, _WriteState):
+                return state
+            if state.value is None:
+                return Versioned(version=ABSENT, value=None)
+            value = appended(state.value, state.current_version, line)
+            conn.execute(_UPSERT_RECORD, (self._namespace, name, state.next_version, value))
+            conn.execute("UPDATE meta SET version = ?", (state.next_version,))
             return Versioned(version=state.next_version, value=value)
 
-        return await self._runtime.run_blocking(append, lane=_VALUES_LANE)
+        return await self._runtime.run_blocking(
+            lambda: self.database.write(append), lane=_VALUES_LANE
+        )
 
     def _read_write_state(
         self, conn: sqlite3.Connection, name: bytes, expected: int, author: str, mark: object
@@ -312,22 +322,23 @@ class SqliteStoreConnection:
     ) -> RangeReply:
         mark, key = self._settling.mark(author), (self._namespace, range_, name.encode())
 
-        def commit() -> RangeReply:
-            with self.database.transaction() as conn:
-                state = self._read_write_state(conn, b"", ABSENT, author, mark)  # no VM is named so
-                if not isinstance(state, _WriteState):
-                    return state
-                current = Stale(*conn.execute(ranges.READ, key).fetchone() or (ABSENT, None))
-                if current.version != expected:
-                    return current
-                if value is None:
-                    conn.execute(ranges.DELETE, key)
-                else:
-                    conn.execute(ranges.UPSERT, (*key, state.next_version, value))
-                conn.execute("UPDATE meta SET version = ?", (state.next_version,))
+        def commit(conn: sqlite3.Connection) -> RangeReply:
+            state = self._read_write_state(conn, b"", ABSENT, author, mark)  # no VM is named so
+            if not isinstance(state, _WriteState):
+                return state
+            current = Stale(*conn.execute(ranges.READ, key).fetchone() or (ABSENT, None))
+            if current.version != expected:
+                return current
+            if value is None:
+                conn.execute(ranges.DELETE, key)
+            else:
+                conn.execute(ranges.UPSERT, (*key, state.next_version, value))
+            conn.execute("UPDATE meta SET version = ?", (state.next_version,))
             return Committed(version=state.next_version)
 
-        return await self._runtime.run_blocking(commit, lane=_VALUES_LANE)
+        return await self._runtime.run_blocking(
+            lambda: self.database.write(commit), lane=_VALUES_LANE
+        )
 
     async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
         rows = await self._query(ranges.LIST, range_, unquote_to_bytes(cursor), limit)
@@ -341,15 +352,15 @@ class SqliteStoreConnection:
 
     async def older_controllers(self) -> Collection[str]:
         def query() -> Collection[str]:
-            with self._transaction_with_purge() as (conn, _):
-                return ranges.older_controllers(conn)
+            return self._purge_and_write(lambda conn, _: ranges.older_controllers(conn))
 
         return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
 
     async def advance_stage(self, stage: Stage) -> Collection[str]:
         def advance() -> Collection[str]:
-            with self._transaction_with_purge() as (conn, _):
-                return ranges.advance(conn, self._namespace, stage)
+            return self._purge_and_write(
+                lambda conn, _: ranges.advance(conn, self._namespace, stage)
+            )
 
         return await self._runtime.run_blocking(advance, lane=_VALUES_LANE)
 

@@ -7,8 +7,6 @@ own deadline.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
 
@@ -26,14 +24,18 @@ def wait_until(moment: float) -> None:
     _deadline.set(moment)
 
 
-@contextmanager
-def suspended() -> Iterator[None]:
-    """Run a block without the caller's deadline, and restore that deadline afterwards."""
-    token = _deadline.set(inf)
-    try:
-        yield
-    finally:
-        _deadline.reset(token)
+class suspended:  # noqa: N801  named like the context managers of `contextlib`
+    """Run a block without the caller's deadline, and restore that deadline afterwards.
+
+    This is not a generator, which a signal handler's exception could leave suspended. Its finalizer
+    would restore the deadline during a later call.
+    """
+
+    def __enter__(self) -> None:
+        self._token = _deadline.set(inf)
+
+    def __exit__(self, *_: object) -> None:
+        _deadline.reset(self._token)
 
 
 def left(seconds: float) -> float:

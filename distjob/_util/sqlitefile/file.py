@@ -13,8 +13,8 @@ import os
 import sqlite3
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
@@ -81,13 +81,33 @@ class SqliteFile(ABC):
         # A default guess, for subclasses that cannot count their users.
         return 5
 
-    @contextmanager
-    def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Run the body in a write transaction. Commit unless the body raises or rolls back.
+    def write(self, action: Callable[[sqlite3.Connection], T]) -> T:
+        """Run ``action`` in a write transaction, and commit unless it raises or rolls back.
 
-        Errors from the body are not translated; use `translating_errors` for that.
+        SQLite's errors from ``action`` are translated. Wherever a signal handler raises, the file
+        is unlocked before the exception leaves this call.
         """
-        with self._release_on_interrupt():
+        steps = self._transaction()
+        try:
+            conn = next(steps)
+            with self.translating_errors():
+                result = action(conn)
+            next(steps, None)
+        finally:
+            steps.close()  # a call into C, so no signal handler runs before it
+        return result
+
+    def transaction(self) -> AbstractContextManager[sqlite3.Connection]:
+        """Like `write`, for a ``with`` block. Errors from the block are not translated.
+
+        Prefer `write`. A signal handler can raise inside ``__enter__`` or ``__exit__``, and the
+        file then stays locked for as long as that exception's traceback exists.
+        """
+        return contextmanager(self._transaction)()
+
+    def _transaction(self) -> Generator[sqlite3.Connection, None, None]:
+        reentrant = self._is_reentrant()
+        try:
             conn = self._acquire_and_run(_begin)
             try:
                 yield conn
@@ -96,14 +116,23 @@ class SqliteFile(ABC):
                     self._commit(conn)
             finally:
                 self._release()
+        except BaseException:
+            if not reentrant:
+                self._release_if_held()
+            raise
 
     def query(self, statement: str, parameters: tuple[Any, ...] = ()) -> list[Any]:
         """Return all rows of one SELECT. No read transaction stays open to block a WAL reset."""
-        with self._release_on_interrupt():
+        reentrant = self._is_reentrant()
+        try:
             rows = self._acquire_and_run(
                 lambda conn: conn.execute(statement, parameters).fetchall()
             )
             self._release()
+        except BaseException:
+            if not reentrant:
+                self._release_if_held()
+            raise
         return rows
 
     def translate_error(self, error: sqlite3.Error, *, unanswered: bool = False) -> Exception:
@@ -132,14 +161,19 @@ class SqliteFile(ABC):
 
     def close(self) -> None:
         """Close the file permanently. Does nothing if it is closed, or was abandoned by a fork."""
-        if self._permanent_fault is None:
+        if self._permanent_fault is not None:
+            return
+        reentrant = self._is_reentrant()
+        try:
             with suspended():  # A running operation must be awaited even after the deadline.
                 self._acquire()
-            try:
-                self._disconnect()
-                self._permanent_fault = FileFault.CLOSED
-            finally:
-                self._release()
+            self._disconnect()
+            self._permanent_fault = FileFault.CLOSED
+            self._release()
+        except BaseException:
+            if not reentrant:
+                self._release_if_held()
+            raise
 
     # Locking
 
@@ -218,24 +252,22 @@ class SqliteFile(ABC):
         self._owner_thread = None
         self._lock.release()
 
-    @contextmanager
-    def _release_on_interrupt(self) -> Iterator[None]:
-        """Release the lock after any exception.
+    def _is_reentrant(self) -> bool:
+        """Return whether this thread holds the lock for a call or a fork that is in progress."""
+        return self._owner_thread == threading.get_ident() or not FORKS.wait_for_fork()
 
-        A signal handler can raise between acquiring the lock and entering the ``try`` that releases
-        it.
+    def _release_if_held(self) -> None:
+        """Release the lock completely, after an exception from a signal handler may have left it.
+
+        Call it from an ``except`` clause, not from a `contextmanager`. A generator that the
+        exception has left suspended is closed by the garbage collector, possibly during a later
+        transaction of this thread, which this method would roll back.
         """
-        reentrant = self._owner_thread == threading.get_ident() or not FORKS.wait_for_fork()
-        try:
-            yield
-        except BaseException:
-            # succeeds if the lock is free or held by this thread
-            if not reentrant and self._lock.acquire(blocking=False):
-                self._release()
-                with suppress(RuntimeError):  # raised once the lock is fully released
-                    while True:
-                        self._lock.release()
-            raise
+        if self._lock.acquire(blocking=False):  # succeeds if it is free or held by this thread
+            self._release()
+            with suppress(RuntimeError):  # raised once the lock is fully released
+                while True:
+                    self._lock.release()
 
     def _commit(self, conn: sqlite3.Connection) -> None:
         try:
@@ -271,14 +303,14 @@ class SqliteFile(ABC):
             self._initialize(conn)
             self.prepare_connection(conn)
             reserve_space(conn, self.reserve_bytes)
+            self._file_id = self._file_id or current_id
+            permissions.share_side_files(real_path)
+            shm_path = f"{real_path}-shm"
+            self._shm = shm_path, file_id(shm_path)
+            self.open_count += 1
         except BaseException:
             self._disconnect()
             raise
-        self._file_id = self._file_id or current_id
-        permissions.share_side_files(real_path)
-        shm_path = f"{real_path}-shm"
-        self._shm = shm_path, file_id(shm_path)
-        self.open_count += 1
         return conn
 
     def _initialize(self, conn: sqlite3.Connection) -> None:
@@ -320,8 +352,10 @@ class SqliteFile(ABC):
     def _disconnect(self) -> None:
         conn, self._conn = self._conn, None
         if conn is not None:
-            with suppress(sqlite3.Error):  # The next connection recovers from an unclean close.
+            try:  # noqa: SIM105  a signal handler could raise in `suppress`, before the close
                 conn.close()
+            except sqlite3.Error:
+                pass  # The next connection recovers from an unclean close.
 
     # The `distjob._util.sqlitefile.forks.Forkable` interface
 

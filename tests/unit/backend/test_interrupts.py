@@ -1,41 +1,21 @@
-"""The thread primitives keep working after an exception at any point of a call."""
+"""The thread primitives and the deadline keep working after an exception at any point of a call."""
 
 from __future__ import annotations
 
-import sys
+import gc
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
-from types import FrameType
+from math import inf
 
 import pytest
 
+from distjob._util import deadline
 from distjob.backend.interrupts import ThreadEvent, start_thread
+from support.interrupts import interrupt
 
 TIMEOUT = 20.0
-
-
-def interrupt(call: Callable[[], object], point: int) -> bool:
-    """Raise at a function's start or after a call into C, as a signal handler can.
-
-    Return False if ``call`` has fewer such points than ``point``.
-    """
-    points = count()
-
-    def profile(_frame: FrameType, event: str, _: object) -> None:
-        if event in ("call", "c_return") and next(points) == point:
-            raise KeyboardInterrupt
-
-    try:
-        sys.setprofile(profile)
-        call()
-    except KeyboardInterrupt:
-        return True
-    finally:
-        sys.setprofile(None)
-    return False
 
 
 @pytest.mark.parametrize("method", ["set", "clear", "wait"])
@@ -72,3 +52,19 @@ def test_failed_start_raises_in_the_caller() -> None:
     start_thread(thread)
     with pytest.raises(RuntimeError, match="only be started once"):
         start_thread(thread)
+
+
+def test_interrupted_suspension_does_not_restore_its_deadline_later() -> None:
+    def call() -> None:
+        deadline.wait_until(0.0)
+        with deadline.suspended():
+            pass
+
+    errors = []
+    while error := interrupt(call, len(errors)):
+        errors.append(error)
+    assert errors
+    deadline.wait_until(inf)
+    errors.clear()
+    gc.collect()
+    assert deadline.left(TIMEOUT) == TIMEOUT
