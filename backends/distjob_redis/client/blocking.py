@@ -6,8 +6,11 @@ for any time. So a call with a deadline opens a connection in another thread, an
 
 from __future__ import annotations
 
+import inspect
 import threading
+import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import copy_context
 from math import inf
 from typing import Any
@@ -35,6 +38,7 @@ SHORT_WAIT_FRACTION = 0.5
 """A timeout after less than this fraction of the timeout says nothing about other connections."""
 POLL_INTERVAL = 0.01
 """Seconds between polls of a subscription whose socket redis-py does not expose."""
+_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class BlockingChannel(Channel):
@@ -137,6 +141,16 @@ class _Opening:
             self._on_late(None if isinstance(outcome, BaseException) else outcome)
 
 
+def _clear_frames(error: BaseException) -> None:
+    """Delete the variables of the calls that ``error`` has ended, which frees a lost `Slot`."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        # An exception that is raised again also lists its earlier frames. One of them may be a
+        # suspended generator of the application, which `clear` would close.
+        if frame.f_globals is globals() or not frame.f_code.co_flags & _SUSPENDABLE:
+            with suppress(RuntimeError):  # the frame is still running
+                frame.clear()
+
+
 class BlockingServer(Server):
     """A thread-safe server with a bounded pool of connections."""
 
@@ -152,35 +166,41 @@ class BlockingServer(Server):
         if self._main is not self:  # a renewal, the only thing that an idle client sends
             for server in self._group.servers.copy() if self._group else (self._main,):
                 server.close_spare_connections()
-        slot = self._slots.take(self.timeout)
-        if slot is None or not self._is_usable(slot):
-            slot = await self._connect(slot)
-        connection = slot.connection
-        reset_count, seconds = self._main.reset_count, self.timeout
-        replies, has_error = [], False
         try:
-            connection.send_packed_command([b"".join(map(pack_command, commands))])
-            # `left` caps the timeout at the caller's deadline, of which redis-py knows nothing.
-            if (seconds := left(seconds)) < self.timeout * FULL_WAIT_FRACTION:
-                seconds = max(0.0, seconds)
-                if not connection.can_read(timeout=seconds):
-                    raise TimeoutError(f"no reply within {seconds:.1f} s")
-            for _ in commands:
-                try:
-                    replies.append(connection.read_response(disable_decoding=True))
-                except ResponseError as error:
-                    replies.append(error)
-                    has_error = True
-        except BaseException as error:  # a late reply must not be read as the next command's
-            self._slots.remove(slot)
-            if isinstance(error, RedisError | OSError):
-                timed_out = isinstance(error, TimeoutError)
-                was_cut_short = timed_out and seconds < self.timeout * SHORT_WAIT_FRACTION
-                if not was_cut_short and reset_count == self._main.reset_count:
-                    self.connection_lost(timed_out=timed_out)
-                raise self.to_fault(error, is_write=is_write) from error
+            slot = self._slots.take(self.timeout)
+            if slot is None or not self._is_usable(slot):
+                slot = await self._connect(slot)
+            connection = slot.connection
+            reset_count, seconds = self._main.reset_count, self.timeout
+            replies, has_error = [], False
+            try:
+                connection.send_packed_command([b"".join(map(pack_command, commands))])
+                # `left` caps the timeout at the caller's deadline, of which redis-py knows nothing.
+                if (seconds := left(seconds)) < self.timeout * FULL_WAIT_FRACTION:
+                    seconds = max(0.0, seconds)
+                    if not connection.can_read(timeout=seconds):
+                        raise TimeoutError(f"no reply within {seconds:.1f} s")
+                for _ in commands:
+                    try:
+                        replies.append(connection.read_response(disable_decoding=True))
+                    except ResponseError as error:
+                        replies.append(error)
+                        has_error = True
+            except BaseException as error:  # a late reply must not be read as the next command's
+                self._slots.remove(slot)
+                if isinstance(error, RedisError | OSError):
+                    timed_out = isinstance(error, TimeoutError)
+                    was_cut_short = timed_out and seconds < self.timeout * SHORT_WAIT_FRACTION
+                    if not was_cut_short and reset_count == self._main.reset_count:
+                        self.connection_lost(timed_out=timed_out)
+                    raise self.to_fault(error, is_write=is_write) from error
+                raise
+            self._slots.give_back(slot)
+        except BaseException as error:
+            _clear_frames(error)
             raise
-        self._slots.give_back(slot)
+        finally:
+            slot = None  # a traceback that is kept must not keep the slot
         return self.convert_errors(replies, is_write=is_write) if has_error else replies
 
     def drop_own_connections(self) -> None:

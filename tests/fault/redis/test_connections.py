@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,7 @@ from distjob.store import ABSENT
 from distjob_redis import RedisRecipe, RedisSettings
 from distjob_redis.layout import Layout
 from support.backends.redis import connection_of, open_store
+from support.interrupts import interrupt
 from support.servers import free_port
 from support.wait import until
 
@@ -153,3 +155,27 @@ def test_connection_class_that_opens_its_own_sockets_still_does(connect, redis_s
 
     store = connect(f"redis://127.0.0.1:{free_port()}", kind=RedisRecipe, make=make)
     assert store.read("vm").version == ABSENT
+
+
+# An exception can come between the creation of a coroutine or a socket and its first use.
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
+@pytest.mark.parametrize("connected", [True, False])
+def test_interrupted_call_frees_its_connection_while_its_exception_is_kept(
+    redis_server, fresh_namespace, connected, monkeypatch
+):
+    monkeypatch.setattr("distjob_redis.client.pool.MAX_CONNECTIONS", 1)
+    errors = []
+    section = RedisSettings(url=redis_server.url)
+    with closing(open_store("threads", section, fresh_namespace, LONG)) as store:
+        while True:
+            assert store.read("vm").version == ABSENT
+            if not connected:
+                connection_of(store).router.drop_connections()
+            with time_limit(TIMEOUT):
+                error = interrupt(lambda: store.read("vm"), len(errors))
+            if error is None:
+                break
+            errors.append(error)
+    assert len(errors) > 50
+    errors.clear()
+    gc.collect()
