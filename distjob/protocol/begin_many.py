@@ -88,6 +88,8 @@ def begin_many(
             runner, job = held[lost]
             vm, error = job.key.name, lease.not_held_error(job)
             if runner.state.clock.monotonic() >= deadline:
+                if job.evicted:  # raise JobEvicted instead if the job was aborted first
+                    yield from _release(items, held, [lost])
                 raise error
             yield from _release(items, held, [index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():

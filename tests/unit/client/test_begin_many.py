@@ -21,6 +21,7 @@ from distjob import (
     Client,
     ClientClosed,
     Job,
+    JobEvicted,
     JobTimeout,
     LeaseLost,
     NotOwner,
@@ -256,6 +257,29 @@ def test_session_loss_after_the_deadline_raises_lease_lost() -> None:
         with pytest.raises(LeaseLost, match=r"VM 'a'.*by the test") as caught:
             jobs.begin_many(THREE_JOBS, wait=0)
         assert (caught.value.vm, caught.value.job) == ("a", "modify")
+
+
+@pytest.mark.parametrize("aborted", [False, True])
+def test_eviction_after_the_deadline_raises_job_evicted_only_after_an_abort(aborted: bool) -> None:
+    server, lost = MemoryServer(), threading.Event()
+
+    def evict_before_the_return(event: Event) -> None:
+        if isinstance(event, Lost):
+            lost.set()
+        elif isinstance(event, Begun) and event.vm == "b":
+            if aborted:
+                other.abort("a", reason="stays")
+            other.evict("a", [only_holder("a", other).ticket], reason="stays")
+            lost.wait(TIMEOUT)
+
+    with (
+        Client(MemoryStore(server), ttl=TIMEOUT) as other,
+        Client(MemoryStore(server), ttl=TIMEOUT, hooks=[evict_before_the_return]) as jobs,
+    ):
+        with pytest.raises(JobEvicted if aborted else LeaseLost, match="given back: 'b'") as caught:
+            jobs.begin_many({"a": AsyncJob.BACKUP, "b": Job.MODIFY}, wait=0)
+        assert not aborted or caught.value.reason == "stays"
+        assert other.list() == []
 
 
 # -- interruption ---------------------------------------------------------------------------------
