@@ -88,8 +88,9 @@ def begin_many(
             runner, job = held[lost]
             vm, error = job.key.name, lease.not_held_error(job)
             if runner.state.clock.monotonic() >= deadline:
-                if job.evicted:  # raise JobEvicted instead if the job was aborted first
-                    yield from _release(items, held, [lost])
+                if job.evicted:  # raise JobEvicted instead if a job was aborted first
+                    yield from roll_back(_in_order(held))
+                    yield from check_aborts(items)
                 raise error
             yield from _release(items, held, [index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():

@@ -259,25 +259,26 @@ def test_session_loss_after_the_deadline_raises_lease_lost() -> None:
         assert (caught.value.vm, caught.value.job) == ("a", "modify")
 
 
-@pytest.mark.parametrize("aborted", [False, True])
-def test_eviction_after_the_deadline_raises_job_evicted_only_after_an_abort(aborted: bool) -> None:
+@pytest.mark.parametrize("aborted", [None, "a", "b"])
+def test_eviction_after_the_deadline_raises_job_evicted_only_after_an_abort(aborted: Any) -> None:
     server, lost = MemoryServer(), threading.Event()
 
     def evict_before_the_return(event: Event) -> None:
-        if isinstance(event, Lost):
+        if isinstance(event, Lost) and event.vm == "a":
             lost.set()
-        elif isinstance(event, Begun) and event.vm == "b":
+        elif isinstance(event, Begun) and event.vm == "c":
             if aborted:
-                other.abort("a", reason="stays")
-            other.evict("a", [only_holder("a", other).ticket], reason="stays")
+                other.abort(aborted, reason="stays")
+            for vm in "ab":
+                other.evict(vm, [only_holder(vm, other).ticket], reason="stays")
             lost.wait(TIMEOUT)
 
     with (
         Client(MemoryStore(server), ttl=TIMEOUT) as other,
         Client(MemoryStore(server), ttl=TIMEOUT, hooks=[evict_before_the_return]) as jobs,
     ):
-        with pytest.raises(JobEvicted if aborted else LeaseLost, match="given back: 'b'") as caught:
-            jobs.begin_many({"a": AsyncJob.BACKUP, "b": Job.MODIFY}, wait=0)
+        with pytest.raises(JobEvicted if aborted else LeaseLost, match="back: 'b', 'c'") as caught:
+            jobs.begin_many({"a": AsyncJob.BACKUP, "b": AsyncJob.BACKUP, "c": Job.MODIFY}, wait=0)
         assert not aborted or caught.value.reason == "stays"
         assert other.list() == []
 
