@@ -152,6 +152,9 @@ class Guard:
         Do not ``await`` in the body: other tasks would run in the same thread, and their calls of
         this guard would raise `BadRequest`. Run the whole block with `asyncio.to_thread` instead.
 
+        If a signal handler raises just as the block is entered or left, the file stays locked until
+        that exception is deleted.
+
         Args:
             vm: The name of the VM.
             fence: The fence of the caller's job, ``lease.fence``.
@@ -221,7 +224,11 @@ class Guard:
             vm: The name of the VM.
         """
         keys = [(key,) for key in _keys(check_vm(vm).encode()).values()]
-        self._file.write(lambda conn: conn.executemany("DELETE FROM marks WHERE vm = ?", keys))
+
+        def delete(conn: Connection) -> None:
+            conn.executemany("DELETE FROM marks WHERE vm = ?", keys)
+
+        self._file.write(delete)
 
     def close(self) -> None:
         """Close the file. Later calls raise `ClientClosed`; closing again does nothing."""

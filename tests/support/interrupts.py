@@ -1,5 +1,6 @@
 """Raise in the middle of a call, at the points where a signal handler can."""
 
+import dis
 import sys
 from itertools import count
 
@@ -11,8 +12,10 @@ def interrupt(call, point):
     """
     points = count()
 
-    def profile(_frame, event, _):
-        if event in ("call", "c_return") and next(points) == point:
+    def profile(frame, event, _):
+        # Closing a generator is also reported as a call, but runs no signal handler.
+        starts = event == "call" and frame.f_code.co_code[frame.f_lasti] == dis.opmap["RESUME"]
+        if (starts or event == "c_return") and next(points) == point:
             raise KeyboardInterrupt
 
     try:

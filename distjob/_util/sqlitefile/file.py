@@ -86,6 +86,9 @@ class SqliteFile(ABC):
 
         SQLite's errors from ``action`` are translated. Wherever a signal handler raises, the file
         is unlocked before the exception leaves this call.
+
+        ``action`` must not return a cursor: deleting it resets a statement that another thread may
+        be running by then.
         """
         steps = self._transaction()
         try:
@@ -263,11 +266,11 @@ class SqliteFile(ABC):
         exception has left suspended is closed by the garbage collector, possibly during a later
         transaction of this thread, which this method would roll back.
         """
-        if self._lock.acquire(blocking=False):  # succeeds if it is free or held by this thread
+        if self._owner_thread == threading.get_ident():
             self._release()
-            with suppress(RuntimeError):  # raised once the lock is fully released
-                while True:
-                    self._lock.release()
+        with suppress(RuntimeError):  # raised as soon as this thread does not hold the lock
+            while True:
+                self._lock.release()
 
     def _commit(self, conn: sqlite3.Connection) -> None:
         try:

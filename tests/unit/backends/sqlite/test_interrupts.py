@@ -6,11 +6,12 @@ keep the interrupted frames alive, so no finalizer can do the cleanup.
 
 import gc
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import count
 
 import pytest
 
+from distjob import StaleToken
 from distjob.store import ABSENT
 from distjob_sqlite.database import Database
 from support.guards import Guard, sync
@@ -103,17 +104,26 @@ def test_interrupted_close_can_be_repeated_by_another_thread(path, thread):
     assert point > 5
 
 
-@pytest.mark.parametrize("operation", ["admit", "forget"])
+@pytest.mark.parametrize("operation", ["admit", "reject", "forget"])
 def test_interrupted_guard_leaves_the_file_unlocked(path, thread, operation):
-    tokens = count(1)
+    tokens = count(2)
     with Guard(path, wait=5) as guard, Guard(path, wait=5) as other:
 
         def admit(guard):
             guard.admit("vm", sync(next(tokens)))
 
+        def reject():
+            with suppress(StaleToken):
+                guard.admit("vm", sync(1))
+
         def check():
             admit(other)
             thread(admit, guard)
 
-        calls = {"admit": lambda: admit(guard), "forget": lambda: guard.forget("vm")}
+        admit(guard)
+        calls = {
+            "admit": lambda: admit(guard),
+            "reject": reject,
+            "forget": lambda: guard.forget("vm"),
+        }
         interrupt_everywhere(calls[operation], check)
