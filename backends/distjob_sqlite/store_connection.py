@@ -6,8 +6,8 @@
   then.
 - *Sessions*: a session is a row with a deadline on the monotonic clock of this boot.
   `distjob_sqlite.clocks` handles rows from another boot or time namespace. Whenever any client
-  opens or renews a session, it deletes the expired rows and their wake-ups. Ids are random, so a
-  deleted session never comes back.
+  opens or renews a session, it deletes the expired rows and their wake-ups. A session is reported
+  as ended only after that. Ids are random, so a deleted session never comes back.
 - *Wake-ups* tell a session that a record has changed. The table ``mail`` has one row for each
   session and VM, which a later wake-up overwrites. Rows therefore do not pile up for a client that
   does not receive.
@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
@@ -57,9 +57,11 @@ _PAGE_SIZE = 200
 
 _SELECT_EXPIRED_OR_FOREIGN = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
 _DELETE_EXPIRED = "DELETE FROM session WHERE boot = ? AND deadline <= ?"
-_SELECT_DEADLINE = """
-    SELECT boot = ?, CASE WHEN boot = ? THEN session.deadline ELSE ifnull(since, ?) + ttl END
-    FROM session LEFT JOIN watched ON watched.session = id AND clock = ? WHERE id = ?"""
+_SELECT_REMAINING = """
+    SELECT boot = me, min(ttl, CASE WHEN boot = me THEN session.deadline
+                                    ELSE ifnull(since, now) + ttl END - now)
+    FROM (SELECT ? AS me, ? AS now), session
+    LEFT JOIN watched ON watched.session = id AND clock = me WHERE id = ?"""
 _SELECT_WRITE_STATE = """
     SELECT EXISTS (SELECT 1 FROM session WHERE id = ? AND boot = ? AND deadline > ?),
            meta.version,
@@ -157,23 +159,23 @@ class SqliteStoreConnection:
         )
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        def query_one(session: str) -> tuple[bool, float]:
-            """Return whether ``session`` uses the local clock, and its remaining seconds."""
-            now = clock.monotonic()
-            rows = self.database.query(
-                _SELECT_DEADLINE,
-                (self._clock_name, self._clock_name, now, self._clock_name, session),
-            )
-            is_local, deadline = rows[0] if rows else (True, now)
-            return bool(is_local), max(0.0, deadline - now)
+        def select(
+            query: Callable[..., Iterable[Any]], now: float
+        ) -> dict[str, tuple[bool, float]]:
+            """Return, for each session that has a row, whether it is local and its seconds left."""
+            return {
+                session: row
+                for session in sessions
+                for row in query(_SELECT_REMAINING, (self._clock_name, now, session))
+            }
 
         def query_all() -> dict[str, float]:
-            results = {session: query_one(session) for session in sessions}
-            if not all(is_local for is_local, _ in results.values()):
-                # The purge observes sessions of other clocks, and expires them.
-                self._purge_and_write(lambda *_: None)
-                results = {session: query_one(session) for session in sessions}
-            remaining = {session: seconds for session, (_, seconds) in results.items()}
+            rows = select(self.database.query, clock.monotonic())
+            # Only the deletion of its row ends a session: a renewal that began before the deadline
+            # may still commit. The purge also observes the sessions of other clocks.
+            if not all(is_local and seconds > 0 for is_local, seconds in rows.values()):
+                rows = self._purge_and_write(lambda conn, now: select(conn.execute, now))
+            remaining = {name: rows[name][1] if name in rows else 0.0 for name in sessions}
             # A live client whose session was deleted learns of it now, not at its next renewal.
             ended = [session for session, seconds in remaining.items() if not seconds]
             notify.signal(self.database.real_path, ended)

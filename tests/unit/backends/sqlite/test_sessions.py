@@ -10,13 +10,13 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import Any, TypeVar
+
+import pytest
 
 from distjob._util import clock
+from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Gone, Store
-
-if TYPE_CHECKING:
-    import pytest
 
 Connect = Callable[..., Store]
 
@@ -98,6 +98,32 @@ def test_session_on_another_clock_stays_alive_while_it_is_renewed(
     now, other_now = now + 10, other_now + 10
     assert store.remaining([session]) == {session: 0.0}
     assert not with_other_clock(other.keep_alive, session), "an expired session stays expired"
+
+
+def test_session_is_not_reported_as_ended_while_its_renewal_commits(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real, ahead = clock.monotonic, 0.0
+    monkeypatch.setattr(clock, "monotonic", lambda: real() + ahead)
+    owner: Any = connect()
+    observer = connect(busy_timeout=0.05)
+    session = owner.open_session(1000.0, "me")
+
+    def pass_the_old_deadline(_: str) -> int:
+        nonlocal ahead
+        ahead = 1100.0
+        with pytest.raises(BackendUnavailable, match="locked"):
+            observer.remaining([session])
+        return ABSENT
+
+    # The renewal calls this method in its transaction, after it has updated the deadline.
+    monkeypatch.setattr(
+        owner.operations.connection._subscription, "delivered", pass_the_old_deadline
+    )
+    ahead = 900.0
+    assert owner.keep_alive(session)
+    assert ahead == 1100.0
+    assert observer.remaining([session])[session] > 0
 
 
 def test_ended_sessions_and_received_wakeups_leave_no_rows(
