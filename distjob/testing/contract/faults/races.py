@@ -89,7 +89,7 @@ class Races(FaultFixtures):
         names = (f"vm-{number}" for number in count())
         for step in range(count_requests(proxy, lambda: slow(next(names), ABSENT, b"x"))):
             name, deleted = next(names), None
-            # The stalled commit may hold a lock, for which the other client waits in vain.
+            # The stalled commit may hold a lock, so the other client may time out.
             with (
                 stalled_at(proxy, step, partial(slow, name, ABSENT, b"slow")) as late,
                 suppress(BackendUnavailable),
@@ -168,7 +168,7 @@ def race_renewal(
     ttl = max(SHORT, owner.guarantees.shortest_ttl)
     session = try_until(lambda: owner.open_session(ttl, "me"))
     give_up_at, has_ended = clock.monotonic() + ttl + EVENT_TIMEOUT, False
-    # The stalled renewal may hold a lock, for which the observer waits in vain.
+    # The stalled renewal may hold a lock, so the observer may time out.
     with stalled_at(link, step, lambda: owner.keep_alive(session)), suppress(BackendUnavailable):
         while not has_ended and clock.monotonic() < give_up_at:
             threading.Event().wait(0.05)
