@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import resource
+import socket
 from typing import Any, ClassVar
 
 import h11
@@ -19,6 +20,8 @@ CLIENT_TIMEOUT = 10.0
 """Seconds in which a client must send a whole request, or read the next part of a response."""
 ACCEPT_BATCH = 16
 """The number of connections that asyncio may accept before they are counted."""
+_SEND_BUFFER_BYTES = 65_536
+"""The kernel's buffer for each connection. By default it grows to 4 MiB for a stalled reader."""
 _WANTED_DESCRIPTORS = 2_048
 _RESERVED_DESCRIPTORS = 256
 """File descriptors for the store, and for connections that are being accepted or closed."""
@@ -49,6 +52,9 @@ class _LimitedProtocol(H11Protocol):
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
+        # An option of the listener would not reach the connections that are already in its queue.
+        sock = transport.get_extra_info("socket")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         transport.set_write_buffer_limits(0)  # Any unsent byte calls pause_writing().
         self._update_timer()
         if len(self.connections) > self._limit:

@@ -21,8 +21,6 @@ from distjob.serve.poller import Poller
 _SHUTDOWN_TIMEOUT = 3
 """Seconds that requests in progress get to finish at shutdown."""
 _BACKLOG = 1_024
-_SEND_BUFFER_BYTES = 65_536
-"""The kernel's buffer for each connection. By default it grows to 4 MiB for a stalled reader."""
 
 
 class CannotListen(OSError):
@@ -88,8 +86,6 @@ async def _serve(
     tokens: TokenFile | None,
     allowed_hosts: Collection[str] | None,
 ) -> None:
-    # Accepted sockets inherit this option.
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
     connection_limit = raise_descriptor_limit()
     config = uvicorn.Config(
         create_app(poller, tokens, allowed_hosts, connection_limit),

@@ -20,6 +20,16 @@ from support.wait import until
 
 pytestmark = pytest.mark.second_tier
 TIMEOUT = "from distjob.serve import connections; connections.CLIENT_TIMEOUT = {}"
+START_AFTER_A_CONNECTION = """
+import select
+from distjob.serve import server
+
+def serve(settings, listener, serve=server.serve, **options):
+    select.select([listener], [], [])
+    serve(settings, listener, **options)
+
+server.serve = serve
+"""
 POST = (
     "POST /v1/abort HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     f"Authorization: Bearer {TOKEN}\r\nContent-Length: 100\r\n\r\n"
@@ -122,10 +132,12 @@ def test_incomplete_requests_are_disconnected_and_an_event_stream_is_not(
 def test_stalled_readers_are_disconnected(
     settings: Any, tmp_path: Path, sockets: ExitStack
 ) -> None:
+    """The first reader connects before the server has started to accept connections."""
+    setup = START_AFTER_A_CONNECTION + TIMEOUT.format(3)
     with connect(settings) as jobs:
         for number in range(600):
             keep(jobs.begin(f"{number:0200}", "modify", api="a" * 200))
-        with run_serve(settings, tmp_path, setup=TIMEOUT.format(3)) as server:
+        with run_serve(settings, tmp_path, setup=setup) as server:
             clients = [
                 send(server, sockets, f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")
                 for path in ("/v1/events", "/v1/vms")
