@@ -1,6 +1,7 @@
 """Raise in the middle of a call, at the points where a signal handler can."""
 
 import dis
+import gc
 import sys
 from itertools import count
 
@@ -8,9 +9,10 @@ from itertools import count
 def interrupt(call, point):
     """Run ``call``, and raise KeyboardInterrupt at a function's start or after a call into C.
 
-    Return the exception, or None if ``call`` has fewer such points than ``point``.
+    Return the exception, or None if ``call`` has fewer such points than ``point``. The exception
+    is also returned if it was raised in a finalizer, where Python ignores it.
     """
-    points = count()
+    points, ignored, report = count(), [], sys.unraisablehook
 
     def profile(frame, event, _):
         # Closing a generator is also reported as a call, but runs no signal handler.
@@ -18,6 +20,14 @@ def interrupt(call, point):
         if (starts or event == "c_return") and next(points) == point:
             raise KeyboardInterrupt
 
+    def in_finalizer(unraisable):
+        if unraisable.exc_type is KeyboardInterrupt:
+            ignored.append(unraisable.exc_value)
+        else:
+            report(unraisable)
+
+    gc.disable()  # a collection would add the finalizers of other tests' objects to the points
+    sys.unraisablehook = in_finalizer
     try:
         sys.setprofile(profile)
         call()
@@ -25,4 +35,6 @@ def interrupt(call, point):
         return error
     finally:
         sys.setprofile(None)
-    return None
+        sys.unraisablehook = report
+        gc.enable()
+    return ignored.pop() if ignored else None
