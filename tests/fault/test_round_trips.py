@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
@@ -37,16 +37,25 @@ BACKGROUND_REQUESTS = {"pexpire", "ping", "LeaseKeepAlive"}
 
 
 @pytest.fixture(params=NETWORK_STORES)
-def settings(request, tmp_path, fresh_namespace) -> Iterator[Settings]:
-    with ExitStack() as stack:
-        if request.param == "zookeeper-cluster":
-            stack.enter_context(request.getfixturevalue("zookeeper_cluster").without_pings())
-        yield load(settings_of(request.param, request, tmp_path, fresh_namespace))
+def settings(request, tmp_path, fresh_namespace) -> Settings:
+    return load(settings_of(request.param, request, tmp_path, fresh_namespace))
 
 
 @pytest.fixture
-def count_requests(settings: Settings) -> RequestCounter:
-    return counter(settings)
+def count_requests(settings: Settings, request) -> Iterator[RequestCounter]:
+    """An ensemble can stall without its pings, so they are suspended only at the first count."""
+    read_counts = counter(settings)
+    pinged = request.node.callspec.params["settings"] == "zookeeper-cluster"
+    with ExitStack() as stack:
+
+        def count() -> Mapping[str, int]:
+            nonlocal pinged
+            if pinged:
+                stack.enter_context(request.getfixturevalue("zookeeper_cluster").without_pings())
+                pinged = False
+            return read_counts()
+
+        yield count
 
 
 def measure(count_requests: RequestCounter, call: Callable[[], Any]) -> tuple[Any, dict[str, int]]:
@@ -136,9 +145,11 @@ def test_hand_over_wakes_at_most_two_waiters(
     settings: Settings, count_requests: RequestCounter, waiters: int
 ) -> None:
     """Only the new holder and the new head of the queue are woken."""
-    store = open_backend(settings)
-    try:
-        sessions = [store.open_session(60.0, "waiter") for _ in range(waiters)]
+    with closing(open_backend(settings)) as store, ExitStack() as stack:
+        sessions = []
+        for _ in range(waiters):
+            sessions.append(store.open_session(60.0, "waiter"))
+            stack.callback(store.close_session, sessions[-1])
         with Client(open_backend(settings)) as jobs:
             lease = jobs.begin("vm", Job.MODIFY)
             snapshot: Any = store.read("vm")
@@ -160,7 +171,3 @@ def test_hand_over_wakes_at_most_two_waiters(
                 sent -= 1  # the record's own put
             assert 1 <= sent <= 2
             assert [holder.session for holder in jobs.status("vm").holders] == sessions[:1]
-    finally:
-        for session in sessions:
-            store.close_session(session)
-        store.close()
