@@ -42,6 +42,10 @@ class Release:
         """The folder with the recordings of this release."""
         return HERE / "recorded" / self.version
 
+    def examples(self) -> dict[str, Any]:
+        """Return the tables of the release's examples.toml."""
+        return tomllib.loads((self.recorded / "examples.toml").read_text())
+
     def accepted(self, kind: str) -> dict[str, str]:
         """Return the "surface" or "examples" items of accepted.toml, each with its reason."""
         entries = [entry for entry in ACCEPTED if self.version in entry["releases"]]
@@ -71,6 +75,8 @@ RELEASES = [
 ]
 WITH_FEATURES = RELEASES[2:]
 """The releases that have resources, histories, placements and the identity of a namespace."""
+WITH_WORKERS = RELEASES[4:]
+"""The releases that have accepted jobs, resume tokens and the host agent."""
 ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
 
 
@@ -172,6 +178,8 @@ def documented_examples(root: Path) -> str:
     for name, page in files.items():
         if re.fullmatch(r"docs/examples/\w+\.py", name):
             tables["programs"][Path(name).name] = page
+        elif re.fullmatch(r"docs/examples/drain/\w+\.py", name):
+            tables.setdefault("drain", {})[Path(name).name] = page
         elif name.endswith(".md"):
             commands.update(documented_commands(page))
             for number, (indent, language, block) in enumerate(CODE_BLOCK.findall(page), 1):

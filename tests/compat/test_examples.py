@@ -2,6 +2,7 @@
 
 They are in recorded/VERSION/examples.toml. Python examples run on SQLite, settings are loaded, and
 command lines are parsed without being run. An example that accepted.toml lists must fail.
+tests/fault/libvirt/test_drain.py runs the recorded drain service on real guests.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import re
 import shlex
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -26,10 +26,7 @@ from support.servers import require_libvirt
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
-EXAMPLES = {
-    release.version: tomllib.loads((release.recorded / "examples.toml").read_text())
-    for release in RELEASES
-}
+EXAMPLES = {release.version: release.examples() for release in RELEASES}
 WITH_PROGRAMS = [version for version, recorded in EXAMPLES.items() if recorded["programs"]]
 SECOND_TIER = re.compile(
     r"(?m)^(import|from) (celery|fastapi|kazoo|libvirt|tooz|distjob.testing.campaign)\b"

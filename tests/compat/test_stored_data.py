@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -10,18 +11,22 @@ import msgspec
 import pytest
 
 import distjob
+from compat.data.controller import CHILDREN, AgentHost
 from compat.data.stores import STORES, Settings
 from compat.data.support import HISTORY, check_jobs, load_recording
-from compat.releases import RELEASES, WITH_FEATURES
+from compat.releases import RELEASES, WITH_FEATURES, WITH_WORKERS
+from distjob import worker
 from distjob.config import load, open_backend_async
 from distjob.fencing import Fence, Guard
 from distjob.testing.sync_adapter import ProxyClient
 from support.fixtures.stores import settings_of
+from support.workers import Worker, do, module_for
 
 each_api = pytest.mark.parametrize("api", ["blocking", "asyncio"])
 each_store = pytest.mark.parametrize("store", STORES)
 with_features = pytest.mark.parametrize("release", WITH_FEATURES, ids=lambda r: r.version)
-CHANGING = frozenset({"version", "seconds", "alive", "left", "needs_owner"})
+with_workers = pytest.mark.parametrize("release", WITH_WORKERS, ids=lambda r: r.version)
+CHANGING = frozenset({"version", "seconds", "progress_seconds", "alive", "left", "needs_owner"})
 """The fields of a status that change with the time, or when the recorded session ends."""
 
 
@@ -131,3 +136,76 @@ def test_recorded_identity_is_kept(features):
         client.begin("vm", "modify").end()
     with pytest.raises(distjob.ConfigError, match=recorded["identity"]):
         distjob.connect(settings | {"store_id": str(uuid.uuid4())})
+
+
+@pytest.fixture
+def accepted(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings, Any]:
+    """Load what `Controller.write_workers` left. Return the settings and the outcomes."""
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    recording = load_recording(release.version, settings, tmp_path / "guard.db", "workers")
+    return settings | {"history": HISTORY}, recording["outcomes"]
+
+
+@each_store
+@with_workers
+def test_recorded_outcomes_and_keys_are_kept(accepted):
+    settings, outcomes = accepted
+    states = {"waiting", "running", "given up", "done", "failed", "aborted"}
+    assert {outcome["state"] for outcome in outcomes.values()} == states
+    with distjob.connect(settings) as client:
+        for vm, recorded in outcomes.items():
+            # A running job is "waiting" once the recorded session has ended.
+            ignored = CHANGING | ({"state"} if recorded["state"] == "running" else set())
+            assert_same(recorded, worker.outcome(client, vm, recorded["ticket"]), ignored)
+        for vm in states:
+            kind = "dump" if vm == "waiting" else "backup"
+            ticket = worker.accept(client, vm, kind, labels={"pool": "cold"}, key=vm, wait=0)
+            assert ticket == outcomes[vm]["ticket"]
+        assert all(client.status(vm).idle for vm in ("done", "failed", "aborted"))
+
+
+@each_api
+@each_store
+@with_workers
+def test_worker_continues_the_recorded_jobs_and_repeats_no_finished_one(accepted, api):
+    settings, outcomes = accepted
+    handled = []
+
+    async def handle(job):
+        handled.append((job.vm, job.phase, job.accepted.attempts, dict(job.labels)))
+        if job.vm == "parent":
+            await do(module_for(job).delegate(job, "save", CHILDREN))
+
+    handlers = dict.fromkeys(("backup", "save", "dump"), handle)
+    with distjob.connect(settings) as client:
+        assert len(client.resource("backups").holders) == 2
+        with Worker(api, settings, handlers):
+            for vm in ("waiting", "running", "parent", *CHILDREN):
+                assert worker.outcome(client, vm, outcomes[vm]["ticket"], wait=60).state == "done"
+        assert ([one.vm for one in client.list()], client.resources()) == (["given up"], [])
+    assert sorted(handled) == [
+        ("parent", "delegating save", 2, {"pool": "cold"}),
+        ("running", "copying", 2, {"pool": "cold"}),
+        ("running child", "copying", 2, {"target": "b"}),
+        ("waiting", "", 1, {"pool": "cold"}),
+    ]
+
+
+@each_store
+@with_workers
+def test_recorded_resume_tokens_let_only_one_copy_run(
+    release, store, request, tmp_path, fresh_namespace
+):
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    recorded = load_recording(release.version, settings, tmp_path / "guard.db", "resumes")
+    with distjob.connect(settings) as client, ExitStack() as stack:
+        assert_same(recorded["placements"], client.placements(), CHANGING)
+        source, target = hosts = [AgentHost(stack, name) for name in ("source", "target")]
+        for host in hosts:
+            host.restore_state(recorded["agents"][host.name])
+            host.start_agent(settings)
+        assert target.call("resume", "migrating", recorded["carried"]["migrating"])[0] == "+"
+        for guest, token in recorded["carried"].items():
+            assert source.call("pause", guest) == f"+{token}"
+            assert "is outdated" in source.call("resume", guest, token)
+            assert target.call("resume", guest, target.call("pause", guest)[1:])[0] == "+"

@@ -10,15 +10,23 @@ from __future__ import annotations
 
 import contextlib
 import json
+import socket
+import subprocess
 import sys
+import tempfile
 import threading
 import time
+import uuid
+from pathlib import Path
 
 import msgspec
 
 import distjob
 from distjob.config import load, open_backend
 from distjob.fencing import Guard
+
+GUESTS = {"migrating": str(uuid.UUID(int=1)), "switched": str(uuid.UUID(int=2))}
+CHILDREN = {"finished child": {"target": "b"}, "running child": {"target": "b"}}
 
 
 class Controller:
@@ -139,6 +147,112 @@ class Controller:
                 "fences": {"stale": str(stale), "held": str(exclusive.fence)},
             }
         )
+
+    def write_workers(self):
+        """Leave an accepted job of 0.5.0 in each state. Return their outcomes, by VM."""
+        from distjob import worker
+
+        client, tickets = self.client, {}
+
+        def handle(job):
+            tickets[job.vm] = job.accepted.ticket
+            if job.vm == "parent":
+                worker.delegate(job, "save", CHILDREN)
+            elif job.vm == "failed":
+                raise worker.JobFailed("the pool is full")
+            elif job.vm == "given up":
+                job.set_phase("copying")
+                raise OSError("the link is down")
+            elif job.vm.startswith("running"):
+                job.add_limits({"backups": 2})
+                job.set_phase("copying")
+                threading.Event().wait()
+
+        for vm in ("waiting", "running", "parent", "given up", "done", "failed", "aborted"):
+            kind = "dump" if vm == "waiting" else "backup"
+            tickets[vm] = worker.accept(client, vm, kind, labels={"pool": "cold"}, key=vm)
+        client.abort("aborted", ticket=tickets["aborted"], reason="a mistake")
+        handlers = {"backup": handle, "save": handle}
+        threading.Thread(
+            target=lambda: worker.run(client, handlers, attempts=1), daemon=True
+        ).start()
+
+        for vm in ("given up", "done", "failed", "aborted"):
+            worker.outcome(client, vm, tickets[vm], wait=60)
+        while not ((progress := client.status("parent").long.progress) and progress.done):
+            time.sleep(0.01)
+        while not all(client.status(vm).long.phase for vm in ("running", "running child")):
+            time.sleep(0.01)
+        outcomes = {vm: worker.outcome(client, vm, ticket) for vm, ticket in tickets.items()}
+        return {"outcomes": msgspec.to_builtins(outcomes)}
+
+    def write_resumes(self):
+        """Leave one migration of 0.5.0 before its switch-over, and one after it."""
+        from distjob.placement.host import Host
+
+        with contextlib.ExitStack() as stack:
+            source, target = (AgentHost(stack, name) for name in ("source", "target"))
+            source.start_agent(self.settings)
+            target.start_agent(self.settings)
+            carried = {}
+            for name, vm in GUESTS.items():
+                Host(self.client, "source").start(vm, name)
+                source.call("resume", name)
+                carried[name] = source.call("migrate", name).removeprefix("+")
+                Host(self.client, "target").start(vm, name, incoming=True)
+            target.call("resume", "switched", carried["switched"])
+            return {
+                "placements": msgspec.to_builtins(self.client.placements()),
+                "carried": carried,
+                "agents": {host.name: host.dump_state() for host in (source, target)},
+            }
+
+
+class AgentHost:
+    """The agent of the host "source" or "target", and a process that takes the place of QEMU."""
+
+    def __init__(self, stack, name):
+        self.stack, self.name = stack, name
+        self.socket = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "agent"
+        self.state = self.socket.with_suffix(".state")
+        command = ["sh", "-c", "read line", "-incoming" if name == "target" else "-S"]
+        self.pid = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE)).pid
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
+        started = Path(f"/proc/{self.pid}/stat").read_text().split()[21]
+        self.process = f"{boot}_{self.pid}_{started}"  # as in the names of the state files
+
+    def start_agent(self, settings):
+        from distjob.hypervisor.agent import Agent
+        from distjob.hypervisor.settings import HostSettings
+
+        agent = Agent(
+            self.socket,
+            self.name,
+            lambda: HostSettings({"DISTJOB_HOOK_PATIENCE": "60"}),
+            lambda: distjob.connect(settings),
+            sys.stderr.write,
+        )
+        self.stack.callback(agent.close)
+        threading.Thread(target=agent.serve, daemon=True).start()
+
+    def call(self, verb, guest, presented=""):
+        """Send a request of 0.5.0's lock driver. Return "+" and the state, or "-" and the error."""
+        fields = ("distjob/1", verb, GUESTS[guest], str(self.pid), presented, guest, "")
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+            connection.connect(str(self.socket))
+            connection.send("\0".join(fields).encode())
+            while (reply := connection.recv(4096).decode()) == ".":  # a heartbeat
+                pass
+        return reply
+
+    def dump_state(self):
+        files = sorted(self.state.iterdir())
+        return {file.name.replace(self.process, "PROCESS"): file.read_text() for file in files}
+
+    def restore_state(self, files):
+        self.state.mkdir()
+        for name, text in files.items():
+            (self.state / name.replace("PROCESS", self.process)).write_text(text)
 
 
 def write_history(client):

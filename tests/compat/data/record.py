@@ -2,8 +2,12 @@
 
     python -m pytest -n0 tests/compat/data/record.py
 
-It writes VERSION/STORE.json with jobs, and VERSION/STORE-features.json with resources, histories
-and placements, beside this file. Add ``-k VERSION`` to record only a new release.
+Add ``-k VERSION`` to record only a new release. It writes these files beside this one:
+
+    VERSION/STORE.json            jobs
+    VERSION/STORE-features.json   resources, histories and placements
+    VERSION/STORE-workers.json    accepted jobs and their outcomes
+    VERSION/STORE-resumes.json    resume tokens, and the state of the host agents
 """
 
 from __future__ import annotations
@@ -14,16 +18,24 @@ import pytest
 
 from compat.data.stores import STORES, dump, dump_file
 from compat.data.support import HISTORY, OldController, identity_of, recording_path
-from compat.releases import RELEASES, WITH_FEATURES
+from compat.releases import RELEASES, WITH_FEATURES, WITH_WORKERS
 from support.fixtures.stores import settings_of
+
+PARTS = {
+    "jobs": RELEASES,
+    "features": WITH_FEATURES,
+    "workers": WITH_WORKERS,
+    "resumes": WITH_WORKERS,
+}
 
 
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize(
     ("release", "part"),
     [
-        *(pytest.param(release, "jobs", id=release.version) for release in RELEASES),
-        *(pytest.param(release, "features", id=f"{release.version}+") for release in WITH_FEATURES),
+        pytest.param(release, part, id=f"{release.version}-{part}")
+        for part, releases in PARTS.items()
+        for release in releases
     ],
 )
 def test_record(release, part, store, request, tmp_path, fresh_namespace, start):
@@ -31,7 +43,7 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     root.mkdir()
     release.check_out(root)
     settings = settings_of(store, request, tmp_path, fresh_namespace)
-    if part == "features":
+    if part in ("features", "workers"):
         settings["history"] = HISTORY
     controller = OldController(start, root, settings, guard)
     assert controller.call("connect") is None

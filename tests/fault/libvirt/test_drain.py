@@ -19,6 +19,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import distjob
+from compat.releases import WITH_WORKERS
 from distjob import worker
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of
@@ -220,10 +221,22 @@ def test_drain_survives_deploys_crashes_syncs_and_a_frozen_store(fleet):
     assert {one.hosts for one in fleet.jobs.placements()} == {("host-b",)}
 
 
-def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(start):
+@pytest.fixture(params=[None, *WITH_WORKERS], ids=lambda r: r.version if r else "current")
+def example_folder(request, tmp_path):
+    """Provide the example of the docs, and that of each release."""
+    if request.param is None:
+        return EXAMPLE
+    for name, text in request.param.examples()["drain"].items():
+        (tmp_path / name).write_text(text)
+    return tmp_path
+
+
+def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(
+    start, example_folder
+):
     qemu_driver()
     first, second = ports = free_port(), free_port()
-    example = start([sys.executable, EXAMPLE / "run.py", *map(str, ports)])
+    example = start([sys.executable, example_folder / "run.py", *map(str, ports)])
     try:
         until(lambda: example.poll() is not None or all(map(answers, ports)), TIMEOUT)
         path, key = f"{DRAINS}?target=host-b", {"Idempotency-Key": "1"}
@@ -241,18 +254,22 @@ def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(st
         until(arrived, TIMEOUT)
         assert call(first, "DELETE", drain)[0] == 202
         assert call(second, "GET", f"{drain}?wait={TIMEOUT}")[1]["state"] == "aborted"
+        drain = f"{DRAINS}/{call(first, 'POST', path)[1]['ticket']}"
+        assert call(second, "GET", f"{drain}?wait={TIMEOUT}")[1]["state"] == "done"
     finally:
         example.send_signal(signal.SIGINT)
         code = example.wait(TIMEOUT)
     assert (code, any(map(answers, ports))) == (0, False)
 
 
-def test_migration_is_done_if_its_guest_has_left_while_it_waited(monkeypatch, fresh_namespace):
+def test_migration_is_done_if_its_guest_has_left_while_it_waited(
+    monkeypatch, fresh_namespace, example_folder
+):
     libvirt = require_libvirt()
     monkeypatch.setattr(libvirt, "registerErrorHandler", lambda *_: None)
     hosts = {name: {"uri": "test:///default"} for name in "ab"}
     monkeypatch.setenv("DRAIN_HOSTS", json.dumps(hosts))
-    handlers = {"migration out": runpy.run_path(str(EXAMPLE / "service.py"))["migrate"]}
+    handlers = {"migration out": runpy.run_path(str(example_folder / "service.py"))["migrate"]}
     settings = {"backend": "memory", "memory": {"name": fresh_namespace}, "history": True}
     settings["limits"] = {"*/out": LIMIT, "*/in": LIMIT}
     vm, route = str(uuid.uuid4()), {"source": "a", "target": "b"}
