@@ -34,7 +34,7 @@ test-all:  ## run both tiers: adds clusters, campaigns, browser, libvirt, linter
 	$(BIN)/python -m pytest --tier all
 
 paused:  ## run the unit and simulation tests, stopped for 0.6 s after every second
-	$(BIN)/python tests/paused.py tests/unit tests/sim
+	$(BIN)/python tests/scripts/paused.py tests/unit tests/sim
 
 docs:  ## build the docs in build/site; warnings are errors
 	$(BIN)/python -m sphinx -W --keep-going -n -q -b html docs build/site
@@ -87,7 +87,7 @@ stale-call-campaign:  ## stall controllers in 20 rounds with and without libvirt
 
 programs:  ## install the programs of other projects that the libvirt tests run, in build/programs
 	$(BIN)/python -m venv build/programs
-	build/programs/bin/pip install -q --no-compile -e '.[libvirt]' -r tests/programs.txt
+	build/programs/bin/pip install -q --no-compile -e '.[libvirt]' -r tests/scripts/programs.txt
 	$(BIN)/pip --python /usr/bin/python3 install -q --no-compile --upgrade --target build/programs/debian .
 
 matrix:  ## test the oldest and newest client libraries on the installed Pythons

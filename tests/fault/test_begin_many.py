@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from crossing import cross
+from scripts.crossing import cross
 
 
 @pytest.mark.parametrize("config", ["redis"], indirect=True)
 @pytest.mark.second_tier
 def test_overlapping_begin_many_calls_all_succeed(config: Path) -> None:
-    """For a larger run, use ``python tests/crossing.py --processes 100``."""
+    """For a larger run, use ``python tests/scripts/crossing.py --processes 100``."""
     processes, rounds = 5, 4
     summary = cross(config, processes=processes, rounds=rounds, wait=60.0)
     longest = summary.pop("longest")

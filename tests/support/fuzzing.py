@@ -1,8 +1,8 @@
 """Fuzz targets for the code that parses bytes from a store: the decoders and the HTTP/2 client.
 
 A target adds valid checksums to its input, so that the input reaches the code behind them. It
-suppresses the documented error and lets every other one pass. ``tests/fuzz.py`` runs the targets
-with atheris, and ``tests/unit/test_fuzzing.py`` runs a short, seeded sample.
+suppresses the documented error and lets every other one pass. ``tests/scripts/fuzz.py`` runs the
+targets with atheris, and ``tests/unit/test_fuzzing.py`` runs a short, seeded sample.
 """
 
 from __future__ import annotations

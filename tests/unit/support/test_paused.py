@@ -1,4 +1,4 @@
-"""tests/paused.py stops and resumes a process and its descendants."""
+"""tests/scripts/paused.py stops and resumes a process and its descendants."""
 
 import os
 import signal
@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from subprocess import PIPE
 
-import paused
+from scripts import paused
 from support.wait import until
 
 

@@ -1,6 +1,6 @@
 """Run pytest, and stop it and its descendants for 0.6 s after every second.
 
-    python tests/paused.py tests/unit tests/sim
+    python tests/scripts/paused.py tests/unit tests/sim
 
 The arguments go to pytest. A test that fails only here depends on the speed of the machine.
 """

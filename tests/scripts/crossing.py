@@ -1,6 +1,6 @@
 """Stress `begin_many` with processes that repeatedly hold three random VMs out of ten.
 
-    python tests/crossing.py --config distjob.yaml --processes 100
+    python tests/scripts/crossing.py --config distjob.yaml --processes 100
 
 The program prints a summary as JSON. It fails if two processes held the same VM, a record remains,
 a call returned long after its deadline, or a call timed out without naming a blocker. To detect two
@@ -18,6 +18,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[1]))  # for the package `support`
 
 import distjob
 from distjob import Job, JobTimeout

@@ -1,6 +1,6 @@
 """Fuzz a decoder or the HTTP/2 client with atheris, which no extra installs.
 
-    python tests/fuzz.py record|history|placement|http2 -max_total_time=600
+    python tests/scripts/fuzz.py record|history|placement|http2 -max_total_time=600
 
 Further arguments go to libFuzzer. The run fails on an undocumented error, an input that takes 20 s,
 or 512 MB of memory. It then saves the input in build/fuzz; pass that file to run it again.
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import atheris
 
+sys.path.insert(0, str(Path(__file__).parents[1]))  # for the package `support`
 with atheris.instrument_imports(include=["distjob", "distjob_etcd", "hpack"]):
     from support.fuzzing import TARGETS, mutate_json
 

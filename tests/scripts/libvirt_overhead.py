@@ -1,6 +1,6 @@
 """Measure what ``distjob libvirt exec`` adds to a process, and ``install()`` to a changing call.
 
-    python tests/libvirt_overhead.py [--store URL] [--pairs N]
+    python tests/scripts/libvirt_overhead.py [--store URL] [--pairs N]
 
 Each figure is the median of pairs, whose two halves run in alternating order. The calls go to a
 guest of a private daemon with QEMU. The default store is a Redis server that the program starts.
@@ -15,8 +15,11 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from statistics import median
 from time import perf_counter
+
+sys.path.insert(0, str(Path(__file__).parents[1]))  # for the package `support`
 
 import libvirt
 
