@@ -5,6 +5,7 @@ pytest_plugins = (
     "support.plugins.bytecode_cache",
     "support.plugins.processes",
     "support.plugins.reruns",
+    "support.plugins.results",
     "support.fixtures.clock",
     "support.fixtures.concurrency",
     "support.fixtures.pool",

@@ -1,0 +1,61 @@
+"""Record the outcome and duration of each test, and find the tests that have run nowhere.
+
+With ``DISTJOB_TEST_RESULTS=FILE``, a run appends one line for each test case: its seconds, its
+outcome and its id, separated by tabs. ``--check-results FILE`` runs no test. It fails if a selected
+case is missing from the file, or if every case of a test function was skipped.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+
+class Recorder:
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._phases: defaultdict[str, list[pytest.TestReport]] = defaultdict(list)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._phases[report.nodeid].append(report)
+        if report.when == "teardown":
+            phases = self._phases.pop(report.nodeid)
+            seconds = sum(phase.duration for phase in phases)
+            outcome = next((p.outcome for p in phases if p.failed or p.skipped), "passed")
+            with self._file.open("a") as file:
+                file.write(f"{seconds:.2f}\t{outcome}\t{without_group(report.nodeid)}\n")
+
+
+def without_group(nodeid: str) -> str:
+    """Remove the suffix that xdist adds to the id of a test in a group."""
+    return nodeid.rpartition("@")[0] if nodeid.rfind("@") > nodeid.rfind("]") else nodeid
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--check-results", metavar="FILE", help="list the tests that ran nowhere")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # Neither xdist's workers nor a pytest that a test starts may inherit the variable.
+    if file := os.environ.pop("DISTJOB_TEST_RESULTS", ""):
+        config.pluginmanager.register(Recorder(Path(file).absolute()))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if not (file := session.config.getoption("check_results")) or session.testsfailed:
+        return
+    rows = [line.split("\t", 2) for line in Path(file).read_text().splitlines()]
+    selected = {nodeid for _, _, nodeid in rows}
+    ran = {nodeid for _, outcome, nodeid in rows if outcome != "skipped"}
+    functions = {item.function for item in session.items if item.nodeid in ran}
+    missing = [
+        f"{'always skipped' if item.nodeid in selected else 'never selected'}: {item.nodeid}"
+        for item in session.items
+        if item.nodeid not in selected or item.function not in functions
+    ]
+    summary = f"{len(missing)} of {len(session.items)} tests ran nowhere"
+    pytest.exit("\n".join([summary, *missing]), returncode=int(bool(missing)))
