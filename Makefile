@@ -24,17 +24,17 @@ lint:  ## run ruff and import-linter
 types:  ## run mypy --strict
 	$(BIN)/mypy
 
-fast:  ## run the unit tests (a minute or two, no server)
-	$(BIN)/python -m pytest --tier all tests/unit -m "not long"
+fast:  ## run the unit tests (a minute, no server)
+	$(BIN)/python -m pytest --tier all tests/unit --ignore tests/unit/project -m "not second_tier and not third_tier"
 
-test:  ## run the first tier: unit tests, simulation, and one real server of each store
+test:  ## run the first tier: unit tests, a short simulation, and the contract on each store
 	$(BIN)/python -m pytest
 
-test-all:  ## run both tiers: adds clusters, campaigns, browser, libvirt, linters and the slow cases
+test-all:  ## run all three tiers, on a machine that `.ci/run full` has prepared
 	$(BIN)/python -m pytest --tier all
 
 paused:  ## run the unit and simulation tests, stopped for 0.6 s after every second
-	$(BIN)/python tests/scripts/paused.py tests/unit tests/sim
+	$(BIN)/python tests/scripts/paused.py --tier all -m "not third_tier" tests/unit tests/sim --ignore tests/unit/project
 
 docs:  ## build the docs in build/site; warnings are errors
 	$(BIN)/python -m sphinx -W --keep-going -n -q -b html docs build/site

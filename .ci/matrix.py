@@ -22,8 +22,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-TESTS = ("tests/unit", "tests/sim", "tests/contract", "--ignore=tests/unit/project/test_docs.py")
-"""The first tier without the fault tests, and without the docs, which do not depend on versions."""
+TESTS = (
+    *("tests/unit", "tests/sim", "tests/contract", "--tier=all", "-m", "not third_tier"),
+    *("--part=stores", "--part=other", "--ignore=tests/unit/project"),
+)
+"""Every store and API, without clusters and without the tests that need the ``dev`` extra."""
 ETCD3_TESTS = ("tests/contract/with_etcd3.py",)
 NOT_INSTALLABLE = "the libraries cannot be installed"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -104,7 +104,7 @@ def test_current_program_does_not_load_the_forwards(settings):
     assert python("-c", program, settings).returncode == 0
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_simulation_runs_under_its_old_module_name():
     result = python("-m", "distjob.testing.world", "--seed", 7, "--profile", "storm")
     assert result.returncode == 0, result.stderr
@@ -112,7 +112,7 @@ def test_simulation_runs_under_its_old_module_name():
     assert "use python -m distjob.testing.sim.world" in result.stderr
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_benchmark_runs_under_its_old_module_name(settings):
     result = python("-m", "distjob.testing.bench", "--config", settings, "--quick")
     assert result.returncode == 0, result.stderr
@@ -220,7 +220,7 @@ def test_run_without_separator_sets_the_slot_and_takes_a_short_wait(settings):
     assert "put -- before 'printenv'" in result.stderr
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_run_accepts_the_vm_after_the_separator(settings):
     words = ("run", "--job", "modify", "--", "vm", "printenv", "DISTJOB_VM")
     result = python("-m", "distjob", "--config", settings, *words)
@@ -228,7 +228,7 @@ def test_run_accepts_the_vm_after_the_separator(settings):
     assert "put -- before 'printenv'" in result.stderr
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_abort_with_wait_and_adopt_without_separator(settings):
     with distjob.connect(settings) as jobs:
         jobs.begin_async("vm", "backup").detach()

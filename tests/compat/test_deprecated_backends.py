@@ -73,7 +73,7 @@ class TestAdapter(StoreContract):
         return lambda: StoreAdapter(MemoryStore(server))
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestOldStoreWithoutAdapter(StoreContract):
     """As the documentation of 0.1.0 told the author of a backend to write it."""
 
@@ -82,7 +82,7 @@ class TestOldStoreWithoutAdapter(StoreContract):
         return lambda: MemoryStore(server)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.filterwarnings("ignore:a store without append:DeprecationWarning")
 class TestAsyncAdapter(StoreContract):
     @pytest.fixture

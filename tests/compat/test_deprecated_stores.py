@@ -73,7 +73,7 @@ def stopped_afterwards(client: Any) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_store_class_shares_jobs_with_a_configured_client(kind, request, tmp_path, fresh_namespace):
     settings = settings_of(kind, request, tmp_path, fresh_namespace)
     name = settings["backend"]
@@ -123,7 +123,7 @@ def test_redis_client_that_decodes_responses_is_refused(redis_server):
         store_class(client, "ns", 10.0)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_zookeeper_store_uses_the_clients_chroot_and_login(zookeeper_server, fresh_namespace):
     store_class = deprecated("distjob_zookeeper.store", "ZookeeperStore")
     hosts = f"{zookeeper_server.hosts}/{fresh_namespace}"

@@ -28,10 +28,6 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 EXAMPLES = {release.version: release.examples() for release in RELEASES}
 WITH_PROGRAMS = [version for version, recorded in EXAMPLES.items() if recorded["programs"]]
-SECOND_TIER = re.compile(
-    r"(?m)^(import|from) (celery|fastapi|kazoo|libvirt|tooz|distjob.testing.campaign)\b"
-)
-"""Matches the examples that are slow or need more than the ``test`` extra."""
 
 
 def examples(kind: str) -> Iterator[Any]:
@@ -40,7 +36,7 @@ def examples(kind: str) -> Iterator[Any]:
         recorded = EXAMPLES[release.version][kind]
         for name in recorded:
             text = name if kind == "commands" else recorded[name]
-            marks = [pytest.mark.second_tier] if SECOND_TIER.search(text) else []
+            marks = []
             if reason := release.accepted("examples").get(name):
                 marks.append(pytest.mark.xfail(reason=reason, strict=True))
             yield pytest.param(text, id=f"{release.version} {name}", marks=marks)
@@ -71,7 +67,6 @@ def parse(command: click.Command, name: str, args: list[str]) -> None:
             parse(subcommand, rest[0], rest_args)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("code", list(examples("pages")))
 def test_python_blocks_of_a_page_run(code, tmp_path):
     if "import libvirt\n" in code:
@@ -79,14 +74,12 @@ def test_python_blocks_of_a_page_run(code, tmp_path):
     run_python(tmp_path, code)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("version", WITH_PROGRAMS)
 def test_control_plane_program_runs(version, tmp_path):
     output = run_python(tmp_path, EXAMPLES[version]["programs"]["control_plane.py"], "distjob.yaml")
     assert output.splitlines()[-2:] == ["vm-1 to b: confirm", "['vda', 'vdb']"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("version", WITH_PROGRAMS)
 def test_migration_program_hands_the_job_over(version, tmp_path):
     code = EXAMPLES[version]["programs"]["migration.py"]

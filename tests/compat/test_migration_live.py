@@ -22,7 +22,7 @@ from support.cli import invoke
 from support.fixtures.stores import settings_of
 from support.wait import until
 
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 
 ALL_STORES = (*STORES, "redis-sentinel", "redis-cluster")
 

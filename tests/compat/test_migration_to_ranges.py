@@ -119,7 +119,7 @@ def test_value_left_in_a_migrated_namespace_is_moved_but_replaces_none(settings,
         assert client.placement("migrating").hosts == ("host-a", "host-b")
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(300 + GUESTS // 5)
 @pytest.mark.usefixtures("recorded")
 def test_migration_killed_half_way_is_finished_by_the_next(settings, command) -> None:
@@ -148,7 +148,7 @@ def test_migration_killed_half_way_is_finished_by_the_next(settings, command) ->
         lease.check(ask=True)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.parametrize("store", ["sqlite"])
 def test_release_0_3_0_prevents_the_migration_of_a_file_and_is_then_locked_out(
     settings, command, start, tmp_path

@@ -44,7 +44,7 @@ class TestAsyncio(StoreContract):
 """
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_memory_backend_of_0_3_0_passes_the_store_contract(tmp_path: Path) -> None:
     release = RELEASES[2]
     if not release.is_in_clone():

@@ -106,7 +106,7 @@ def test_each_accepted_difference_has_a_reason_and_known_releases():
         assert set(entry["releases"]) <= {release.version for release in RELEASES}
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @each_release
 def test_recordings_match_the_released_commit(release):
     """Catch an edit of the recordings, such as a search and replace over the whole tree."""
@@ -116,7 +116,7 @@ def test_recordings_match_the_released_commit(release):
         assert (release.recorded / name).read_text() == content
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_removed_name_parameter_flag_and_record_field_are_reported(tmp_path):
     release = RELEASES[2]  # the edits need a source text that does not change
     if not release.is_in_clone():

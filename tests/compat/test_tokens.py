@@ -14,8 +14,6 @@ from distjob.placement import tokens
 from distjob.placement.host import Host
 from support.fixtures.stores import settings_of
 
-pytestmark = pytest.mark.second_tier
-
 
 @pytest.fixture(scope="module")
 def old_tree(tmp_path_factory):

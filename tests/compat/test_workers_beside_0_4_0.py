@@ -12,7 +12,6 @@ from compat.releases import RELEASES, environment_for
 from distjob import worker
 from support.workers import Worker
 
-pytestmark = pytest.mark.second_tier
 RELEASE = next(release for release in RELEASES if release.version == "0.4.0")
 
 

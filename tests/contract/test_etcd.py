@@ -111,7 +111,7 @@ class TestEtcd(EtcdContract):
         return lose
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestEtcdWithUserChannel(TestEtcd):
     """All stores share one channel with gRPC's defaults: retries, and messages of up to 4 MiB."""
 
@@ -146,11 +146,12 @@ class OnAsyncio(EtcdContract):
             store.close()
 
 
+@pytest.mark.second_tier
 class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
     pass
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestEtcdOnAsyncioWithRecipe(OnAsyncio, TestEtcd):
     """The user's function (``make`` of `EtcdRecipe`) creates the channels, with gRPC's defaults."""
 
@@ -164,7 +165,7 @@ class TestEtcdOnAsyncioWithRecipe(OnAsyncio, TestEtcd):
         return EtcdRecipe(endpoints=tuple(endpoints), timeout=TIMEOUT, make=make)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestEtcdBehindNginx(TestEtcd):
     """nginx closes each connection after 20 requests, so that most tests see a GOAWAY."""
 
@@ -174,7 +175,7 @@ class TestEtcdBehindNginx(TestEtcd):
             yield [front.address]
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestEtcdOnAsyncioBehindHaproxy(OnAsyncio, TestEtcd):
     @pytest.fixture
     def endpoints(self, etcd_server: EtcdNode) -> Iterator[list[str]]:

@@ -42,7 +42,7 @@ def test_timeout_lists_only_live_blockers(clients: Clients, open_store: Opener) 
     assert client.list() == []
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_sweep_removes_all_expired_tickets_and_no_others(
     clients: Clients, open_store: Opener
 ) -> None:
@@ -102,7 +102,7 @@ def test_locally_lost_session_is_closed_in_the_store(clients: Clients) -> None:
     assert lease.lost
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_close_releases_many_jobs_without_logging_evictions(
     clients: Clients, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -141,7 +141,7 @@ def test_permit_of_several_orphans_stays_until_the_last_one_ends(a, b):
     assert remains(b) == {}
 
 
-@pytest.mark.parametrize("unanswered", [False, pytest.param(True, marks=pytest.mark.second_tier)])
+@pytest.mark.parametrize("unanswered", [False, pytest.param(True, marks=pytest.mark.third_tier)])
 def test_progress_raises_nothing_in_an_outage_and_is_written_later(
     clients, b, unanswered, monkeypatch
 ):

@@ -117,7 +117,7 @@ def overfill(store, session, size=5_000):
     assert len(encode(stored(store))) > store.guarantees.largest_value
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @on_stores("etcd", "zookeeper")
 def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
     lease = clients("holder", ttl=15.0).begin("vm", "modify")
@@ -132,7 +132,7 @@ def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
     assert len(after.queue) > len(before) / 3
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @on_stores("etcd", "zookeeper")
 def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool):
     holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
@@ -149,9 +149,8 @@ def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool)
     assert other.list() == []
 
 
-@pytest.mark.long
 @on_stores("etcd", "zookeeper")
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_expired_sessions_do_not_keep_a_record_full(store, clients, pool):
     holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
     with holder.begin("vm", "modify"):

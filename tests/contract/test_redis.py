@@ -98,6 +98,7 @@ class TestRedis(StoreContract):
         return asked
 
 
+@pytest.mark.second_tier
 class TestRedisOnAsyncio(TestRedis):
     @pytest.fixture
     def connect(self, redis_server: RedisServer, fresh_namespace: str) -> Iterator[Connect]:
@@ -112,7 +113,7 @@ class TestRedisOnAsyncio(TestRedis):
             yield connect
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestRedisWithRecipe(TestRedis):
     """Uses redis-py's defaults, including its retries, and RESP3."""
 

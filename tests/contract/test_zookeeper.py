@@ -152,6 +152,7 @@ class TestZookeeperEnsemble(TestZookeeper):
             yield asked
 
 
+@pytest.mark.second_tier
 class TestZookeeperOnAsyncio(TestZookeeper):
     open = staticmethod(open_on_loop)
 

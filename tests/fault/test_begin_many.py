@@ -10,7 +10,7 @@ from scripts.crossing import cross
 
 
 @pytest.mark.parametrize("config", ["redis"], indirect=True)
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_overlapping_begin_many_calls_all_succeed(config: Path) -> None:
     """For a larger run, use ``python tests/scripts/crossing.py --processes 100``."""
     processes, rounds = 5, 4

@@ -52,7 +52,10 @@ def target(
 
 
 @pytest.mark.timeout(SECONDS * 4 + 900)
-@pytest.mark.parametrize("kind", REAL)
+@pytest.mark.parametrize(
+    "kind",
+    [pytest.param(kind, marks=[pytest.mark.second_tier] * (kind == "redis")) for kind in REAL],
+)
 def test_guarantees_hold_under_faults(kind: str, target: Target, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
@@ -149,7 +152,6 @@ def test_guarantees_hold_beside_the_last_release(
     assert held, f"see {file}; repeat with: {command}"
 
 
-@pytest.mark.long
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize("kind", ["redis-sentinel", "redis-cluster"])
 def test_no_leases_overlap_at_forced_failovers(kind: str, target: Target, tmp_path: Path) -> None:
@@ -174,7 +176,7 @@ def test_no_leases_overlap_at_forced_failovers(kind: str, target: Target, tmp_pa
     assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("mutant", "invariant"),

@@ -129,7 +129,7 @@ def test_waiters_that_time_out_leave_nothing_behind(clients, waiter_clients, wai
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_none_of_ten_processes_starves(kind, request, tmp_path, fresh_namespace):
     """When the first process has had all its grants, every other process has had at least half."""
     settings = load(settings_of(kind, request, tmp_path, fresh_namespace))

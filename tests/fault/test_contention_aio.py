@@ -58,7 +58,7 @@ def commit_scripts(admin: redis.Redis) -> int:
 
 
 @pytest.mark.parametrize("clients", [1, 4])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_a_thousand_tasks_on_one_vm_are_served_in_order(
     clients: int, admin: redis.Redis, settings: dict[str, Any]
 ) -> None:
@@ -102,7 +102,7 @@ def test_a_thousand_tasks_on_one_vm_are_served_in_order(
     assert remaining_keys(admin, settings) == []
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str, Any]) -> None:
     """Commits, wake-ups and renewals have one connection each. Commits are sent in batches."""
 
@@ -134,7 +134,7 @@ def test_a_thousand_vms_share_round_trips(admin: redis.Redis, settings: dict[str
 
 
 @pytest.mark.parametrize("outcome", ["cancelled", "timed out"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_waiters_that_give_up_together_leave_the_queue_in_few_commits(
     outcome: str, admin: redis.Redis, settings: dict[str, Any]
 ) -> None:

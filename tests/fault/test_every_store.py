@@ -43,7 +43,7 @@ def stored_vms(config: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("config", SINGLE_NODE_STORES, indirect=True)
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_demo_passes_and_leaves_no_record(config: Path) -> None:
     result = distjob("demo", "--config", config)
     assert (result.returncode, result.stderr) == (0, ""), result.stdout

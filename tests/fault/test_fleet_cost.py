@@ -75,7 +75,7 @@ class Counted:
     params=[
         "sqlite",
         "redis",
-        *(pytest.param(kind, marks=pytest.mark.second_tier) for kind in ("etcd", "zookeeper")),
+        *(pytest.param(kind, marks=pytest.mark.third_tier) for kind in ("etcd", "zookeeper")),
     ]
 )
 def kind(request) -> str:

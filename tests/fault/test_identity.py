@@ -217,7 +217,6 @@ def unavailable_message(call):
     return str(caught.value)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("site", ["redis", "etcd", "zookeeper"], indirect=True)
 def test_new_connection_to_another_server_is_refused(site, api):
     """The other server would report every VM as idle and every session as ended."""

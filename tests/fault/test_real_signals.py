@@ -69,7 +69,7 @@ assert caught == sent, f"{sent - caught} exceptions did not reach the caller"
 """
 
 
-@pytest.mark.parametrize("seconds", [1, pytest.param(30, marks=pytest.mark.second_tier)])
+@pytest.mark.parametrize("seconds", [1, pytest.param(30, marks=pytest.mark.third_tier)])
 @pytest.mark.parametrize("store", STORES)
 def test_client_works_and_holds_nothing_after_real_signals(
     store, seconds, request, quick_folder, fresh_namespace

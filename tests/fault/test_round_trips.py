@@ -140,7 +140,7 @@ def count_wakeups(settings: Settings, count_requests: RequestCounter) -> int:
 
 
 @pytest.mark.parametrize("waiters", [2, 200])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_hand_over_wakes_at_most_two_waiters(
     settings: Settings, count_requests: RequestCounter, waiters: int
 ) -> None:

@@ -18,7 +18,7 @@ from support.fixtures.serve import TOKEN, ServeProcess, run_serve
 from support.leases import keep
 from support.wait import until
 
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 TIMEOUT = "from distjob.serve import connections; connections.CLIENT_TIMEOUT = {}"
 START_AFTER_A_CONNECTION = """
 import select

@@ -16,7 +16,7 @@ from support.fixtures.stores import settings_of
 from support.servers.plan import DEPLOYMENTS, skip_missing
 from support.wait import until
 
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 FILTERS = {
     lines: unit.name
     for unit in sorted(DEPLOYMENTS.rglob("*.service"))

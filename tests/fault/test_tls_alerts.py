@@ -7,7 +7,7 @@ import pytest
 from distjob import BackendUnavailable, ConfigError, DistjobError, connect
 from distjob.testing.contract.faults.servers import fake_server
 
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 
 
 @pytest.mark.parametrize("backend", ["redis", "etcd", "zookeeper"])

@@ -89,7 +89,7 @@ def deployed_url(kind: str, request: pytest.FixtureRequest, folder: Path) -> str
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "redis-sentinel", "etcd", "zookeeper"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_url_of_a_tooz_driver_takes_locks_in_the_same_store(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
@@ -135,7 +135,7 @@ coordinator.stop()
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "redis", "etcd", "zookeeper"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_forked_worker_takes_its_own_locks_and_leaves_those_of_the_parent(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:

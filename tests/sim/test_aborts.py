@@ -41,14 +41,14 @@ def test_invariants_hold(profile):
     assert any(stats[name] for name in SITUATIONS)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(600)
 def test_invariants_hold_and_every_situation_occurs():
     stats = sum((run(seed, profile).stats for profile in PROFILES for seed in range(15)), Counter())
     assert not {name: stats[name] for name in SITUATIONS if stats[name] < 5}
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("mutant", "invariant", "profile"), CASES, ids=[case[0].__name__ for case in CASES]

@@ -136,8 +136,8 @@ def queue_length(world: RandomSimulation) -> int:
     ("client_count", "rounds", "hold"),
     [
         (10, 20, 0.005),
-        pytest.param(40, 10, 0.002, marks=pytest.mark.second_tier),
-        pytest.param(100, 4, 0.002, marks=pytest.mark.second_tier),
+        pytest.param(40, 10, 0.002, marks=pytest.mark.third_tier),
+        pytest.param(100, 4, 0.002, marks=pytest.mark.third_tier),
     ],
 )
 def test_no_client_starves_under_contention(
@@ -153,7 +153,7 @@ def test_no_client_starves_under_contention(
 
 @pytest.mark.parametrize("speed", SPEEDS)
 @pytest.mark.parametrize("seed", [1, 2])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_simultaneous_waiters_join_and_leave_with_three_requests_each(
     world: RandomSimulation,
 ) -> None:

@@ -37,10 +37,7 @@ MIN_RUNS = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
 
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=[pytest.mark.second_tier] * (name != "handover"))
-        for name in BY_NAME
-    ],
+    [pytest.param(name, marks=[pytest.mark.third_tier] * (name != "handover")) for name in BY_NAME],
 )
 def test_invariants_hold_in_every_schedule_with_one_deviation(name: str) -> None:
     explorer = Explorer(BY_NAME[name], 1)
@@ -178,7 +175,7 @@ MUTANTS: list[tuple[Mutant, str, str]] = [
 
 
 @pytest.mark.parametrize(("mutant", "script", "invariant"), MUTANTS)
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_explorer_detects_the_mutant(mutant, script, invariant, monkeypatch: Patch) -> None:
     mutant(mutation := Mutation(monkeypatch))
     explorer = Explorer(BY_NAME[script], 1)

@@ -17,7 +17,7 @@ from support.mutants.mutation import find_violation
 
 SEEDS_PER_PART = 25
 MAX_SEEDS = 2000
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 def assert_violates(invariant, mutant=lambda patch: None, *, pauses=True):

@@ -107,7 +107,7 @@ def run(seed: int, profile: str) -> None:
 
 
 @pytest.mark.parametrize("profile", [profile.name for profile in FOCUSED])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_invariants_hold_under_the_focused_profiles(profile: str) -> None:
     """Otherwise a violation under such a profile would not show that a mutant was detected."""
     for seed in range(60):
@@ -119,7 +119,7 @@ def test_invariants_hold_under_the_focused_profiles(profile: str) -> None:
     CASES,
     ids=[f"{case[0].__name__}-{case[1].replace(' ', '_')}-{case[2]}" for case in CASES],
 )
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(900)
 def test_mutant_violates_the_expected_invariant(
     mutant: Mutant, invariant: str, profile: str

@@ -153,7 +153,7 @@ class Cancellation(Rivals):
             self.told = str(error)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.parametrize("how", ["abort", "evict"])
 def test_cancellation_at_any_moment_stops_the_request_or_finds_its_job(how):
     """The moments surround the grant that the request gives back, and the one that it keeps."""

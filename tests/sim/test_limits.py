@@ -58,7 +58,7 @@ def test_invariants_hold_with_and_without_history(profile: str) -> None:
     assert sum(run(seed, profile).stats["permits"] for seed in (1000, 1001, 1004))
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(900)
 def test_invariants_hold_and_every_situation_occurs() -> None:
     stats = Counter[str]()
@@ -73,7 +73,7 @@ def test_same_seed_gives_the_same_run() -> None:
     assert (first.stats, first.steps, first.now) == (second.stats, second.steps, second.now)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("mutant", "invariant", "profile"), CASES, ids=[case[0].__name__ for case in CASES]

@@ -107,14 +107,14 @@ same_worker = pytest.mark.xdist_group("simulation")
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
-    """The slow ``second_tier`` tests run many more seeds, and check that every fault occurs."""
+    """The slow ``third_tier`` tests run many more seeds, and check that every fault occurs."""
     for seed in range(1000, 1015):
         run(seed, profile)
 
 
 @same_worker
 @pytest.mark.parametrize(("profile", "part"), CHUNKS)
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_every_invariant_holds(profile: str, part: int) -> None:
     for seed in range(part * SEEDS_PER_CHUNK, (part + 1) * SEEDS_PER_CHUNK):
         try:
@@ -125,7 +125,7 @@ def test_every_invariant_holds(profile: str, part: int) -> None:
 
 
 @same_worker
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_every_fault_and_outcome_occurs_often_enough() -> None:
     """Check the event counts that `test_every_invariant_holds` has collected over all chunks."""
     if len(PASSED_CHUNKS) < len(CHUNKS):
@@ -140,7 +140,7 @@ def test_every_fault_and_outcome_occurs_often_enough() -> None:
 
 
 @pytest.mark.parametrize("profile", ["clocks", "storm", "swept"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_invariants_hold_when_close_takes_the_path_for_many_records(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:

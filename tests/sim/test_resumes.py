@@ -28,7 +28,7 @@ FAULTS = {
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(100), pytest.param(range(100, 1500), marks=pytest.mark.second_tier)],
+    [range(100), pytest.param(range(100, 1500), marks=pytest.mark.third_tier)],
     ids=["few", "many"],
 )
 def test_only_the_current_copy_runs_and_it_can_be_resumed(seeds) -> None:
@@ -50,7 +50,7 @@ def violations(seeds: range):
             yield str(error)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_simulation_detects_a_planted_fault(fault: str, monkeypatch) -> None:
     function, old, new, expected = FAULTS[fault]

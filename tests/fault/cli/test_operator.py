@@ -211,7 +211,7 @@ def test_ls_watch_prints_json_lines_until_sigint(config: Path, holder: Any) -> N
 
 
 @on_store("zookeeper")
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_abort_reaches_the_owner_at_once(config: Path, holder: Any, jobs: Client) -> None:
     owner = holder("release")
     code, out, _ = distjob(config, "abort", "vm", "--reason", "disk full")

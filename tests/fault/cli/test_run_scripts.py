@@ -154,7 +154,7 @@ def test_sigterm_during_background_work_exits_with_70(harness: RunHarness) -> No
     assert wait_for_exit(run)[0] == 70
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_successful_run_prints_nothing_about_background_work(harness: RunHarness) -> None:
     assert wait_for_exit(harness.run("sh", "-c", "sleep 2 &")) == (0, "", "")
 
@@ -202,7 +202,6 @@ def test_command_keeps_the_c_locale(harness: RunHarness, locale: tuple[str, ...]
 # -- outages --------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_command_survives_an_outage_that_begins_just_before_a_renewal(harness: RunHarness) -> None:
     ttl = 20
     set_ttl(harness, ttl)
@@ -222,7 +221,6 @@ def test_command_survives_an_outage_that_begins_just_before_a_renewal(harness: R
     assert wait_for_exit(run)[0] == 0
 
 
-@pytest.mark.long
 def test_unconfirmed_end_exits_with_70(harness: RunHarness) -> None:
     set_ttl(harness, 6)
     run = start_script(harness, "echo ready; cat", "--job", "modify")

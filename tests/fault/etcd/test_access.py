@@ -148,7 +148,7 @@ def test_documented_user_is_accepted_and_bad_credentials_are_rejected(
         assert_password_hidden(caught.value, EtcdSettings(**user))
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_role_with_only_its_namespace_can_use_ranges_and_stages(
     spawn_etcd: Spawn, connected: Connected
 ) -> None:
@@ -174,7 +174,7 @@ def test_password_without_tls_logs_a_warning_except_on_loopback(
     assert SECRET not in caplog.text
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_expired_auth_tokens_are_renewed(auth_server: EtcdNode, connected: Connected) -> None:
     """Tokens expire by time and on a restart. Both requests and the watch must renew them."""
     with connected(auth_server, **USER) as store:
@@ -198,7 +198,7 @@ def test_expired_auth_tokens_are_renewed(auth_server: EtcdNode, connected: Conne
         assert received(store, other_session, Woken("vm", last, b"woken"))
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_revoked_permission_fails_requests_until_it_is_granted_again(
     auth_server: EtcdNode, connected: Connected
 ) -> None:
@@ -248,7 +248,7 @@ assert client.metadata
 """
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_auth_token_of_a_supplied_client_is_used(auth_server: EtcdNode) -> None:
     if subprocess.run(
         [sys.executable, "-c", "import pyetcd"], capture_output=True, check=False

@@ -20,7 +20,7 @@ from support.backends.etcd import open_async_etcd, open_etcd
 from support.servers import EtcdNode, proxies
 from support.wait import until
 
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 
 TTL = 60.0
 VM = "vm-1"

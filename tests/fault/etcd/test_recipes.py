@@ -284,7 +284,7 @@ client.delete("distjob-test")
 """
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.parametrize("distjob_first", [True, False])
 def test_store_shares_the_client_of_another_etcd_library(
     etcd_server: EtcdNode, fresh_namespace: str, distjob_first: bool

@@ -105,6 +105,7 @@ def test_no_increment_is_lost_with_jobs(start: Start, libvirtd: Libvirtd, tmp_pa
     assert controllers.domain_is_running
 
 
+@pytest.mark.second_tier
 def test_no_increment_is_lost_when_a_controller_is_killed(
     start: Start, libvirtd: Libvirtd, tmp_path: Path
 ) -> None:

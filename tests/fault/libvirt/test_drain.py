@@ -231,6 +231,7 @@ def example_folder(request, tmp_path):
     return tmp_path
 
 
+@pytest.mark.second_tier
 def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(
     start, example_folder
 ):
@@ -262,6 +263,7 @@ def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(
     assert (code, any(map(answers, ports))) == (0, False)
 
 
+@pytest.mark.second_tier
 def test_migration_is_done_if_its_guest_has_left_while_it_waited(
     monkeypatch, fresh_namespace, example_folder
 ):
@@ -278,5 +280,6 @@ def test_migration_is_done_if_its_guest_has_left_while_it_waited(
         assert worker.outcome(jobs, vm, ticket, wait=TIMEOUT).state == "done"
 
 
+@pytest.mark.second_tier
 def test_service_has_at_most_100_lines():
     assert len((EXAMPLE / "service.py").read_text().splitlines()) <= 100

@@ -88,6 +88,7 @@ def hosts(running: Hosts) -> Hosts:
     return running._replace(server=MemoryServer())
 
 
+@pytest.mark.second_tier
 def test_migration_reports_progress_and_another_client_can_abort_it(hosts: Hosts) -> None:
     libvirt = require_libvirt()
     hosts.guest.migrateSetMaxSpeed(SLOW)
@@ -122,6 +123,7 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
     assert hosts.idle_on_source
 
 
+@pytest.mark.second_tier
 def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Hosts) -> None:
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
@@ -137,6 +139,7 @@ def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Host
     assert hosts.idle_on_source
 
 
+@pytest.mark.second_tier
 def test_push_backup_holds_the_job_until_libvirt_finishes(hosts: Hosts) -> None:
     file = hosts.folder / "backup"
     with hosts.controller() as jobs:
@@ -165,6 +168,7 @@ def test_pull_backup_holds_the_job_until_it_is_ended_or_aborted(hosts: Hosts) ->
     assert hosts.idle_on_source
 
 
+@pytest.mark.second_tier
 def test_detached_backup_can_be_adopted_while_it_runs(hosts: Hosts) -> None:
     with hosts.controller() as jobs, hosts.controller() as other:
         adopter = import_module("distjob.libvirt").Domains(other).domain(hosts.guest)

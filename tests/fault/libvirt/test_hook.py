@@ -522,7 +522,7 @@ def refusing_store(kind, cause, request, tmp_path) -> dict:
     return store
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.parametrize(
     ("kind", "cause"),
     [("sqlite", "damaged"), ("zookeeper", "quota"), ("etcd", "space"), ("etcd", "user")],

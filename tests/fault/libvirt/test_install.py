@@ -108,6 +108,7 @@ def test_push_backup_ends_its_job_and_leaves_its_result_to_the_program(lab):
     (lab.folder / "backup").unlink()
 
 
+@pytest.mark.second_tier
 def test_backup_that_outlives_the_program_keeps_its_job_until_a_reconciliation(lab):
     with python(lab, f"dom.backupBegin({PULL_BACKUP.format(folder=lab.folder)!r}, None)"):
         pass
@@ -120,6 +121,7 @@ def test_backup_that_outlives_the_program_keeps_its_job_until_a_reconciliation(l
 # -- other calls ----------------------------------------------------------------------------------
 
 
+@pytest.mark.second_tier
 def test_migration_runs_under_its_job_and_returns_a_plain_domain(lab):
     libvirt = lab.libvirt
     arguments = (lab.target, {"migrate_uri": "tcp:127.0.0.1"}, libvirt.VIR_MIGRATE_UNSAFE)

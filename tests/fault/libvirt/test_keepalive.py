@@ -60,6 +60,7 @@ def run(host, tmp_path) -> Run:
     return run
 
 
+@pytest.mark.second_tier
 def test_connection_without_keepalive_is_refused_before_any_change(run) -> None:
     done = run("""
         early, local = lookup(), libvirt.open("test:///default").lookupByName("test")

@@ -127,6 +127,7 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
     assert lab.placement() == distjob.Placement(vm=lab.vm), "the token has outlived the claims"
 
 
+@pytest.mark.second_tier
 def test_after_a_lost_reply_only_the_target_runs_and_the_source_never_again(lab: Lab) -> None:
     lab.on(lab.a).create()
     lab.interrupt()
@@ -154,6 +155,7 @@ def test_without_the_driver_a_lost_reply_runs_both_copies(shared_lab: Lab) -> No
         until(observer.second_copies, WAIT)
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("first", ["source", "target", "both"])
 def test_of_two_paused_copies_only_the_first_to_resume_runs(lab: Lab, first: str) -> None:
     lab.on(lab.a).create()
@@ -196,6 +198,7 @@ def test_releasing_a_powered_off_target_lets_the_source_resume(lab: Lab) -> None
     assert lab.placement().token.host == "host-a"
 
 
+@pytest.mark.second_tier
 def test_a_boot_that_the_hook_takes_for_a_migration_does_not_run(lab: Lab) -> None:
     """The aborted migration leaves the current token with the target's daemon."""
     lab.on(lab.a).create()
@@ -269,6 +272,7 @@ def test_a_guest_that_is_paused_without_its_agent_is_still_checked(lab: Lab) -> 
     assert lab.states() == (OFF, RUNNING)
 
 
+@pytest.mark.second_tier
 def test_an_outage_refuses_resumes_and_migrations_but_not_a_running_guest(lab: Lab) -> None:
     lab.on(lab.a).create()
     cause = r"distjob: cannot check guest 'web-1' .*: the store did not answer in 1 s .*=refuse"

@@ -12,6 +12,7 @@ from support.servers import Libvirtd, require_libvirt
 pytestmark = pytest.mark.xdist_group("libvirt")
 
 
+@pytest.mark.second_tier
 def test_has_ended_raises_when_the_daemon_has_stopped(libvirtd: Libvirtd) -> None:
     raw = require_libvirt().open(libvirtd.uri("test")).lookupByName("test")
     held = import_module("distjob.libvirt.plan").Held()

@@ -23,6 +23,7 @@ def lab(request, libvirt_pair):
         yield Lab(libvirt_pair, request.param, stack)
 
 
+@pytest.mark.second_tier
 def test_orphan_blocks_the_vm_until_the_source_has_finished(lab):
     migration = lab.orphan()
     assert (lab.job.labels["name"], lab.job.labels["source"]) == ("web-1", lab.a.getHostname())
@@ -61,6 +62,7 @@ def test_abort_reaches_an_adopted_migration_during_the_block(lab):
     assert lab.job is None
 
 
+@pytest.mark.second_tier
 def test_adopted_job_is_not_ended_while_libvirt_migrates(lab):
     migration, me = lab.orphan(), lab.me
     with pytest.raises(KeyError), me.block(me.domains.domain(lab.guest).adopt("migration out")):
@@ -79,6 +81,7 @@ def test_adopted_job_is_not_ended_while_libvirt_migrates(lab):
     assert lab.job is None
 
 
+@pytest.mark.second_tier
 def test_call_that_waited_behind_a_migration_is_refused_on_the_source(lab):
     migration, dom = lab.migrate(), lab.me.domains.domain(lab.guest)
     waiting = lab.pool.submit(lambda: lab.me.do(dom.setMemoryFlags(40_000, 0)))

@@ -60,6 +60,7 @@ def migrating(guest, *command):
             process.kill()
 
 
+@pytest.mark.second_tier
 def test_sync_on_the_target_ends_the_orphan_of_a_killed_controller(hooked_hosts, config, guest):
     (a, b), vm = hooked_hosts, guest.UUIDString()
     short_ttl = config.with_name("short-ttl.json")

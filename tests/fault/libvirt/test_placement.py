@@ -68,6 +68,7 @@ def lab(hooked_hosts, request, tmp_path, fresh_namespace) -> Iterator[Lab]:
         host.remove_guests()
 
 
+@pytest.mark.second_tier
 def test_a_guest_starts_on_another_host_only_after_it_has_stopped(lab: Lab) -> None:
     on_a, on_b = lab.define("web $(date)")
     on_a.create()
@@ -82,6 +83,7 @@ def test_a_guest_starts_on_another_host_only_after_it_has_stopped(lab: Lab) -> N
     assert lab.hosts_of(on_a) == ("host-b",)
 
 
+@pytest.mark.second_tier
 def test_live_migrations_of_both_kinds_move_the_claim(lab: Lab) -> None:
     on_a, on_b = lab.define()
     on_a.create()
@@ -94,6 +96,7 @@ def test_live_migrations_of_both_kinds_move_the_claim(lab: Lab) -> None:
     assert (claim.host, claim.migrating) == ("host-a", False)
 
 
+@pytest.mark.second_tier
 def test_a_start_after_an_offline_migration_is_refused(lab: Lab) -> None:
     """The daemon's five workers take turns, so the requests in between vary the thread."""
     guest = lab.a.conn.defineXML(guest_xml("web-1"))
@@ -211,6 +214,7 @@ def test_a_guest_survives_a_restart_of_the_daemon_while_python_is_broken(lab: La
     lab.a.configure(lab.store)
 
 
+@pytest.mark.second_tier
 def test_sync_during_a_migration_changes_and_reports_nothing(lab: Lab) -> None:
     guest, _ = lab.define(ballast=lab.a.ballast(200))
     guest.create()
@@ -260,6 +264,7 @@ def test_sync_repairs_a_start_and_a_stop_that_the_store_has_missed(lab: Lab) -> 
     assert (lab.hosts_of(stopped), lab.hosts_of(started)) == ((), ("host-a",))
 
 
+@pytest.mark.second_tier
 def test_sync_reports_a_guest_on_two_hosts_and_stops_neither(lab: Lab, tmp_path: Path) -> None:
     on_a, on_b = lab.define()
     on_a.create()
@@ -312,6 +317,7 @@ class Interleaved:
         return domains
 
 
+@pytest.mark.second_tier
 def test_sync_keeps_a_stale_claim_that_a_concurrent_start_has_renewed(lab: Lab) -> None:
     guest, _ = lab.define()
     host = Host(lab.client, "host-a")
@@ -322,6 +328,7 @@ def test_sync_keeps_a_stale_claim_that_a_concurrent_start_has_renewed(lab: Lab) 
     assert lab.hosts_of(guest) == ("host-a",)
 
 
+@pytest.mark.second_tier
 def test_sync_leaves_no_claim_for_a_guest_that_stops_meanwhile(lab: Lab) -> None:
     guest, _ = lab.define()
     guest.create()

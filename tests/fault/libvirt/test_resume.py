@@ -84,6 +84,7 @@ def crash_while_copying(lab):
     assert copied(lab)
 
 
+@pytest.mark.second_tier
 def test_next_owner_follows_the_transfer_and_an_abort_stops_it(lab):
     crash_while_copying(lab)
     second, before = handle(lab, lab.me), copied(lab)
@@ -111,6 +112,7 @@ def test_next_owner_starts_a_failed_transfer_again_and_a_third_follows_it_to_the
     assert (lab.job, find(lab, 1).isActive()) == (None, True)
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("host", [0, 1], ids=["on the source", "on the target"])
 def test_next_owner_returns_if_the_guest_has_arrived(lab, host):
     crash_while_copying(lab)

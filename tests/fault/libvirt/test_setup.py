@@ -71,6 +71,7 @@ def guest_of_another_host(url: str) -> str:
     return xml
 
 
+@pytest.mark.second_tier
 def test_the_guides_command_protects_a_host_without_a_restart(host, url) -> None:
     assert SETUP in (ROOT / "docs/howto/placement.md").read_text()
     before, pid = host.run(FILES).stdout, host.run("cat /run/libvirtd.pid").stdout

@@ -265,7 +265,7 @@ def test_server_that_skips_fsync_during_a_rewrite_is_not_durable(
     "arguments",
     ["status", "ls", "sweep", "doctor", "abort vm", "discard vm", "evict vm --all --yes"],
 )
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_operator_commands_do_not_warn_about_persistence(
     redis_server: RedisServer, arguments: str
 ) -> None:

@@ -33,7 +33,7 @@ from support.servers import RedisServer, free_port, wait_for
 from support.servers.redis_one import RedisSocket
 
 Expect = Callable[..., None]
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 
 
 @pytest.fixture

@@ -129,7 +129,7 @@ def test_pause_starts_and_ends(connect, fill, admin, fresh_namespace):
     until(lambda: isinstance(commit(), Committed), TIMEOUT)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_job_ends_on_a_full_cluster(redis_cluster, fresh_namespace):
     hosts = [f"{host}:{port}" for host, port in redis_cluster.startup]
     settings = {"redis": {"cluster": {"hosts": hosts}}, "namespace": fresh_namespace}

@@ -212,7 +212,6 @@ def test_log_of_a_refused_grant_shows_no_store_key(client, server, replica, capl
     assert not any("pool" in text or "VM" in text for text in refusals)
 
 
-@pytest.mark.long
 def test_readers_get_their_permits_when_the_pause_ends(client, server):
     writer, *readers = (client(server.url, ttl=SHORT_TTL) for _ in range(3))
     lease = writer.acquire("pool")
@@ -312,7 +311,6 @@ def test_during_the_pause_jobs_continue_and_end_but_none_begins(client, server):
         other.close()
 
 
-@pytest.mark.long
 def test_waiters_are_granted_in_order_when_the_pause_ends(client, server):
     holder, *others = (client(server.url, ttl=SHORT_TTL) for _ in range(3))
     lease, kept = holder.begin("vm", Job.MODIFY), keep(holder.begin("kept", Job.MODIFY))
@@ -335,7 +333,6 @@ def test_waiters_are_granted_in_order_when_the_pause_ends(client, server):
     kept.check()
 
 
-@pytest.mark.long
 def test_a_surviving_session_loses_only_the_job_that_was_lost(client, server, fresh_namespace):
     """The subscription stays intact here, so only the renewal can notice the loss."""
     jobs = client(server.url, ttl=SHORT_TTL)
@@ -396,7 +393,6 @@ def test_a_restart_that_undoes_the_moves_prevents_the_last_stage(
     assert [one.vm for one in jobs.placements(host="a")] == ["vm"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("acl", ["+wait", "-wait"])
 def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replica, acl):
     server.ask("ACL", "SETUSER", "default", acl)
@@ -416,7 +412,6 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     assert promoted.status("confirmed").long.token == confirmed.token
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("ranges", [False, True])
 def test_a_claim_on_a_vm_needs_the_replicas(
     stack, server, replica, stall_replica, fresh_namespace, ranges
@@ -439,7 +434,6 @@ def test_a_claim_on_a_vm_needs_the_replicas(
     assert [one.vm for one in connect(replica.promote()).placements()] == ["confirmed"]
 
 
-@pytest.mark.long
 def test_the_remaining_replica_does_not_confirm_for_a_promoted_one(client, start, server, replica):
     """After a planned fail-over, the old primary accepts writes until the sentinels notice."""
     start("second replica").ask("REPLICAOF", "127.0.0.1", str(server.port))
@@ -451,7 +445,6 @@ def test_the_remaining_replica_does_not_confirm_for_a_promoted_one(client, start
         client(server.url).begin_async("vm", "backup", on_owner_loss="orphan", wait=0.1)
 
 
-@pytest.mark.long
 def test_a_lost_replica_is_no_longer_required_after_one_ttl(client, server, replica):
     jobs = try_until(lambda: client(server.url, ttl=SHORT_TTL))
     replica.node.kill()
@@ -472,7 +465,6 @@ def test_a_consumer_of_the_replication_stream_need_not_confirm(client, server):
         client(server.url).begin_async("vm", "backup", on_owner_loss="orphan").end()
 
 
-@pytest.mark.long
 def test_a_new_longest_ttl_needs_the_replicas(store, server, stall_replica):
     opened = store(RedisSettings(url=server.url))
     try_until(lambda: opened.open_session(LONG_TTL / 10, "me"))
@@ -491,7 +483,6 @@ def test_a_new_longest_ttl_needs_the_replicas(store, server, stall_replica):
         opened.commit("vm", ABSENT, value, session, ())
 
 
-@pytest.mark.long
 def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sentinel):
     """Otherwise a client that asks the other sentinels could still renew on the old primary."""
     hosts = tuple(node.address for node in redis_sentinel.watchers)
@@ -513,7 +504,6 @@ def test_a_new_primary_is_used_only_when_most_sentinels_name_it(store, redis_sen
         opened.open_session(LONG_TTL, "another")
 
 
-@pytest.mark.long
 def test_a_replaced_cluster_primary_renews_no_session(store, redis_cluster, fresh_namespace):
     """The client must not ask the old primary, which would accept a renewal if partitioned."""
     hosts = tuple(node.address for node in redis_cluster.nodes)

@@ -27,7 +27,7 @@ from support.servers import RedisSentinel, RedisServer, free_port, wait_for
 LONG_TTL = 300.0
 """A TTL with which no subscription is pinged during a test."""
 Open = Callable[..., Store]
-pytestmark = pytest.mark.second_tier
+pytestmark = pytest.mark.third_tier
 
 
 @pytest.fixture

@@ -44,7 +44,7 @@ def prefix_or_skip(prefix: tuple[str, ...], folder: Path) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("prefix", [OWN_CLOCK, OWN_BOOT_ID], ids=["clock", "boot id"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_holder_with_another_clock_or_boot_id_expires_only_after_it_dies(
     prefix: tuple[str, ...], tmp_path: Path
 ) -> None:

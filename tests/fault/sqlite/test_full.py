@@ -97,7 +97,7 @@ def test_full_disk_lets_a_client_connect_and_jobs_end_that_leave_a_record(disk: 
 
 
 @pytest.mark.parametrize("jobs_held", [20, 2500], ids=["a new file", "one that has grown"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_jobs_can_be_ended_on_a_full_disk_without_a_prior_checkpoint(
     disk: Path, jobs_held: int
 ) -> None:

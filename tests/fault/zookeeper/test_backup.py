@@ -26,7 +26,7 @@ LONG_TTL = 60.0
 
 
 @pytest.mark.parametrize("first", ["who held a session", "who had none", "both"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_tokens_increase_after_a_restore_under_running_controllers(
     spawn_zookeeper: Callable[..., ZookeeperNode],
     open_zookeeper: Open,
@@ -99,9 +99,8 @@ def test_sessions_opened_before_a_restore_are_lost(
     assert committed(store, "vm", b"z", new_session) > max(last, other_version)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("running", [False, True], ids=["idle backup", "backup with a session"])
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_tokens_increase_after_a_restore_while_all_controllers_were_stopped(
     spawn_zookeeper, open_zookeeper, running
 ):

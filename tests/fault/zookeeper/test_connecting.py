@@ -126,7 +126,7 @@ def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
 # -- TLS -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
     spawn_zookeeper: Spawn, open_zookeeper: Open, certificates: Path
 ) -> None:

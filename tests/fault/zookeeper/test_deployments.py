@@ -137,7 +137,7 @@ def assert_survives(store: Store, session: str) -> None:
 # -- wrong settings -------------------------------------------------------------------------------
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -175,7 +175,7 @@ def test_wrong_tls_or_login_setting_is_a_config_error(
     assert PASSWORD not in str(caught.value)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_missing_client_certificate_is_named_while_logging_is_disabled(
     connect: Connect, secure: ZookeeperNode, tls: dict[str, Any], request: pytest.FixtureRequest
 ) -> None:
@@ -186,7 +186,7 @@ def test_missing_client_certificate_is_named_while_logging_is_disabled(
         connect(hosts=f"{secure.host}:{secure.tls_port}", tls=True, ca_file=tls["ca_file"])
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_client_certificate_from_another_ca_is_a_config_error(
     connect: Connect, secure: ZookeeperNode, tls: dict[str, Any]
 ) -> None:
@@ -236,7 +236,7 @@ def test_port_of_a_web_server_is_a_config_error(connect: Connect) -> None:
         connect(hosts=address)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_http_503_from_a_proxy_is_an_outage(connect: Connect) -> None:
     with (
         http_server("503 Service Unavailable") as address,
@@ -248,7 +248,7 @@ def test_http_503_from_a_proxy_is_an_outage(connect: Connect) -> None:
 # -- outages --------------------------------------------------------------------------------------
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_unknown_name_and_refused_connection_are_outages(connect: Connect, names: Names) -> None:
     names["zk.test"] = []
     message = r"cannot connect \(Connection refused\); zk.test:2181: the name cannot be resolved"
@@ -256,7 +256,7 @@ def test_unknown_name_and_refused_connection_are_outages(connect: Connect, names
         connect(hosts=f"zk.test,127.0.0.1:{free_port()}", timeout=SHORT / 2)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_tls_handshake_that_a_proxy_cuts_is_an_outage(
     connect: Connect, tls: dict[str, Any]
 ) -> None:
@@ -267,14 +267,14 @@ def test_tls_handshake_that_a_proxy_cuts_is_an_outage(
         connect(hosts=proxy.address, timeout=SHORT, **tls)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_silent_server_is_an_outage(connect: Connect, proxy: Proxy) -> None:
     proxy.stall()
     with pytest.raises(BackendUnavailable, match=r"no connection within 1 s: check zookeeper\."):
         connect(hosts=proxy.address, timeout=1.0)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_untrusted_certificate_is_an_outage_while_another_server_may_return(
     connect: Connect, secure: ZookeeperNode
 ) -> None:
@@ -286,7 +286,7 @@ def test_untrusted_certificate_is_an_outage_while_another_server_may_return(
 # -- reconnecting ---------------------------------------------------------------------------------
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_session_survives_a_silent_connection_to_an_address_that_has_moved(
     connect: Connect, zookeeper_server: ZookeeperNode, proxy: Proxy, names: Names
 ) -> None:
@@ -299,7 +299,7 @@ def test_session_survives_a_silent_connection_to_an_address_that_has_moved(
     assert_survives(store, session)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_tls_files_are_read_again_for_each_connection(
     connect: Connect,
     secure: ZookeeperNode,
@@ -324,7 +324,7 @@ def test_tls_files_are_read_again_for_each_connection(
         store.close()
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_session_survives_a_refused_login_until_the_password_file_is_replaced(
     connect: Connect, secure: ZookeeperNode, tmp_path: Path
 ) -> None:
@@ -341,7 +341,7 @@ def test_session_survives_a_refused_login_until_the_password_file_is_replaced(
         store.close()
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_interrupted_sasl_login_fails_neither_the_connect_nor_the_session(
     connect: Connect, secure: ZookeeperNode
 ) -> None:
@@ -468,7 +468,7 @@ def test_nodes_above_an_existing_chroot_are_not_read(
 # -- several servers behind one name --------------------------------------------------------------
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_guarantees_follow_the_server_and_not_the_number_of_hosts(
     connect: Connect, zookeeper_cluster: ZookeeperCluster, hosts: str, proxy: Proxy
 ) -> None:
@@ -478,7 +478,7 @@ def test_guarantees_follow_the_server_and_not_the_number_of_hosts(
     assert (single.failover, single.versions_survive_loss) == ("none", True)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_doctor_checks_every_server_behind_a_name(
     zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, names: Names
 ) -> None:
@@ -490,7 +490,7 @@ def test_doctor_checks_every_server_behind_a_name(
     assert not [text for text in messages if "only one server" in text]
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_silent_address_of_a_name_is_skipped_at_connect(
     zookeeper_server: ZookeeperNode, open_zookeeper: Open, proxy: Proxy, names: Names
 ) -> None:
@@ -500,7 +500,7 @@ def test_silent_address_of_a_name_is_skipped_at_connect(
     assert try_until(lambda: store.read("vm")).value is None
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_separate_servers_behind_one_name_are_rejected_also_on_asyncio(
     zookeeper_server: ZookeeperNode, spawn_zookeeper: Any, names: Names, fresh_namespace: str
 ) -> None:
@@ -515,7 +515,7 @@ def test_separate_servers_behind_one_name_are_rejected_also_on_asyncio(
 # -- the compose files ----------------------------------------------------------------------------
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_server_with_the_settings_of_the_compose_files_purges_old_snapshots(
     spawn_zookeeper: Any,
 ) -> None:

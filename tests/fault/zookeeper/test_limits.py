@@ -89,7 +89,7 @@ def test_disconnect_during_the_size_check_is_not_mistaken_for_a_limit(
     assert store.keep_alive(store.open_session(TTL, "me"))
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_commit_succeeds_after_many_large_log_entries(hosts: str, open_zookeeper: Open) -> None:
     """The entries appended since the last commit exceed the server's size limit for one request."""
     store, other = open_zookeeper(hosts), open_zookeeper(hosts)
@@ -108,7 +108,7 @@ def test_commit_succeeds_after_many_large_log_entries(hosts: str, open_zookeeper
     assert store.keep_alive(session)
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_exceeded_quota_and_connection_limit_are_named_in_errors(
     spawn_zookeeper: Spawn, open_zookeeper: Open
 ) -> None:

@@ -1,55 +1,89 @@
-"""Divide the tests into two tiers, and select one with ``--tier``.
+"""Give each test one of three tiers, and select tests with ``--tier`` and ``--part``.
 
-The first tier is what plain ``pytest`` runs. It needs only the ``test`` extra and one server of
-each store. The second tier has the tests that need more, and the slow ones. A run that names files
-or uses ``-k`` selects from both.
+1. Plain ``pytest``. It needs only the ``test`` extra and one server of each store.
+2. The rest of ``.ci/run``. It may use the ``dev`` extra, libvirt and QEMU.
+3. The rest of ``.ci/run full``, which is divided into `PARTS`.
+
+A test has the tier of its file, unless it is marked ``second_tier`` or ``third_tier``. Its
+repetitions on further stores and on clusters come later; see `tier_of`. A run that names files or
+uses ``-k`` selects from all tiers.
 """
 
 from __future__ import annotations
 
 import functools
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 
+from support.fixtures.stores import KINDS_AND_APIS
 from support.plugins.xdist_groups import is_narrowed, names_used_by
+from support.servers import FIXTURES
 
 TESTS = Path(__file__).parents[2]
-SECOND_TIER_FIXTURES = frozenset(
-    {
-        *("redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"),
-        *("spawn_newer_etcd", "browser", "libvirtd", "libvirt_pair", "hooked_hosts"),
-    }
+PARTS = ("stores", "clusters", "libvirt", "other")
+CLUSTERS = frozenset({"redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"})
+FAILOVER_FILES = (
+    "fault/etcd/test_cluster.py",
+    "fault/etcd/test_settle.py",
+    "fault/redis/test_cluster.py",
+    "fault/redis/test_lost_writes.py",
+    "fault/redis/test_sentinel.py",
+    "fault/zookeeper/test_quorum.py",
+    "fault/zookeeper/test_servers.py",
+    "fault/zookeeper/test_settling.py",
 )
-FIRST_TIER_FAULT_TESTS = (
-    "**/test_contract.py",
-    "cli/test_run.py",
-    "cli/test_watchdog.py",
-    "redis/test_lost_writes.py",
-    "sqlite/test_kill.py",
-    "test_outages.py",
-    "test_fences.py",
-    "test_identity.py",
-    "test_real_signals.py",
-    "test_servers.py",
-)
-"""The other files in tests/fault belong to the second tier."""
-SECOND_TIER_PATHS = (
-    "unit/libvirt",
-    "unit/project/test_deploy.py",
-    "unit/project/test_install_check.py",
-    "unit/project/test_packaging.py",
-    "unit/project/test_site.py",
-)
-"""The first tier does not import these, so they may use the packages of the ``dev`` extra."""
+"""Only these files use clusters in the second tier."""
+FILES = {
+    "unit/libvirt/*": 2,
+    "unit/project/test_deploy.py": 3,
+    "unit/project/test_install_check.py": 2,
+    "unit/project/test_packaging.py": 2,
+    "unit/project/test_site.py": 3,
+    "unit/*": 1,
+    "sim/test_aborts.py": 1,
+    "sim/test_invalid_leases.py": 1,
+    "sim/test_races.py": 1,
+    "sim/test_random_runs.py": 1,
+    "sim/test_resumes.py": 1,
+    "sim/*": 2,
+    "contract/test_sqlite*": 2,
+    "contract/*": 1,
+    "compat/*": 2,
+    **dict.fromkeys(FAILOVER_FILES, 2),
+    "fault*/test_contract.py": 2,
+    "fault/cli/test_run.py": 2,
+    "fault/cli/test_watchdog.py": 2,
+    "fault/libvirt/test_agent.py": 2,
+    "fault/libvirt/test_driver_calls.py": 2,
+    "fault/libvirt/test_hook.py": 2,
+    "fault/redis/test_placement.py": 2,
+    "fault/redis/test_replaced.py": 2,
+    "fault/redis/test_settle.py": 2,
+    "fault/sqlite/test_kill.py": 2,
+    "fault/test_fences.py": 2,
+    "fault/test_identity.py": 2,
+    "fault/test_late_renewal.py": 2,
+    "fault/test_outages.py": 2,
+    "fault/test_real_signals.py": 2,
+    "fault/zookeeper/test_sessions.py": 2,
+    "fault/*": 3,
+}
+"""The tier of each file; the first pattern that matches applies."""
+NOT_IN_FIRST_TIER = CLUSTERS | {"spawn_newer_etcd", "browser", "libvirtd", "hooked_hosts"}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
-        choices=("1", "2", "all"),
+        choices=("1", "2", "3", "all"),
         help="the tier of tests to run (default: 1, or all if files or -k are given)",
     )
+    parser.addoption("--part", action="append", choices=PARTS, help="run only these parts")
 
 
 def selected_tier(config: pytest.Config) -> str:
@@ -57,39 +91,79 @@ def selected_tier(config: pytest.Config) -> str:
 
 
 @functools.cache
-def in_second_tier_path(path: Path) -> bool:
-    faults = TESTS / "fault"
-    if path.is_relative_to(faults) and path.suffix == ".py":
-        return all(path not in faults.glob(pattern) for pattern in FIRST_TIER_FAULT_TESTS)
-    return any(path.is_relative_to(TESTS / name) for name in SECOND_TIER_PATHS)
+def file_of(path: Path) -> str:
+    return str(path.relative_to(TESTS))
 
 
-def tier_of(item: pytest.Item) -> str:
-    second = (
-        in_second_tier_path(item.path)
-        or item.get_closest_marker("second_tier")
-        or SECOND_TIER_FIXTURES & names_used_by(item)
-    )
-    return "2" if second else "1"
+@functools.cache
+def tier_of_file(file: str) -> int:
+    return next((tier for pattern, tier in FILES.items() if fnmatch(file, pattern)), 1)
+
+
+def variant_of(item: pytest.Item) -> str:
+    """Return the store and API of a test that uses ``open_store``, such as "etcd+asyncio"."""
+    variant = item.callspec.params.get("open_store") if hasattr(item, "callspec") else None
+    return variant if variant in KINDS_AND_APIS else ""
+
+
+def sample(items: Iterable[pytest.Item]) -> set[pytest.Item]:
+    """Choose one single server and API for each test, by a hash so that a failure repeats."""
+    variants = defaultdict(list)
+    for item in items:
+        if (variant := variant_of(item)).partition("+")[0] in ("redis", "etcd", "zookeeper"):
+            test, _, parameters = item.name.partition("[")
+            variants[item.parent, test, parameters.replace(variant, "", 1)].append(item)
+    return {
+        min(cases, key=lambda item: hashlib.sha256(item.name.encode()).digest())
+        for cases in variants.values()
+    }
+
+
+def tier_of(item: pytest.Item, *, sampled: bool) -> int:
+    """Return the tier of a test case. ``sampled`` says whether `sample` has chosen it."""
+    file, store = file_of(item.path), variant_of(item).partition("+")[0]
+    if item.get_closest_marker("third_tier"):
+        return 3
+    if CLUSTERS & names_used_by(item):
+        return 2 if file in FAILOVER_FILES else 3
+    tier = 2 if item.get_closest_marker("second_tier") else tier_of_file(file)
+    if store in ("", "memory") or (sampled and file == "contract/test_client.py"):
+        return tier
+    return max(tier, 2) if sampled or store == "sqlite" else 3
+
+
+def part_of(item: pytest.Item) -> str:
+    file, names = file_of(item.path), names_used_by(item)
+    if "libvirt/" in file:
+        return "libvirt"
+    if CLUSTERS & names or file == "fault/test_leader_campaign.py":
+        return "clusters"
+    return "stores" if FIXTURES & names else "other"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return (selected_tier(config) == "1" and in_second_tier_path(collection_path)) or None
+    """Keep the first tier from importing later files, which may need the ``dev`` extra."""
+    if selected_tier(config) != "1" or not collection_path.is_relative_to(TESTS):
+        return None
+    return tier_of_file(file_of(collection_path)) > 1 or None
 
 
+@pytest.hookimpl(tryfirst=True)  # -k must not change the sample
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    tier = selected_tier(config)
-    if tier != "all":
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
-        items[:] = [item for item in items if tier_of(item) == tier]
+    tier, parts, chosen = selected_tier(config), config.getoption("part"), sample(items)
+    selected, deselected = [], []
+    for item in items:
+        in_tier = tier == "all" or tier_of(item, sampled=item in chosen) == int(tier)
+        (selected if in_tier and (not parts or part_of(item) in parts) else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef, request: pytest.FixtureRequest) -> None:
-    """Catch a fixture that a test requests at run time, where `tier_of` cannot see it."""
-    if fixturedef.argname in SECOND_TIER_FIXTURES and selected_tier(request.config) == "1":
-        raise pytest.UsageError(f"a test that uses {fixturedef.argname} needs the mark second_tier")
+    if fixturedef.argname in NOT_IN_FIRST_TIER and selected_tier(request.config) == "1":
+        raise pytest.UsageError(f"a test that uses {fixturedef.argname} needs a later tier")
 
 
 def pytest_report_header(config: pytest.Config) -> str:
     tier = selected_tier(config)
-    return f"tier: {tier}" + ("; `make test-all` runs both tiers" if tier != "all" else "")
+    return f"tier: {tier}" + ("; `.ci/run full` runs all three" if tier != "all" else "")

@@ -1,6 +1,6 @@
 """PostgreSQL, PgBouncer, MariaDB and Galera from Debian's packages, on loopback.
 
-Only the second tier imports this module, because the drivers come with the ``dev`` extra.
+The first tier does not import this module, because the drivers come with the ``dev`` extra.
 """
 
 from __future__ import annotations

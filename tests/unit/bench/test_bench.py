@@ -122,7 +122,7 @@ def report(tmp_path):
     return file
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_markdown_option_prints_report_as_tables(report):
     result = CliRunner().invoke(bench, ["--markdown", str(report)])
     assert result.exit_code == 0
@@ -165,8 +165,7 @@ def test_markdown_option_rejects_invalid_report(text, message, report, tmp_path)
     assert message in result.output
 
 
-@pytest.mark.long
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_plot_shows_measured_subjects_only(report, tmp_path):
     pytest.importorskip("matplotlib")
     rows = msgspec.json.decode(report.read_bytes(), type=Report).renamed(OLD_NAMES).lines

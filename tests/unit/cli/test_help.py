@@ -142,7 +142,7 @@ def _completions(line: str, **variables: str) -> list[str]:
     return [item.partition(",")[2] for item in completed.stdout.split()]
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_shell_completes_subcommands_values_and_busy_vms(config: Path, client: Client) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_DISTJOB_COMPLETE" in invoke("completion", shell).output
@@ -157,7 +157,7 @@ def test_shell_completes_subcommands_values_and_busy_vms(config: Path, client: C
     assert _completions("distjob ls web-1 d", DISTJOB_CONFIG=str(config)) == ["db-1"]
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_shell_completes_resources_and_vms_with_a_history(config: Path, client: Client) -> None:
     keep(client.acquire("web/builds", limit=2))
     config.write_text(config.read_text() + "history: {keep: 5}\n")

@@ -52,7 +52,7 @@ def test_watch_retries_if_the_store_is_unreachable_at_startup(tmp_path: Path) ->
         assert watch.wait(20) == 0
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_watch_on_a_terminal_shows_new_jobs_and_store_errors(config: Path, tmp_path: Path) -> None:
     master, slave = pty.openpty()
     script = "from distjob.cli import main; main()"

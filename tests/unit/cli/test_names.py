@@ -119,7 +119,7 @@ def test_the_label_of_a_job_resolves_a_name(client: Client, command: tuple[str, 
     lease._drop()
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_run_holds_name_and_uuid_and_describes_the_names_as_given(client, host) -> None:
     script = 'echo "$DISTJOB_COUNT $DISTJOB_VM_1 $DISTJOB_VM_2"; "$0" -m distjob ls --json'
     arguments = ("web-1", "plain", "--job", "modify", "--", "sh", "-c", script, sys.executable)
@@ -131,7 +131,7 @@ def test_run_holds_name_and_uuid_and_describes_the_names_as_given(client, host) 
     assert busy(client) == []
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @pytest.mark.parametrize(("script", "left"), [("true", []), ("kill -KILL $$", [UUID])])
 def test_run_leaves_an_orphan_only_on_the_uuid(client, host, script, left) -> None:
     arguments = ("web-1", "--async", "migration-out", "--", "sh", "-c", script)
@@ -197,7 +197,7 @@ def test_a_failed_shard_refuses_only_unknown_names_and_only_with_placements(dead
             resolve_for_begin(client, ["web-2"])
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_libvirt_resolves_a_name_that_the_store_does_not_know(client, monkeypatch) -> None:
     require_libvirt()
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", "test:///default")
@@ -207,7 +207,7 @@ def test_libvirt_resolves_a_name_that_the_store_does_not_know(client, monkeypatc
     assert busy(client) == [TEST_DOMAIN, "plain", "test"]
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_an_unreachable_libvirt_refuses_a_hold(client, tmp_path, monkeypatch) -> None:
     require_libvirt()
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")

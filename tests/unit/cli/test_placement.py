@@ -110,7 +110,7 @@ def test_a_host_named_localhost_needs_a_name_of_its_own(monkeypatch: pytest.Monk
         HostSettings({}).host_name()
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_the_hooks_command_imports_neither_click_nor_libvirt(monkeypatch) -> None:
     monkeypatch.setenv("DISTJOB_HOST", "a")
     command = [sys.executable, "-X", "importtime", "-m", "distjob", "libvirt", "hook", "release"]

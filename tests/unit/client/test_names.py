@@ -148,7 +148,7 @@ def test_both_clients_warn_about_a_spelling_and_use_the_name_unchanged(caplog):
     ]
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @pytest.mark.parametrize("args", [["status"], ["run", "--job", "modify"]], ids=["status", "run"])
 def test_the_command_warns_about_a_spelling_on_stderr(args, tmp_path):
     command = ["--", "true"] if args[0] == "run" else []

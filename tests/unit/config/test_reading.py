@@ -319,7 +319,7 @@ trees = st.recursive(
 )
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @given(tree=st.dictionaries(keys, trees, max_size=5))
 def test_any_mapping_loads_or_raises_config_error(tree: dict[str, Any]) -> None:
     try:
@@ -331,7 +331,7 @@ def test_any_mapping_loads_or_raises_config_error(tree: dict[str, Any]) -> None:
         assert 0.1 <= settings.session.ttl <= 86400
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @given(text=st.text(max_size=40) | st.text("ab:- {}[]\n'\"&*!|>#%@", max_size=30))
 def test_any_text_loads_or_raises_config_error(
     tmp_path_factory: pytest.TempPathFactory, text: str

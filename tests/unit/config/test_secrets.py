@@ -84,7 +84,7 @@ def test_repr_shows_no_secret(tmp_path: Path) -> None:
     assert "'a': '${SECRET}'" in repr(settings)
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @given(
     scheme=st.sampled_from(["redis://", "rediss://", "a+b://", ""]),
     user=st.text("abcü", max_size=4),

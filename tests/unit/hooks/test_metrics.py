@@ -241,7 +241,7 @@ report()
 """
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_gauges_cover_all_live_processes_in_multiprocess_mode(tmp_path: Path) -> None:
     (tmp_path / "metrics").mkdir()
     result = subprocess.run(

@@ -29,7 +29,7 @@ def test_timeout_has_libvirts_class_and_code_also_after_pickling(timeout, env, l
         assert error.holders[0].api == "resize"
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_pickled_error_loads_in_a_process_without_libvirt(env):
     env.configure(wait=0)
     with env.jobs.begin(env.vm, "modify"), pytest.raises(JobTimeout) as raised:

@@ -203,7 +203,7 @@ print(dom.UUIDString(), os.getpid(), pid)
 """
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_forked_child_connects_again_and_both_close_their_clients(libvirt, tmp_path):
     config = tmp_path / "distjob.yaml"
     config.write_text(json.dumps({"sqlite": {"path": "jobs.db"}, "history": True}))

@@ -86,7 +86,7 @@ dom.create()
 """
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_program_under_the_command_does_not_wait_for_it(libvirt, tmp_path, monkeypatch):
     (tmp_path / "distjob.yaml").write_text("{sqlite: {path: jobs.db}, job: {wait: 0}}")
     monkeypatch.setenv("DISTJOB_CONFIG", str(tmp_path / "distjob.yaml"))

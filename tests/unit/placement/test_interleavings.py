@@ -126,7 +126,7 @@ def interleave(cluster: Cluster, actors: list[Op[None]], seed: int, crash_rate: 
     cluster.check(reader)
 
 
-SEEDS = [range(150), pytest.param(range(150, 2500), marks=pytest.mark.second_tier)]
+SEEDS = [range(150), pytest.param(range(150, 2500), marks=pytest.mark.third_tier)]
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])

@@ -132,17 +132,10 @@ def test_every_code_block_has_a_known_language(block: Block) -> None:
     assert block.kind in KINDS | SPHINX_DIRECTIVES
 
 
-def _pages_with_python() -> Iterator[Any]:
-    for page in sorted({block.page for block in _blocks_of_kind("python")}):
-        code = "".join(block.text for block in _blocks_of_kind("python") if block.page == page)
-        needs_extra_packages = re.search(r"^(import|from) (celery|libvirt)\b", code, re.MULTILINE)
-        yield pytest.param(
-            page, id=_page_id(page), marks=[pytest.mark.second_tier] * bool(needs_extra_packages)
-        )
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("page", list(_pages_with_python()))
+@pytest.mark.second_tier
+@pytest.mark.parametrize(
+    "page", sorted({block.page for block in _blocks_of_kind("python")}), ids=_page_id
+)
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # tmp_path may be on tmpfs
@@ -274,7 +267,7 @@ def test_drawings_are_up_to_date() -> None:
         assert f"images/{name}.svg)" in text
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_proxmox_hookscript_refuses_a_start_without_a_job(tmp_path: Path) -> None:
     [block] = [block for block in _blocks_of_kind("text") if "VMID PHASE" in block.text]
     config = tmp_path / "distjob.yaml"

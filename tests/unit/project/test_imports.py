@@ -42,7 +42,7 @@ def check_acyclic(sources: dict[str, bytes]) -> None:
     TopologicalSorter(graph).prepare()
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_no_import_cycle_outside_compat() -> None:
     sources = {
         module_name(path.relative_to(base)): path.read_bytes()

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[3]
 MIXED_WARNING = "also holds the files of another project"
 NO_INIT_WARNING = "has no __init__.py"

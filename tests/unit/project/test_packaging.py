@@ -1,4 +1,4 @@
-"""Project-wide checks: linters, types, import layers, distributions and machine-specific paths."""
+"""Project-wide checks: the types that users see, distributions and machine-specific paths."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ import pytest
 import distjob
 
 ROOT = Path(__file__).parents[3]
-BIN_DIR = Path(sys.executable).parent
 SOURCE_DIRS = (".ci", ".github", "backends", "deploy", "distjob", "docs", "tests")
 BACKENDS = ("distjob_sqlite", "distjob_redis", "distjob_etcd", "distjob_zookeeper")
 pytestmark = pytest.mark.xdist_group("packaging")  # share one build and one mypy cache
@@ -36,31 +35,9 @@ def _run(*command: str | Path, fails: bool = False) -> str:
     return output
 
 
-# -- linters --------------------------------------------------------------------------------------
-
-
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "command",
-    [
-        ("ruff", "check", "."),
-        ("ruff", "format", "--check", "."),
-        pytest.param(("mypy",), marks=pytest.mark.long),
-    ],
-    ids=" ".join,
-)
-def test_linter_reports_no_errors(command: tuple[str, ...]) -> None:
-    _run(sys.executable, "-m", *command)
-
-
-def test_import_contracts_hold() -> None:
-    _run(BIN_DIR / "lint-imports")
-
-
 # -- types, as a user sees them -------------------------------------------------------------------
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_mypy_reports_exactly_the_lines_marked_wrong() -> None:
     files = [Path("tests/typing/right.py"), Path("tests/typing/wrong.py")]

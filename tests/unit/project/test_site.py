@@ -17,7 +17,7 @@ from distjob import aio, hooks
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-pytestmark = [pytest.mark.xdist_group("site"), pytest.mark.long, pytest.mark.timeout(420)]
+pytestmark = [pytest.mark.xdist_group("site"), pytest.mark.timeout(420)]
 
 
 @pytest.fixture(scope="module")

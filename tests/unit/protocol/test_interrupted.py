@@ -37,7 +37,7 @@ from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.shards import Shards, async_sharded_client
 from support.wait import until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.second_tier
 PACKAGE = Path(distjob.__file__).parent
 SKIPPED = tuple(str(PACKAGE / folder) for folder in ("testing", "backend"))
 """Code that is not interrupted by default: the store, which stands in for any backend."""

@@ -309,7 +309,7 @@ class RandomHistory(History):
         return self.fences[name].token > self.fences[other].token
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 @settings(max_examples=1000)
 @given(st.lists(ACTIONS, max_size=40))
 def test_superseded_fences_are_refused_and_current_holders_never_are(

@@ -54,15 +54,13 @@ def test_with_a_child_that_ignores_sigint():
 """
 
 
-@pytest.mark.long
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_children_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
     result = run(tmp_path, SIGNALS, "trap '' INT QUIT HUP;")
     assert "3 passed" in result.stdout, result.stdout
 
 
-@pytest.mark.long
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_hanging_test_or_teardown_is_interrupted(tmp_path: Path) -> None:
     result = run(tmp_path, HANGS)
     assert "3 failed, 1 error" in result.stdout, result.stdout

@@ -94,7 +94,7 @@ def test_missing_server_fails_where_servers_are_required(install, monkeypatch, v
         skip_missing("no etcd")
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_last_lines_name_a_missing_store_and_the_remedy(install):
     install("apt-get", "exit 100")
     test = "tests/fault/test_servers.py::test_spawned_etcd_uses_the_given_flags"

@@ -66,7 +66,7 @@ def test_worker_that_used_grpc_aio_gets_no_further_group() -> None:
     assert next_unit(waiting[:1], used_grpc_aio=False, alone=True) == LAST
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_fork_without_the_mark_fails(tmp_path: Path) -> None:
     (tmp_path / "test_inner.py").write_text("""
 import os, pytest
@@ -88,8 +88,7 @@ def test_announced():
     assert "needs the mark `forks`" in output
 
 
-@pytest.mark.long
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_group_runs_in_one_worker(tmp_path: Path) -> None:
     """Some combinations of pytest and xdist releases split a group across workers."""
     (tmp_path / "fault").mkdir()

@@ -231,7 +231,7 @@ def test_twenty_minute_history_is_checked_completely() -> None:
     assert result.violations == result.unfinished == ()
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_each_violation_is_found_and_shrunk() -> None:
     ops = long_valid_history(60)
     for at in (20.0, 40.0):

@@ -204,7 +204,7 @@ def test_invalid_settings_are_rejected(section: dict[str, object]) -> None:
         msgspec.convert(section, backend.settings)
 
 
-@pytest.mark.long
+@pytest.mark.second_tier
 def test_many_processes_can_create_the_file_concurrently(
     path: Path, start: Callable[..., Any]
 ) -> None:

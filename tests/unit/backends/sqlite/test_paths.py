@@ -27,7 +27,7 @@ from distjob.config import json_schema, load
 from distjob.errors import ConfigError
 from distjob_sqlite import paths
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.second_tier
 NOBODY = 65534
 DEFAULT_STORE_NOTE = " in this user's default store (see 'distjob config path')"
 CHILD = """

@@ -1,0 +1,75 @@
+"""Each test has a tier, and a part that ``.ci/run full`` runs."""
+
+import ast
+import subprocess
+from fnmatch import fnmatch
+from types import SimpleNamespace
+
+import pytest
+
+from support.fixtures.stores import KINDS_AND_APIS
+from support.plugins.tiers import FILES, PARTS, TESTS, file_of, sample, tier_of
+
+
+class Case:
+    def __init__(self, file, variant="", marks=(), test="test"):
+        self.path = self.parent = TESTS / file
+        self.name = self.nodeid = f"{test}[{variant}]"
+        self.callspec = SimpleNamespace(params={"open_store": variant})
+        self.get_closest_marker = marks.__contains__
+
+
+@pytest.mark.parametrize(
+    ("case", "sampled", "tier"),
+    [
+        (Case("unit/test_new.py"), False, 1),
+        (Case("unit/test_new.py", marks=["second_tier"]), False, 2),
+        (Case("unit/test_new.py", marks=["second_tier", "third_tier"]), False, 3),
+        (Case("fault/test_new.py"), False, 3),
+        (Case("fault/test_new.py", marks=["second_tier"]), False, 2),
+        (Case("fault/etcd/test_settle.py", "threads"), False, 2),
+        (Case("fault/etcd/test_cluster.py", "etcd-cluster"), False, 2),
+        (Case("contract/test_new.py", "etcd-cluster"), False, 3),
+        (Case("contract/test_new.py", "memory+asyncio"), False, 1),
+        (Case("contract/test_new.py", "sqlite"), False, 2),
+        (Case("contract/test_new.py", "etcd"), True, 2),
+        (Case("contract/test_new.py", "etcd"), False, 3),
+        (Case("contract/test_client.py", "etcd"), True, 1),
+    ],
+)
+def test_tier_follows_the_file_the_marks_and_the_store(case, sampled, tier):
+    assert tier_of(case, sampled=sampled) == tier
+
+
+def test_sample_has_each_test_once_and_uses_all_six_variants_in_any_order():
+    tests = [f"test_{number}" for number in range(40)]
+    cases = [Case("test.py", variant, test=test) for test in tests for variant in KINDS_AND_APIS]
+    assert sample(cases) == sample(reversed(cases))
+    names, variants = zip(*(case.name.split("[") for case in sample(cases)), strict=True)
+    assert (sorted(names), len(set(variants))) == (sorted(tests), 6)
+
+
+def test_each_pattern_matches_a_file():
+    """Otherwise a renamed file would silently leave the gate."""
+    files = [file_of(path) for path in TESTS.rglob("test_*.py")]
+    assert [name for name in FILES if not any(fnmatch(file, name) for file in files)] == []
+
+
+def test_unknown_part_is_refused_with_the_names_of_all_parts():
+    command = [TESTS.parent / ".ci/run", "full", "typo"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert result.stderr.rpartition(":")[2].split() == ["gate", *PARTS, "versions"]
+
+
+@pytest.mark.second_tier
+def test_only_two_files_that_pytest_does_not_collect_have_tests():
+    """The release checklist runs the first, and the part "versions" the second."""
+    found = {
+        file_of(path)
+        for path in TESTS.rglob("*.py")
+        if not path.name.startswith("test_")
+        for node in ast.parse(path.read_text()).body
+        if getattr(node, "name", "").startswith(("test_", "Test"))
+    }
+    assert found == {"compat/data/record.py", "contract/with_etcd3.py"}
