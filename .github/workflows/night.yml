@@ -1,5 +1,5 @@
-# Nightly checks that are too slow for each change: many simulation runs, a fault campaign with a new
-# seed on each store, and external links.
+# Nightly checks that are too slow for each change: all tests, many simulation runs, a fault campaign
+# with a new seed on each store, and external links.
 name: night
 on:
   schedule: [{cron: "17 2 * * *"}]
@@ -7,6 +7,21 @@ on:
 permissions: {contents: read}
 
 jobs:
+  full:  # one job, because its last step checks that every test has run in some part
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
+      - uses: mamba-org/setup-micromamba@v2
+        with: {init-shell: none}
+      - run: sudo env "PATH=$PATH" .ci/run full  # the tests of the libvirt hook need root
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with: {name: results, path: build/results.tsv}
+
   worlds:
     runs-on: ubuntu-24.04
     timeout-minutes: 120

@@ -21,7 +21,7 @@ jobs:
       - run: make docs
       - run: make fast
 
-  whole:  # all tests on real servers, after the README's two commands
+  gate:  # at most 25 minutes on two cores
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -29,7 +29,7 @@ jobs:
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
-      - run: .ci/run
+      - run: sudo env "PATH=$PATH" .ci/run  # the tests of the libvirt hook need root
 
   matrix:  # oldest and newest client libraries on each Python
     runs-on: ubuntu-24.04

@@ -23,7 +23,7 @@ def _read(file: Path) -> dict[Any, Any]:
 
 def _commands(workflow: dict[Any, Any]) -> list[str]:
     steps = [step for job in workflow["jobs"].values() for step in job["steps"]]
-    return [step["run"] for step in steps if "run" in step]
+    return [step["run"].removeprefix('sudo env "PATH=$PATH" ') for step in steps if "run" in step]
 
 
 @pytest.mark.parametrize("file", WORKFLOWS, ids=lambda file: file.stem)
@@ -31,7 +31,7 @@ def test_workflow_steps_run_only_make_targets_or_the_ci_script(file: Path) -> No
     workflow = _read(file)
     assert {"name", True, "permissions", "jobs"} <= workflow.keys()  # YAML 1.1 reads "on" as true
     for command in _commands(workflow):
-        match = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run", command)
+        match = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run( full)?", command)
         assert match, command
         assert match[1] is None or match[1] in MAKE_TARGETS, command
     for job in workflow["jobs"].values():
@@ -44,6 +44,11 @@ def test_test_workflow_runs_all_contributor_checks() -> None:
     commands = _commands(_read(ROOT / ".github" / "workflows" / "test.yml"))
     wanted = {f"make {target}" for target in ("venv", "lint", "types", "docs", "fast", "matrix")}
     assert wanted | {".ci/run"} == set(commands)
+
+
+def test_nightly_workflow_and_release_checklist_run_all_parts() -> None:
+    assert ".ci/run full" in _commands(_read(ROOT / ".github" / "workflows" / "night.yml"))
+    assert "`.ci/run full`" in (ROOT / "docs/development/release.md").read_text()
 
 
 @pytest.mark.parametrize("file", FORMS, ids=lambda file: file.stem)
