@@ -1,4 +1,4 @@
-# Checks for each push and pull request on GitHub. CONTRIBUTING.md describes what .ci/run does.
+# Checks for each push and pull request on GitHub. docs/development/tests.md describes what .ci/run does.
 name: test
 on:
   push: {branches: [main]}
