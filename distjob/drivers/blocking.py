@@ -38,7 +38,7 @@ from distjob.drivers.common import (
     unregister_for_exit,
 )
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
-from distjob.hooks import Hook
+from distjob.hooks import Event, Hook
 from distjob.protocol import shutdown
 from distjob.protocol.begin_many import Item, Plan
 from distjob.protocol.effects import Call, DriverIO, Effect, Interrupt, Op, Receive, Wait
@@ -196,6 +196,7 @@ class Runner:
     def run(self, op: Op[T], cancellation: Cancellation | None = None) -> T:
         """Run ``op`` to completion and return its result. ``cancellation`` can interrupt waits."""
         self.check_process()  # first: in a forked child, the lock may be held by a vanished thread
+        events: list[Event] = []
         try:
             self._check_reentry()
             if not self._warned_about_loop and _in_event_loop():
@@ -203,25 +204,26 @@ class Runner:
                 _warn_about_event_loop()
             if cancellation is not None:
                 cancellation.check()
-            result = self._run(op, cancellation)
+            result = self._run(op, cancellation, events)
         except BaseException:
             # A signal handler can raise between two steps, where the operation does not see the
             # exception. Closing the generator runs its cleanup.
             with self.lock:
                 self._current_op = op
                 op.close()
+                self._take_events(events)
             if self.state.cleanup.pending:  # the exception may have interrupted a wake-up
                 self.state.cleanup.housekeeping_wakeup.set()
                 self.state.outbox.callback_wakeup.set()
-            self.flush_events()
+            self._deliver(events)
             raise
         finally:
             # Clear the deadline that the operation has set. This does not block.
             deadline.wait_until(inf)
-        self.flush_events()
+        self._deliver(events)
         return result
 
-    def _run(self, op: Op[T], cancellation: Cancellation | None) -> T:
+    def _run(self, op: Op[T], cancellation: Cancellation | None, events: list[Event]) -> T:
         reply: Any = None
         error: BaseException | None = None
         try:
@@ -233,16 +235,21 @@ class Runner:
                     except StopIteration as stop:
                         result: T = stop.value
                         return result
+                    finally:
+                        self._take_events(events)
+                    if isinstance(effect, Call):  # a callback can hang, so any thread may deliver
+                        self.state.outbox.events, events[:] = events[:], ()
                 reply = error = None
                 try:
                     # A hook or a log handler can block, so the report of a loss goes first.
-                    if self.state.outbox.events and not isinstance(effect, Interrupt | Call):
-                        self.flush_events()
+                    if events and not isinstance(effect, Interrupt):
+                        self._deliver(events)
                     io = self._io
                     reply = cancellation.perform(effect, io) if cancellation else effect.perform(io)
                 except BaseException as raised:  # noqa: BLE001  thrown into the operation
                     with self.lock:
                         error = translate_error(self.state, effect, raised)
+                        self._take_events(events)
         finally:
             # Break the reference cycle between the exception and this frame; it would delay the
             # lease's finalizer.
@@ -272,12 +279,21 @@ class Runner:
         self.state.outbox.callback_wakeup.set()
         return True
 
-    def flush_events(self) -> None:
-        """Deliver the pending events to the hooks."""
-        if self.state.outbox.events:
-            with self.lock:
-                events, self.state.outbox.events = self.state.outbox.events, []
-            deliver_events(self.hooks, events)
+    def _take_events(self, events: list[Event]) -> None:
+        """Move the pending events to ``events``, before the step that emitted them unlocks.
+
+        Another thread would deliver them outside the caller's trace, and possibly out of order.
+        """
+        outbox = self.state.outbox
+        if outbox.events:
+            events += outbox.events
+            outbox.events = []
+
+    def _deliver(self, events: list[Event]) -> None:
+        """Empty ``events`` and pass them to the hooks."""
+        if events:
+            batch, events[:] = events[:], ()
+            deliver_events(self.hooks, batch)
 
 
 def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) -> T:

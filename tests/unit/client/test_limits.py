@@ -76,6 +76,8 @@ def test_expired_hold_loses_the_lease_and_grants_the_next_waiter(
             with pytest.raises(LeaseLost, match=r"reached its time limit \(hold=0\.3\)"):
                 call()
         a.begin("vm", "modify").end()  # The session is still valid.
+        # A background thread delivers the event, after the callback.
+        until(lambda: any(isinstance(event, Lost) for event in events))
         # `grave` events are logged as warnings.
         [event] = [event for event in events if isinstance(event, Lost)]
         assert (event.vm, event.how, event.grave) == ("vm", "hold", True)

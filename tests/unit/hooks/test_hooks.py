@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
+from typing import NoReturn
 
 import pytest
 
-from distjob import Client, JobTimeout
+from distjob import BackendUnavailable, Client, JobTimeout
 from distjob._util.deadline import left
 from distjob.hooks import (
     Begun,
@@ -18,12 +20,13 @@ from distjob.hooks import (
     Lost,
     Renewed,
     SessionOpened,
+    StoreFailed,
     TimedOut,
     Waiting,
 )
 from support.leases import keep
 from support.listeners import TIMEOUT, Clients
-from support.sessions import renew_now
+from support.sessions import LONG_TTL, renew_now
 
 
 @pytest.mark.parametrize("kind", [Waiting, Begun])
@@ -109,3 +112,37 @@ def test_client_call_in_a_hook_does_not_extend_the_callers_deadline(clients: Cli
     with a.begin("vm", "modify"), pytest.raises(JobTimeout):
         b.begin("vm", "query", wait=0.05)
     assert max(time_left) < 5
+
+
+def test_events_of_a_call_are_delivered_in_its_thread_while_other_threads_use_the_client(
+    clients: Clients, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise `Ended` could overtake `Begun`, and a span would get the wrong parent."""
+    caller, seen = threading.current_thread(), []
+
+    def note(event: Event) -> None:
+        if threading.current_thread() is caller:
+            seen.append(type(event))
+
+    class SwitchingLock:
+        """Lets another thread complete a call whenever the caller releases the lock."""
+
+        def __enter__(self) -> None:
+            lock.acquire()
+
+        def __exit__(self, *_: object) -> None:
+            lock.release()
+            if threading.current_thread() is caller:
+                pool.submit(jobs.status, "other").result()
+
+    def refuse(_commit: object) -> NoReturn:
+        raise BackendUnavailable("connection refused")
+
+    jobs, _, store = clients.client_and_store("a", note, ttl=LONG_TTL)
+    runner = jobs._router.first.runner
+    lock, store.at_commit = runner.lock, refuse
+    with monkeypatch.context() as patch:
+        patch.setattr(runner, "lock", SwitchingLock())
+        with jobs.begin("vm", "modify"), pytest.raises(JobTimeout):
+            jobs.begin("vm", "modify", wait=0)
+    assert seen == [SessionOpened, StoreFailed, Begun, Waiting, TimedOut, Ended]
