@@ -1,0 +1,217 @@
+"""A job is valid only with its permits, and a permit stays taken while its job may exist."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from distjob.errors import (
+    LeaseLost,
+    OutcomeUnknown,
+)
+from distjob.limits.arguments import permit_request
+from distjob.limits.protocol import adopt
+from distjob.limits.stale import clean_resource
+from distjob.protocol import admin, lease
+from distjob.protocol.async_job import detach_job
+from distjob.protocol.effects import (
+    Commit,
+    Read,
+    Remaining,
+)
+from distjob.protocol.state import MARGIN
+from distjob.protocol.sweep import sweep
+from distjob.rules.jobs import AgentJob
+from support.state import KEY
+from support.stepping import (
+    ADOPT,
+    BACKUP,
+    DURABLE,
+    MODIFY,
+    POOL,
+    TTL,
+    step_of,
+)
+
+
+@pytest.mark.parametrize("how", ["begun", "added", "adopted"])
+def test_evicted_permit_loses_its_job_and_step_but_no_other_job(store, a, b, how):
+    if how == "adopted":
+        b.detach(b.begin_limited())
+        job = a.run(adopt, "vm", ADOPT)
+    else:
+        job = a.begin_limited() if how == "begun" else a.begin(BACKUP)
+    step = a.begin(step_of(job))
+    other = a.begin(replace(MODIFY, job=None, agent=AgentJob.QUERY))
+    if how == "added":
+        a.add_limits(job).finish()
+    b.evict(POOL)
+    a.start(lease.check_in_store, job).raises(LeaseLost, "its permit")
+    assert job.deadline <= store.now
+    assert not a.holds(step)
+    a.run_callbacks()
+    assert [each.loss_cause for each in (job, step, other)] == ["force", "force", None]
+    store.now += MARGIN * TTL
+    a.catch_up()
+    assert store.holders() == ["a"]
+
+
+def test_step_is_refused_if_a_permit_is_lost_during_its_request(a, b):
+    call = a.request(step_of(a.begin_limited(shard=b))).after(Commit)
+    b.miss_deadline()
+    call.raises(LeaseLost, "its permit")
+
+
+def test_step_stays_valid_after_its_job_has_released_the_permits(store, a, b):
+    job = a.begin_limited(shard=b)
+    step = a.begin(step_of(job))
+    a.end(job)
+    b.miss_deadline()
+    assert store.record(POOL).idle
+    assert a.holds(step)
+    assert min(step.deadline, step.dependency.expiry) > store.now
+
+
+def test_faster_renewals_apply_to_the_session_of_a_permit(a, b):
+    a.run(lease.renew_every, a.begin_limited(shard=b), 1.0)
+    assert b.state.session.interval == 1.0
+
+
+@pytest.mark.parametrize("wanted", [MODIFY, BACKUP], ids=["sync", "async"])
+def test_permit_is_released_with_the_last_job_of_its_call(store, a, wanted):
+    for _, job in a.request_all({"vm": wanted, "vm2": wanted}, {"pool": 1}).finish():
+        assert store.holders(POOL) == ["a"]
+        a.end(job)
+    assert store.scan() == []
+
+
+def test_permit_stays_while_the_end_of_its_job_is_unconfirmed(store, a):
+    job = a.begin_limited()
+    a.disconnect(key=KEY)
+    a.start(lease.end, job).raises(OutcomeUnknown)
+    a.run_callbacks()
+    assert store.holders(POOL) == ["detached"]
+
+
+def test_dropped_job_releases_its_permit(store, a):
+    a.state.drop(a.begin_limited())
+    a.run_callbacks()
+    assert store.scan() == []
+
+
+def test_cancelled_end_releases_all_permits(store, a):
+    [(_, job)] = a.request_all({"vm": MODIFY}, {"pool": 1, "pool2": 1}).finish()
+    call = a.start(lease.end, job).after(Commit).before(Commit)
+    a.run_callbacks()
+    call.cancel()
+    a.catch_up()
+    assert store.scan() == []
+
+
+def test_permit_on_another_shard_is_kept_for_the_margin_of_a_lost_job(store, a, b):
+    job = a.begin_limited(MODIFY, shard=b)
+    a.miss_deadline()
+    a.run_callbacks()
+    assert store.record(POOL).idle
+    assert store.now == job.deadline + MARGIN * TTL
+
+
+def test_abort_request_does_not_release_the_permit(store, a, b):
+    a.begin_limited()
+    b.abort()
+    a.catch_up()
+    assert store.holders(POOL) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("wanted", "release", "left"),
+    [
+        (BACKUP, None, []),
+        (BACKUP, lease.end, []),
+        (BACKUP, detach_job, ["orphaned"]),
+        (DURABLE, None, ["orphaned"]),
+    ],
+)
+def test_close_keeps_a_permit_only_if_its_job_remains(store, a, wanted, release, left):
+    job = a.begin_limited(wanted)
+    if release:
+        a.start(release, job)
+    a.closing().finish()
+    assert store.holders(POOL) == left
+    assert len(store.holders()) == len(left)
+
+
+@pytest.mark.parametrize("job_is", ["detached", "orphaned", "running", "unreachable", "damaged"])
+def test_permit_without_an_owner_stays_while_its_job_may_exist(store, a, b, c, job_is):
+    job = a.begin_limited(DURABLE if job_is == "orphaned" else BACKUP, shard=b)
+    if job_is == "detached":
+        a.detach(job)
+    elif job_is == "unreachable":
+        c.disconnect(Read, KEY)
+    elif job_is == "damaged":
+        store.damage()
+    if job_is != "running":
+        a.expire()
+    b.expire()
+    c.run(clean_resource, "pool")
+    assert store.holders(POOL)
+
+
+def test_permit_with_a_live_owner_stays_after_its_job_has_expired(store, a, b, c):
+    a.begin_limited(shard=b)
+    a.expire()
+    c.run(clean_resource, "pool")
+    assert store.holders(POOL) == ["b"]
+
+
+@pytest.mark.parametrize("adopted", [True, False])
+def test_permit_stays_if_its_job_is_detached_just_before_its_session_ends(store, a, b, c, adopted):
+    job = a.begin_limited(shard=b)
+    b.expire()
+    call = c.start(clean_resource, "pool").after(Read, KEY)
+    a.start(detach_job, job).after(Commit)
+    a.expire()
+    if adopted:
+        c.begin(ADOPT)
+    call.finish()
+    assert store.holders(POOL)
+
+
+@pytest.mark.parametrize("successor", [True, False])
+def test_request_removes_the_permit_of_an_expired_job(a, b, successor):
+    a.begin_limited()
+    a.expire()
+    if successor:
+        b.begin(BACKUP)
+    assert b.request(permit_request("pool", {}), "pool", wait=None).finish()
+
+
+def test_sweep_removes_the_permit_of_an_expired_job(store, a, b):
+    a.begin_limited()
+    a.expire()
+    b.run(sweep)
+    assert store.scan() == []
+
+
+def test_waiter_survives_an_outage_while_it_looks_for_stale_permits(a, b):
+    job = a.begin_limited()
+    b.disconnect(Remaining)
+    call = b.request(permit_request("pool", {}), "pool").until_waiting()
+    b.reconnect()
+    a.end(job)
+    assert call.finish()
+
+
+@pytest.mark.parametrize("vm", ["vm", "vm2"])
+def test_permit_of_two_orphans_stays_if_one_is_discarded(store, a, b, vm):
+    a.request_all({"vm": DURABLE, "vm2": DURABLE}, {"pool": 1}).finish()
+    a.expire()
+    b.run(admin.discard, vm)
+    assert store.holders(POOL)
+
+
+def test_eviction_of_a_job_removes_only_its_own_permit(store, a, b):
+    b.acquire(limit=2)
+    a.request_all({"vm": BACKUP}, {"pool": 2}).finish()
+    b.evict()
+    assert store.holders(POOL) == ["b"]

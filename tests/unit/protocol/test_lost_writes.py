@@ -1,0 +1,192 @@
+"""After a fail-over, no lease relies on a write that the store has lost."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from distjob.errors import (
+    BackendUnavailable,
+    JobTimeout,
+    OutcomeUnknown,
+)
+from distjob.protocol import lease
+from distjob.protocol.effects import (
+    Commit,
+    Read,
+    Spawn,
+)
+from distjob.protocol.idle import wait_idle
+from distjob.rules.jobs import Job
+from support.stepping import (
+    ADOPT,
+    BACKUP,
+    DURABLE,
+    MODIFY,
+    TTL,
+    Call,
+    Peer,
+    step_of,
+)
+
+
+@pytest.mark.parametrize("wanted", [MODIFY, DURABLE], ids=["sync", "durable"])
+def test_begin_waits_again_if_a_failover_has_lost_its_grant(store, a, b, wanted):
+    call = a.request(wanted).after(Commit)
+    store.fail_over()
+    a.renew()
+    b.begin()
+    call.raises(JobTimeout)
+    assert store.holders() == ["b"]
+
+
+def test_begin_reads_again_after_a_second_failover(store, a, b):
+    call = a.request().after(Commit)
+    store.replicate()
+    store.fail_over()
+    a.renew()
+    call.after(Read)
+    store._replica.clear()
+    store.fail_over()
+    a.renew()
+    b.begin()
+    call.raises(JobTimeout)
+
+
+def test_grant_that_cannot_be_verified_is_removed(store, a):
+    call = a.request().after(Commit)
+    store.replicate()
+    store.fail_over()
+    a.renew()
+    a.disconnect()
+    call.raises(OutcomeUnknown)
+    a.catch_up()
+    assert store.record().idle
+
+
+def test_confirmation_notices_a_lost_grant_before_the_next_renewal(store, a, b):
+    call = a.request(DURABLE).after(Commit)
+    store.fail_over()
+    b.begin()
+    call.raises(JobTimeout)
+
+
+@pytest.mark.parametrize("cached", [True, False])
+def test_renewal_reports_only_the_jobs_that_a_failover_has_lost(store, a, cached):
+    kept = a.begin(vm="other")
+    store.replicate()
+    lost = a.begin()
+    store.fail_over()
+    if not cached:
+        a.state.cache.clear()
+    a.renew()
+    assert (a.holds(kept), a.holds(lost)) == (True, False)
+
+
+def test_deadline_is_extended_only_after_all_jobs_were_read(store, a):
+    job = a.begin()
+    deadline = job.deadline
+    store.replicate()
+    store.fail_over()
+    store.now += 1
+    a.disconnect(Read)
+    for _ in range(2):
+        a.renew()
+        assert job.deadline == deadline
+    a.catch_up()
+    assert job.deadline == deadline + 1
+    store.now += 1
+    a.disconnect(Read)
+    a.renew()
+    assert job.deadline == deadline + 2
+
+
+def test_damaged_record_does_not_prevent_the_renewal_after_a_failover(store, a):
+    job = a.begin()
+    deadline = job.deadline
+    store.fail_over()
+    store.damage()
+    store.now += 1
+    a.renew()
+    assert job.deadline > deadline
+
+
+def test_job_that_begins_during_the_verification_is_not_lost(store, a):
+    a.begin(BACKUP)
+    store.replicate()
+    store.fail_over()
+    reader = Call(a, a.renewal().before(Spawn).effect.op).after(Read)
+    query = a.begin(replace(MODIFY, job=Job.QUERY))
+    reader.finish()
+    assert a.holds(query)
+
+
+def test_waiter_joins_again_if_a_failover_has_lost_its_ticket(store, a, b):
+    b.begin()
+    store.replicate()
+    call = a.request().until_waiting()
+    store.fail_over()
+    a.renew()
+    call.wake().until_waiting()
+    assert store.waiters() == ["a"]
+
+
+def test_step_whose_end_was_lost_is_ended_again(store, a):
+    step = a.begin(step_of(a.begin(BACKUP)))
+    store.replicate()
+    a.end(step)
+    store.fail_over()
+    a.catch_up()
+    assert store.holders() == ["a"]
+
+
+@pytest.mark.parametrize(("release", "left"), [(Peer.end, []), (Peer.detach, ["detached"])])
+def test_release_that_was_lost_is_repeated(store, a, release, left):
+    job = a.begin(DURABLE)
+    store.replicate()
+    release(a, job)
+    store.fail_over()
+    a.run(lease.refresh, job)
+    a.housekeep()
+    assert store.holders() == left
+
+
+def test_end_that_was_lost_is_repeated_by_the_next_session(store, a):
+    job = a.begin(DURABLE)
+    store.replicate()
+    a.end(job)
+    store.fail_over()
+    a.run(lease.refresh, job)
+    a.expire()
+    a.catch_up()
+    assert store.record().idle
+
+
+def test_cancelled_adoption_is_detached_again_after_a_failover(store, a, b):
+    b.detach(b.begin(BACKUP))
+    call = a.request(ADOPT).after(Commit)
+    store.replicate()
+    call.cancel()
+    store.fail_over()
+    a.start(wait_idle, "vm", 0).raises(JobTimeout)
+    a.housekeep()
+    assert store.holders() == ["detached"]
+
+
+def test_nothing_is_granted_during_a_pause(store, a, b):
+    b.detach(b.begin(BACKUP, "other"))
+    store.paused_until = store.now + TTL
+    assert a.request().raises(JobTimeout).paused
+    a.request(ADOPT, "other").raises(BackendUnavailable, "paused")
+    assert store.record().idle
+
+
+def test_unanswered_confirmation_is_sent_to_the_replicas_again(a):
+    call = a.request(DURABLE).after(Commit).after(Commit).lose_reply()
+    assert call.before(Commit).effect.value.replicated
+
+
+def test_unanswered_confirmation_of_a_lost_job_has_an_unknown_outcome(store, a):
+    call = a.request(DURABLE).after(Commit).after(Commit).lose_reply()
+    store.fail_over()
+    call.raises(OutcomeUnknown)

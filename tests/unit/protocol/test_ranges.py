@@ -1,0 +1,116 @@
+"""A value is neither lost nor restored while it moves from its reserved name into its range."""
+
+from __future__ import annotations
+
+import pytest
+
+from distjob.placement.rules import key_of
+from distjob.protocol import ranges
+from distjob.protocol.effects import (
+    Commit,
+    CommitRange,
+    Settle,
+)
+from distjob.protocol.retry import SessionEnded
+from distjob.protocol.rewrite import rewrite
+from distjob.ranges import Stage
+from distjob.store import Settled
+
+VALUE = key_of("vm")
+
+
+def write(peer, value):
+    session = peer.state.session
+    return peer.start(
+        ranges.change, session, VALUE, lambda key: rewrite(session, key, lambda _: value)
+    )
+
+
+def move(peer):
+    return peer.start(ranges.move, peer.state.session, VALUE, None)
+
+
+def read_one(state):
+    return (yield from ranges.read(state, VALUE)).value
+
+
+def read_all(state):
+    values = yield from ranges.read_all(state, VALUE.kind, lambda _, stored: stored.value)
+    return values.get("vm")
+
+
+@pytest.fixture(autouse=True)
+def _reserved_value(store, a):
+    """Store a value under its reserved name, and raise the stage without telling ``a``."""
+    store.stage = Stage.RESERVED_NAMES
+    write(a, b"old").finish()
+    store.stage = Stage.MOVING
+
+
+@pytest.mark.parametrize("read", [read_one, read_all])
+def test_value_is_found_at_each_step_of_its_move(a, b, read):
+    call = move(b)
+    while call.effect is not None:
+        assert a.run(read) == b"old"
+        call.step()
+    assert a.run(read) == b"old"
+
+
+@pytest.mark.parametrize("stage", [Stage.MOVING, Stage.RANGES])
+def test_late_write_under_the_reserved_name_is_repeated_in_the_range(store, a, b, stage):
+    move(b).finish()
+    store.stage = stage
+    write(a, b"new").finish()
+    assert (b.run(read_one), store.scan()) == (b"new", [])
+
+
+@pytest.mark.parametrize("read", [read_one, read_all])
+def test_reserved_name_is_ignored_at_the_last_stage(store, a, read):
+    store.stage = Stage.RANGES
+    assert a.run(read) is None
+
+
+@pytest.mark.parametrize("steps", range(1, 5))
+@pytest.mark.parametrize("value", [None, b"new"])
+def test_slow_move_does_not_undo_a_write(store, b, c, steps, value):
+    call = move(b)
+    for _ in range(steps):
+        call.step()
+    write(c, value).finish()
+    call.finish()
+    assert store.read_range(VALUE.kind.range, "vm").value == value
+
+
+def test_deletion_removes_a_reservation(store, b, c):
+    move(b).after(CommitRange)
+    store.stage = Stage.RANGES
+    write(c, None).finish()
+    assert store.read_range(VALUE.kind.range, "vm").value is None
+
+
+@pytest.mark.parametrize("effect", [CommitRange, Commit])
+def test_rejected_commit_of_a_move_is_repeated(store, b, effect):
+    move(b).after(CommitRange).before(effect).answer(Settled()).finish()
+    assert (b.run(read_one), store.scan()) == (b"old", [])
+
+
+def test_copy_must_reach_the_replicas(b):
+    assert move(b).after(CommitRange).before(CommitRange).effect.value.replicated
+
+
+def test_write_is_repeated_after_a_conflict(b, c):
+    move(b).finish()
+    call = write(b, b"last").before(CommitRange)
+    write(c, b"first").finish()
+    call.finish()
+    assert c.run(read_one) == b"last"
+
+
+def test_write_fails_if_its_session_has_ended(b):
+    b.expire()
+    write(b, b"new").raises(SessionEnded)
+
+
+def test_write_first_settles_an_unanswered_commit(a):
+    a.state.session.mark_in_doubt(VALUE)
+    assert isinstance(write(a, b"new").effect, Settle)
