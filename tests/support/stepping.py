@@ -260,7 +260,10 @@ class Peer:
         return self.store.scan()
 
     def spawn(self, op):
-        Call(self, op).finish()
+        try:
+            Call(self, op).finish()
+        except DistjobError as error:
+            pytest.fail(f"a background operation has raised {error!r}")
 
     def call(self, callbacks):
         for callback in callbacks:

@@ -257,3 +257,48 @@ def test_permit_without_an_owner_cannot_be_bound(store, a):
     a.detach(a.begin_limited())
     record = store.record(POOL)
     assert bind(record, record.permits[0].ticket.id, (("vm", "other"),)) is record
+
+
+def test_call_does_not_return_if_the_session_of_its_job_ends_before_the_binding(a):
+    call = binding_call(a, wait=0).before(Commit, KEY)
+    a.expire()
+    call.raises(LeaseLost)
+
+
+def test_permit_is_not_bound_to_a_job_that_was_found_evicted(store, a, b):
+    call = a.add_limits(a.begin(BACKUP)).before(Commit, KEY)
+    b.evict()
+    call.after(Commit, POOL)
+    assert store.record(POOL).idle
+    call.raises(LeaseLost)
+
+
+def test_addition_stops_if_the_job_is_lost_together_with_its_permit(a):
+    call = a.add_limits(a.begin(BACKUP)).after(Commit, KEY).before(Commit, POOL)
+    a.expire()
+    call.step()
+    a.disconnect()
+    call.raises(LeaseLost, "VM 'vm'")
+
+
+def test_abort_wakes_an_addition_that_waits(a, b):
+    b.acquire()
+    b.begin(vm="other")
+    a.request(vm="other").until_waiting()
+    signal = a.add_limits(a.begin(BACKUP)).until_waiting().effect.signal
+    b.abort()
+    a.receive()
+    assert signal.is_set()
+
+
+@pytest.mark.parametrize("answered", [True, False])
+def test_permit_that_is_adopted_after_the_loss_of_its_job_is_released(store, a, b, answered):
+    a.detach(a.begin_limited())
+    call = b.start(adopt, "vm", ADOPT).after(Commit, POOL)
+    a.disconnect(key=POOL)
+    a.evict()
+    b.catch_up()
+    b.run_callbacks()
+    (call if answered else call.lose_reply()).raises(LeaseLost)
+    b.run_callbacks()
+    assert store.scan() == []

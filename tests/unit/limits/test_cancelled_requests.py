@@ -124,6 +124,7 @@ def test_abort_skips_requests_for_sync_jobs_and_of_ended_sessions(a, b, c, waiti
     a.expire()
     with pytest.raises(WrongJob):
         c.abort()
+    assert c.store.waiters(ANNOUNCED) == ["a", "b"]
 
 
 @pytest.mark.parametrize("answered", [True, False])
@@ -225,7 +226,8 @@ def test_job_can_be_evicted_although_the_announcements_are_damaged(store, a, b):
 
 def test_interrupted_request_is_removed_in_the_background(store, a, b):
     job = b.begin()
-    a.request_limited().until_waiting().close()
+    a.request_limited().before(Commit, KEY).close()
+    assert store.holders(POOL) == store.waiters(ANNOUNCED) == ["a"]
     a.catch_up()
     b.end(job)
     assert store.scan() == []
@@ -243,3 +245,9 @@ def test_status_shows_a_request_whose_resource_cannot_be_read(store, b, waiting,
     else:
         b.disconnect(Read, POOL)
     assert [waiter.position for waiter in b.run(vm_status, "vm").waiters] == [None]
+
+
+def test_announcement_is_written_again_if_its_shard_has_lost_the_session(store, a, b, blocker):
+    a.expire()
+    a.request_limited(shard=b).until_waiting()
+    assert store.waiters(ANNOUNCED) == ["a"]

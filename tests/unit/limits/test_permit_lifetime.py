@@ -5,22 +5,27 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from distjob import hooks
 from distjob.errors import (
     LeaseLost,
     OutcomeUnknown,
+    RecordError,
 )
 from distjob.limits.arguments import permit_request
+from distjob.limits.kind import RESOURCE
 from distjob.limits.protocol import adopt
 from distjob.limits.stale import clean_resource
 from distjob.protocol import admin, lease
 from distjob.protocol.async_job import detach_job
 from distjob.protocol.effects import (
+    Append,
     Commit,
     Read,
     Remaining,
 )
 from distjob.protocol.state import MARGIN
 from distjob.protocol.sweep import sweep
+from distjob.rules import codec
 from distjob.rules.jobs import AgentJob
 from support.state import KEY
 from support.stepping import (
@@ -215,3 +220,94 @@ def test_eviction_of_a_job_removes_only_its_own_permit(store, a, b):
     a.request_all({"vm": BACKUP}, {"pool": 2}).finish()
     b.evict()
     assert store.holders(POOL) == ["b"]
+
+
+def test_detached_permit_is_stale_although_its_last_session_has_another_permit(store, a, b):
+    first, _ = (a.request_all({vm: BACKUP}, {"pool": 2}).finish()[0][1] for vm in ("vm", "vm2"))
+    a.detach(first)
+    b.disconnect(key=POOL)
+    b.run(admin.discard, "vm")
+    a.run(clean_resource, "pool")
+    assert store.holders(POOL) == ["a"]
+
+
+def test_permit_whose_release_was_lost_stays_with_its_detached_job(store, a):
+    job = a.begin_limited()
+    call = a.start(detach_job, job).before(Commit, POOL)
+    store.replicate()
+    call.finish()
+    store.fail_over()
+    a.state.session.detached_tickets.clear()  # as after a thousand other detaches
+    a.run(clean_resource, "pool")
+    a.housekeep()
+    assert store.holders(POOL) == ["detached"]
+
+
+@pytest.mark.parametrize("noticed", [True, False])
+def test_end_removes_a_bound_permit_whose_session_has_ended(store, a, b, noticed):
+    call = a.start(lease.end, a.begin_limited(shard=b))
+    b.expire()
+    if noticed:
+        b.renew()
+    call.finish()
+    assert store.scan() == []
+
+
+def test_permit_that_is_lost_during_the_end_does_not_lose_the_job(a, b):
+    job = a.begin_limited()
+    call = a.start(lease.end, job)
+    b.evict(POOL)
+    a.catch_up()
+    a.run_callbacks()
+    call.finish()
+    assert job.loss_cause is None
+    assert [event.vm for event in a.events(hooks.Ended)] == ["vm"]
+
+
+def test_job_that_is_evicted_after_its_hold_limit_releases_its_permit(store, a, b):
+    a.begin_limited(MODIFY, hold=1)
+    store.now += 1
+    a.catch_up()
+    b.evict()
+    a.catch_up()
+    a.run_callbacks()
+    assert store.scan() == []
+
+
+def test_close_removes_the_permit_of_an_adopted_job_that_ends_with_it(store, a, b):
+    a.detach(a.begin_limited())
+    b.run(adopt, "vm", ADOPT)
+    b.closing().finish()
+    assert store.scan() == []
+
+
+def test_resource_whose_record_has_the_jobs_of_a_vm_is_unreadable(store, a):
+    a.begin()
+    a.acquire()
+    wrapper = codec.decode("pool", 2, store.read(POOL.stored).value)
+    with pytest.raises(RecordError, match="jobs of a VM"):
+        RESOURCE.decode("pool", 2, codec.encode(replace(store.record(), more=wrapper.more)))
+
+
+def test_waiter_with_room_gets_its_permit_although_its_time_is_up(store, a, b):
+    shared, blocker = permit_request("pool", {}, shared=True), b.acquire()
+    for _ in range(5):
+        b.request(shared, "pool").until_waiting()
+    b.end(blocker)
+    assert a.holds(a.request(shared, "pool", wait=0).finish())
+
+
+def test_request_that_does_not_wait_first_grants_the_waiters_with_room(a, b):
+    shared, blocker = permit_request("pool", {}, shared=True), b.acquire()
+    for _ in range(2):
+        b.request(shared, "pool").until_waiting()
+    b.end(blocker)
+    assert a.holds(a.request(shared, "pool", wait=None).finish())
+
+
+def test_appended_waiter_commits_its_ticket(store, a, b):
+    request = permit_request("pool", {})
+    b.acquire()
+    b.request(request, "pool").until_waiting()
+    a.request(request, "pool").after(Append).until_waiting()
+    assert not store.record(POOL).appended

@@ -12,22 +12,31 @@ from distjob.errors import (
     JobTimeout,
     LeaseLost,
     OutcomeUnknown,
+    QueueFull,
     RecordError,
     WrongJob,
 )
-from distjob.hooks import Begun
+from distjob.hooks import Begun, Waiting
+from distjob.protocol.async_job import update_job
 from distjob.protocol.begin import Busy
 from distjob.protocol.effects import (
     Commit,
+    OpenSession,
+    Read,
     Remaining,
     Wait,
 )
+from distjob.protocol.idle import wait_idle
 from distjob.protocol.status import status
+from distjob.rules.jobs import Job
 from support.stepping import (
     ADOPT,
     BACKUP,
     DURABLE,
+    MODIFY,
+    WAIT,
     Call,
+    Cancelled,
     Peer,
     step_of,
 )
@@ -140,8 +149,9 @@ def test_waiter_reports_an_eviction_just_before_its_withdrawal(a, b):
 
 def test_expired_holder_causes_no_timeout(a, b):
     b.begin()
+    call = a.request(wait=0).after(Commit)
     b.expire()
-    assert a.holds(a.request(wait=0).finish())
+    assert a.holds(call.finish())
 
 
 def test_timeout_withdraws_only_its_own_ticket(store, a, b):
@@ -236,3 +246,110 @@ def test_closing_fails_waiting_and_new_requests(a, b):
     call.raises(ClientClosed)
     with pytest.raises(ClientClosed):
         a.request()
+
+
+def test_unanswered_request_is_reported_as_not_held(a):
+    call = a.request().lose_reply()
+    a.disconnect()
+    call.raises(OutcomeUnknown, "Treat the job as not held")
+
+
+def test_unanswered_request_has_an_unknown_outcome_if_the_store_is_closed(a):
+    call = a.request().lose_reply()
+    with pytest.raises(OutcomeUnknown):
+        call.answer(ClientClosed("closed")).finish()
+
+
+def test_request_that_was_not_applied_is_no_unknown_outcome(a):
+    call = a.request().lose_reply()
+    a.disconnect(Commit)
+    call.raises(BackendUnavailable)
+
+
+def test_waiter_is_removed_after_an_outage_although_its_record_is_not_cached(store, a, b):
+    b.begin()
+    call = a.request().until_waiting()
+    store.replicate()
+    store.fail_over()
+    a.disconnect(Read | Commit)
+    a.renew()
+    call.raises(OutcomeUnknown)
+    a.catch_up()
+    assert store.waiters() == []
+
+
+def test_eviction_notice_concerns_only_its_own_ticket(store, a, b, c):
+    b.begin()
+    call = a.request().until_waiting()
+    b.evict(waiters=True)
+    c.request().raises(JobTimeout)
+    c.housekeep()
+    call.raises(JobEvicted)
+
+
+def test_eviction_notice_that_no_call_reads_is_removed(store, a, b):
+    b.begin()
+    call = a.request().until_waiting().before(Commit)
+    store.replicate()
+    call.raises(JobTimeout)
+    store.fail_over()
+    b.evict(waiters=True)
+    a.catch_up()
+    assert not store.record().evicted
+
+
+@pytest.mark.parametrize("blocked", [True, False])
+def test_request_behind_a_hanging_update_times_out_only_if_it_is_blocked(store, a, blocked):
+    a.start(update_job, a.begin(BACKUP), timeout=1, phase="copy")
+    call = a.request(replace(MODIFY, job=Job.MODIFY if blocked else Job.QUERY))
+    if blocked:
+        call.raises(JobTimeout)
+        assert not a.events(Waiting)
+    else:
+        assert a.holds(call.finish())
+
+
+def test_job_is_not_held_if_its_caller_is_cancelled_as_it_gets_the_lease(store, a):
+    jobs = []
+
+    def cancel(job):
+        jobs.append(job)
+        raise Cancelled
+
+    a.request(MODIFY.with_on_granted(cancel)).raises(Cancelled)
+    assert not a.holds(jobs[0])
+    assert store.record().idle
+
+
+def test_cancellation_is_not_hidden_by_a_hanging_withdrawal(a, b):
+    b.begin()
+    a.request().until_waiting().after(Commit)
+    a.request().cancel()
+
+
+def test_withdrawal_does_not_wait_for_that_of_an_earlier_session(store, a, b):
+    b.begin()
+    a.request().until_waiting().after(Commit)
+    a.expire()
+    a.renew()
+    call = a.request(wait=0)
+    call.raises(JobTimeout)
+    assert store.waiters() == []
+
+
+def test_waiter_that_does_not_fit_into_the_record_is_refused(a, b):
+    b.begin()
+    call = a.request().before(Commit)
+    call.answer(RecordError("too large", too_large=True)).raises(QueueFull)
+
+
+@pytest.mark.parametrize("kind", [Commit, OpenSession])
+@pytest.mark.parametrize("start", [Peer.request, lambda peer: peer.start(wait_idle, "vm", WAIT)])
+def test_full_store_is_not_retried_like_an_outage(store, a, kind, start):
+    a.disconnect(kind, full=True)
+    if kind is OpenSession:
+        a.expire()
+        a.renew()
+    with pytest.raises(BackendUnavailable) as caught:
+        start(a).before(Wait)
+    assert caught.value.full

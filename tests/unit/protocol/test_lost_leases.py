@@ -20,10 +20,8 @@ from distjob.protocol.effects import (
     KeepAlive,
     OpenSession,
     Read,
-    Receive,
-    Wait,
 )
-from distjob.protocol.housekeeping import housekeeping_loop
+from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.state import MARGIN
 from distjob.protocol.wait import dispatch
 from distjob.rules.jobs import Job
@@ -168,7 +166,7 @@ def test_damaged_records_do_not_delay_the_report_of_an_eviction(store, a, b):
     store.damage(vm_key("held"))
     b.evict()
     dispatch(a.state, Missed())
-    a.start(housekeeping_loop).before(Receive | Wait)
+    a.housekeep()
     assert not a.holds(job)
     assert not a.state.holdings.needs_read
 
@@ -273,3 +271,74 @@ def test_lost_session_is_closed_one_margin_after_its_deadline(store, a, b):
     store.now += MARGIN * TTL
     a.housekeep()
     assert b.request(wait=None).finish()
+
+
+@pytest.mark.parametrize("error", [LeaseLost, NotOwner])
+def test_pending_progress_of_an_invalid_lease_is_dropped(store, a, error):
+    job = a.begin(replace(BACKUP, hold=1))
+    for done in (1, 2):
+        a.run(set_progress, job, Progress(done, 2), timeout=1)
+    if error is NotOwner:
+        a.start(lease.end, job)
+    store.now += 1
+    a.housekeep()
+    assert store.record().async_.progress.done == 1
+
+
+def test_progress_ignores_a_damaged_record(store, a):
+    job = a.begin(BACKUP)
+    store.damage()
+    a.run(CALLS["progress"], job)
+    assert a.holds(job)
+
+
+@pytest.mark.parametrize("applied", [True, False])
+def test_end_reports_the_loss_of_its_session_only_if_it_has_failed(store, a, applied):
+    call = a.start(lease.end, a.begin(replace(MODIFY, hold=1)))
+    if applied:
+        call.after(Commit)
+    store.now += 1
+    a.run_callbacks()
+    a.expire()
+    a.renew()
+    if applied:
+        call.finish()
+    else:
+        call.raises(LeaseLost)
+    assert [event.how for event in a.events(Lost)] == ([] if applied else ["session"])
+
+
+def test_hold_limit_wakes_the_callback_loop_and_stays_the_cause_of_the_loss(store, a):
+    loop = a.start(callback_loop).until_waiting()
+    job, told = a.begin(replace(MODIFY, hold=1)), []
+    a.run(lease.on_lost, job, lambda: told.append(store.now))
+    loop.until_waiting().step().until_waiting()
+    assert told == [job.deadline]
+    store.now += MARGIN * TTL
+    a.housekeep()
+    a.start(lease.check_in_store, job).raises(LeaseLost, "time limit")
+
+
+def test_first_reason_for_the_end_of_a_session_stays(a):
+    job = a.begin()
+    a.miss_deadline()
+    a.expire()
+    a.renew()
+    a.start(lease.check_in_store, job).raises(LeaseLost, "not be renewed in time")
+
+
+def test_lost_session_is_invalid_for_a_thread_that_has_read_the_clock_earlier(store, a):
+    job = a.begin()
+    a.expire()
+    a.renew()
+    assert not job.is_valid(store.now - 1)
+
+
+def test_abort_in_the_record_of_a_late_grant_is_reported(a, b):
+    call = a.request(BACKUP).after(Commit)
+    b.abort()
+    a.receive()
+    job = call.finish()
+    a.housekeep()
+    assert job.abort
+    assert a.holds(job)

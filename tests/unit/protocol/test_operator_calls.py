@@ -13,6 +13,7 @@ from distjob.errors import (
     JobTimeout,
     NotOwner,
     OutcomeUnknown,
+    RecordError,
     WrongJob,
 )
 from distjob.limits.status import vm_status
@@ -27,7 +28,7 @@ from distjob.protocol.idle import wait_idle
 from distjob.protocol.status import status, statuses
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import Job
-from distjob.store import Settled
+from distjob.store import Settled, Unreadable
 from support.state import KEY
 from support.stepping import (
     ADOPT,
@@ -35,6 +36,7 @@ from support.stepping import (
     DURABLE,
     MODIFY,
     TTL,
+    step_of,
 )
 
 
@@ -191,3 +193,36 @@ def test_closed_client_sends_no_query(a, query):
     a.state.close()
     with pytest.raises(ClientClosed):
         a.start(query)
+
+
+def test_call_that_finds_its_session_ended_loses_its_jobs_and_uses_the_next(store, a, b):
+    own = b.begin(vm="other")
+    a.begin()
+    b.expire()
+    b.evict()
+    assert store.record().idle
+    assert not b.holds(own)
+
+
+def test_status_tells_an_owned_job_from_a_detached_one(a, b):
+    job = a.begin(DURABLE)
+    assert [(each.alive, each.left) for each in b.run(status, "vm").holders] == [(True, None)]
+    a.begin(step_of(job))
+    a.detach(job)
+    found = b.run(status, "vm").long
+    assert (found.alive, found.left) == (False, "detached")
+
+
+def test_damaged_record_is_not_reported_as_idle(store, a):
+    store.damage()
+    a.start(status, "vm").raises(RecordError)
+    [found] = a.start(statuses).answer([(KEY.stored, Unreadable("wrong type"))]).finish()
+    assert found.unreadable
+
+
+def test_outdated_status_schedules_no_cleanup(a):
+    job = a.begin(BACKUP)
+    call = a.start(status, "vm").after(Read)
+    a.end(job)
+    call.finish()
+    assert not a.state.cleanup.pending

@@ -114,3 +114,10 @@ def test_write_fails_if_its_session_has_ended(b):
 def test_write_first_settles_an_unanswered_commit(a):
     a.state.session.mark_in_doubt(VALUE)
     assert isinstance(write(a, b"new").effect, Settle)
+
+
+def test_value_is_not_copied_without_a_reservation(b, c):
+    call = move(b).before(CommitRange).answer(Settled()).before(CommitRange)
+    write(c, None).finish()
+    call.finish()
+    assert c.run(read_one) is None

@@ -15,12 +15,14 @@ from distjob.errors import (
 )
 from distjob.protocol.begin_many import end_many
 from distjob.protocol.effects import (
+    Append,
     Commit,
     Read,
     Remaining,
     Wait,
 )
 from distjob.protocol.sweep import sweep
+from distjob.rules.jobs import Job
 from support.state import KEY, vm_key
 from support.stepping import (
     BACKUP,
@@ -189,3 +191,54 @@ def test_cancelled_end_still_ends_all_jobs(store, a):
     assert store.scan() == []
     with pytest.raises(NotOwner):
         Call(a, end_many(held), is_plan=True)
+
+
+def test_appended_request_fails_if_its_job_was_removed_with_its_session(a, b):
+    blocker = b.begin()
+    other = b.request().until_waiting()
+    call = a.request(BACKUP).before(Append)
+    other.cancel()
+    call.after(Append)
+    b.end(blocker)
+    b.abort()
+    a.expire()
+    a.renew()
+    b.run(sweep)
+    call.raises(BackendUnavailable, "may have been aborted")
+
+
+@pytest.mark.parametrize("fault", ["busy", "refused", "unanswered"])
+def test_waiting_call_gives_back_a_sync_slot_that_a_step_may_need(store, a, b, fault):
+    b.begin(BACKUP)
+    blocker = b.begin(vm="vm2")
+    call = a.request_all({"vm": replace(MODIFY, job=Job.QUERY), "vm2": MODIFY}).before(Commit, VM2)
+    if fault == "unanswered":
+        call.lose_reply()
+    if fault != "busy":
+        a.disconnect(key=VM2)
+    call.after(Commit, KEY)
+    assert store.holders() == ["b"]
+    a.reconnect()
+    b.end(blocker)
+    b.begin(replace(MODIFY, job=Job.QUERY))
+    call.until_waiting()
+    assert store.record(VM2).idle  # a later VM is not held during a wait
+
+
+@pytest.mark.parametrize("withdrawn", [True, False])
+def test_request_outlasts_its_session_only_if_it_has_withdrawn_its_own_ticket(
+    store, a, b, c, withdrawn
+):
+    blocker = c.begin()
+    call = a.request_all({"first": replace(MODIFY, job=Job.QUERY), "vm": BACKUP})
+    c.begin(BACKUP, "first")
+    call.until_waiting().before(Commit, KEY)
+    if withdrawn:
+        call.after(Commit)
+    c.end(blocker)
+    a.expire()
+    b.run(sweep)
+    if withdrawn:
+        assert call.finish()
+    else:
+        call.lose_reply().raises(BackendUnavailable, "may have been aborted")

@@ -12,14 +12,16 @@ from distjob.errors import (
     OutcomeUnknown,
 )
 from distjob.hooks import Lost
-from distjob.protocol import lease
+from distjob.protocol import admin, lease
 from distjob.protocol.async_job import detach_job, update_job
 from distjob.protocol.effects import (
     Commit,
+    Read,
     Settle,
 )
 from distjob.protocol.housekeeping import housekeeping_loop
-from support.state import vm_key
+from distjob.protocol.status import status
+from support.state import KEY, vm_key
 from support.stepping import (
     ADOPT,
     BACKUP,
@@ -192,3 +194,34 @@ def test_close_reports_an_outage(a):
     a.begin()
     a.disconnect(Commit)
     a.closing().raises(BackendUnavailable)
+
+
+def test_read_does_not_turn_a_pending_detach_into_an_end(store, a):
+    a.start(detach_job, a.begin(BACKUP)).cancel()
+    a.state.session.detached_tickets.clear()  # as after a thousand other detaches
+    a.run(status, "vm")
+    a.housekeep()
+    assert store.holders() == ["detached"]
+
+
+def test_next_session_inherits_only_the_removal_of_orphans(a):
+    a.start(detach_job, a.begin(DURABLE, "detached")).cancel()
+    a.start(lease.end, a.begin(vm="sync")).cancel()
+    a.start(lease.end, job := a.begin(DURABLE)).cancel()
+    a.expire()
+    a.renew()
+    assert list(a.state.cleanup.pending) == [(KEY, job.ticket.id)]
+    assert not a.state.cache.snapshots
+
+
+def test_read_is_repeated_if_another_commit_becomes_in_doubt_meanwhile(store, a):
+    job = a.begin(BACKUP)
+    first = a.start(update_job, job, timeout=1, phase="").after(Read)
+    a.start(update_job, job, timeout=1, phase="copy").after(Commit).cancel()
+    first.finish()
+    assert store.record().async_.phase == job.phase == ""
+
+
+def test_close_settles_a_commit_in_doubt_for_a_record_that_is_not_cached(a, b):
+    a.start(admin.evict, "vm", [b.begin().ticket.id]).before(Commit).cancel()
+    assert isinstance(a.closing().effect, Settle)
