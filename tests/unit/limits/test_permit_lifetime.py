@@ -27,7 +27,7 @@ from distjob.protocol.state import MARGIN
 from distjob.protocol.sweep import sweep
 from distjob.rules import codec
 from distjob.rules.jobs import AgentJob
-from support.state import KEY
+from support.state import KEY, vm_key
 from support.stepping import (
     ADOPT,
     BACKUP,
@@ -35,6 +35,7 @@ from support.stepping import (
     MODIFY,
     POOL,
     TTL,
+    Cancelled,
     step_of,
 )
 
@@ -311,3 +312,36 @@ def test_appended_waiter_commits_its_ticket(store, a, b):
     b.request(request, "pool").until_waiting()
     a.request(request, "pool").after(Append).until_waiting()
     assert not store.record(POOL).appended
+
+
+def test_evicted_permit_is_reported_without_any_call_of_the_holder(a, b):
+    job = a.begin_limited()
+    b.evict(POOL)
+    a.catch_up()
+    a.run_callbacks()
+    assert job.loss_cause == "force"
+
+
+def test_job_is_lost_with_the_session_of_a_permit_that_has_not_reported_it_yet(a, b):
+    job = a.begin_limited(shard=b)
+    b.miss_deadline()
+    a.abort()
+    a.run_callbacks()
+    assert job.loss_cause == "session"
+
+
+def test_interrupted_end_releases_the_permit_of_a_job_that_is_still_tracked(store, a):
+    job = a.begin_limited(MODIFY)
+    a.state.schedule_cleanup(KEY, job.ticket.id)
+    job.dependency.note_interrupted(job)
+    a.run_callbacks()
+    assert store.scan() == []
+
+
+def test_permit_of_a_failed_call_is_not_released_before_its_job(store, a):
+    call = a.request_all({"vm": BACKUP, "vm2": MODIFY}, {"pool": 1}).after(Commit, vm_key("vm2"))
+    call.before(Commit, POOL).answer(Cancelled())
+    a.run_callbacks()
+    assert store.holders(POOL) == ["a"]
+    call.raises(Cancelled)
+    assert store.scan() == []

@@ -316,8 +316,9 @@ def test_job_is_not_held_if_its_caller_is_cancelled_as_it_gets_the_lease(store, 
         jobs.append(job)
         raise Cancelled
 
-    a.request(MODIFY.with_on_granted(cancel)).raises(Cancelled)
+    call = a.request(MODIFY.with_on_granted(cancel)).after(Commit).before(Commit)
     assert not a.holds(jobs[0])
+    call.raises(Cancelled)
     assert store.record().idle
 
 
@@ -353,3 +354,26 @@ def test_full_store_is_not_retried_like_an_outage(store, a, kind, start):
     with pytest.raises(BackendUnavailable) as caught:
         start(a).before(Wait)
     assert caught.value.full
+
+
+def test_begin_reports_a_passed_deadline_before_the_keepalive_loop_does(a):
+    job = a.begin()
+    a.miss_deadline()
+    a.request()
+    assert job.loss_cause == "session"
+
+
+def test_request_that_gets_the_local_lock_in_time_joins_the_queue(store, a):
+    first, second = a.request(), a.request()
+    first.finish()
+    second.until_waiting()
+    assert store.waiters() == ["a"]
+
+
+def test_job_that_does_not_fit_into_the_record_is_not_retried_forever(a):
+    error = RecordError("too large", too_large=True)
+    call = a.request()
+    for _ in range(3):
+        call.before(Commit).answer(error)
+    with pytest.raises(RecordError):
+        call.before(Commit).answer(error)

@@ -7,17 +7,21 @@ from msgspec.structs import replace
 
 from distjob.errors import (
     BackendUnavailable,
+    ClientClosed,
     JobTimeout,
     OutcomeUnknown,
 )
 from distjob.protocol import lease
+from distjob.protocol.commit import CommitBuilder
 from distjob.protocol.effects import (
     Commit,
     Read,
     Spawn,
 )
 from distjob.protocol.idle import wait_idle
+from distjob.protocol.update import no_edit, read_record
 from distjob.rules.jobs import Job
+from support.state import KEY
 from support.stepping import (
     ADOPT,
     BACKUP,
@@ -190,3 +194,37 @@ def test_unanswered_confirmation_of_a_lost_job_has_an_unknown_outcome(store, a):
     call = a.request(DURABLE).after(Commit).after(Commit).lose_reply()
     store.fail_over()
     call.raises(OutcomeUnknown)
+
+
+def test_verification_that_is_cut_off_by_closing_extends_no_deadline(store, a):
+    job = a.begin()
+    deadline = job.deadline
+    store.fail_over()
+    store.now += 1
+    loop = a.renewal().before(Spawn)
+    Call(a, loop.effect.op).answer(ClientClosed("closed")).finish()
+    loop.answer(None).until_waiting()
+    assert job.deadline == deadline
+
+
+def test_background_end_that_was_lost_does_not_detach_the_job(store, a):
+    job = a.begin(DURABLE)
+    store.replicate()
+    lease.end_later(a.state, job)
+    a.housekeep()
+    store.fail_over()
+    a.run(lease.refresh, job)
+    a.housekeep()
+    assert store.record().idle
+
+
+@pytest.mark.parametrize("duty", ["none", "ended session", "unanswered commit"])
+def test_contended_commit_is_given_up_only_if_it_would_merely_grant_a_waiter(store, a, b, duty):
+    store.paused_until = store.now + 1
+    b.request().until_waiting()
+    snapshot = a.run(read_record, KEY)
+    builder = CommitBuilder(a.state, KEY, a.state.session.id, snapshot.record, conflicts=3)
+    ended = snapshot.record.sessions() if duty == "ended session" else frozenset()
+    maybe_applied = [None] if duty == "unanswered commit" else []
+    request, _ = builder.build(snapshot, no_edit, ended, maybe_applied)
+    assert (request is None) == (duty == "none")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from distjob.errors import (
     BackendUnavailable,
     JobTimeout,
+    NotOwner,
 )
 from distjob.protocol.coalesce import coalesce
 from distjob.protocol.effects import (
@@ -20,11 +21,15 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.status import status
 from distjob.protocol.wait import dispatch
+from distjob.rules.jobs import Job
 from distjob.store import Ended, Missed
 from support.state import KEY
 from support.stepping import (
+    BACKUP,
+    MODIFY,
     TTL,
     WAIT,
+    step_of,
 )
 
 
@@ -148,9 +153,8 @@ def test_read_of_a_cancelled_waiter_passes_to_the_next(store, a, b):
 
 def test_waiter_outlasts_the_hanging_probe_of_another(a, b):
     b.begin()
-    a.request().before(Remaining)
-    a.request().until_waiting()
-    dispatch(a.state, Missed())
+    b.begin(vm="other")
+    a.request(vm="other").before(Remaining)
     a.request().raises(JobTimeout)
 
 
@@ -164,3 +168,12 @@ def test_shared_request_is_repeated_if_its_sender_is_cancelled(a):
     third.step()
     second.cancel()
     assert third.finish().idle
+
+
+def test_waiting_step_fails_as_soon_as_its_job_has_ended(a, b):
+    job = a.begin(BACKUP)
+    b.begin(replace(MODIFY, job=Job.QUERY))
+    call = a.request(step_of(job)).until_waiting()
+    a.end(job)
+    with pytest.raises(NotOwner):
+        call.wake().until_waiting()

@@ -226,3 +226,10 @@ def test_outdated_status_schedules_no_cleanup(a):
     a.end(job)
     call.finish()
     assert not a.state.cleanup.pending
+
+
+def test_sweep_stops_when_its_client_closes(a):
+    a.begin()
+    call = a.start(sweep)
+    a.state.close()
+    call.raises(ClientClosed)

@@ -13,8 +13,11 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.retry import SessionEnded
 from distjob.protocol.rewrite import rewrite
-from distjob.ranges import Stage
-from distjob.store import Settled
+from distjob.ranges import Page, Stage
+from distjob.store import Settled, Unreadable
+from support.stepping import (
+    Call,
+)
 
 VALUE = key_of("vm")
 
@@ -121,3 +124,9 @@ def test_value_is_not_copied_without_a_reservation(b, c):
     write(c, None).finish()
     call.finish()
     assert c.run(read_one) is None
+
+
+def test_unreadable_value_is_listed(a):
+    page = Page([("vm", Unreadable("wrong type"))], "")
+    call = Call(a, ranges.list_range("any", lambda _, stored: stored.why))
+    assert call.answer(page).finish() == {"vm": "wrong type"}

@@ -22,7 +22,7 @@ from distjob.protocol.effects import (
     Wait,
 )
 from distjob.protocol.sweep import sweep
-from distjob.rules.jobs import Job
+from distjob.rules.jobs import AgentJob, Job
 from support.state import KEY, vm_key
 from support.stepping import (
     BACKUP,
@@ -194,12 +194,13 @@ def test_cancelled_end_still_ends_all_jobs(store, a):
 
 
 def test_appended_request_fails_if_its_job_was_removed_with_its_session(a, b):
+    b.begin(replace(MODIFY, job=None, agent=AgentJob.QUERY))  # an append needs a record
     blocker = b.begin()
     other = b.request().until_waiting()
     call = a.request(BACKUP).before(Append)
     other.cancel()
-    call.after(Append)
     b.end(blocker)
+    call.after(Append)
     b.abort()
     a.expire()
     a.renew()
@@ -242,3 +243,12 @@ def test_request_outlasts_its_session_only_if_it_has_withdrawn_its_own_ticket(
         assert call.finish()
     else:
         call.lose_reply().raises(BackendUnavailable, "may have been aborted")
+
+
+def test_call_whose_later_job_was_aborted_does_not_request_the_earlier_one_again(a, b):
+    call = a.request_all({"first": MODIFY, "vm": BACKUP}).after(Commit, KEY)
+    b.abort()
+    b.evict(vm_key("first"))
+    b.begin(vm="first")
+    a.catch_up()
+    call.raises(JobEvicted)
