@@ -30,7 +30,7 @@ class Recorder:
 
 
 def without_group(nodeid: str) -> str:
-    """Remove the suffix that xdist adds to the id of a test in a group."""
+    """Remove the suffix that older releases of xdist add to the id of a test in a group."""
     return nodeid.rpartition("@")[0] if nodeid.rfind("@") > nodeid.rfind("]") else nodeid
 
 
