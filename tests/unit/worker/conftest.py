@@ -9,6 +9,7 @@ import pytest
 import distjob
 from distjob.protocol import async_job
 from distjob.worker import loop, protocol
+from support.sessions import LONG_TTL
 from support.workers import APIS, Worker
 
 
@@ -20,6 +21,13 @@ def settings(fresh_namespace):
 @pytest.fixture
 def jobs(settings):
     with distjob.connect(settings | {"controller": "api"}) as client:
+        yield client
+
+
+@pytest.fixture
+def other(settings):
+    """Provide a second client."""
+    with distjob.connect(settings | {"session": {"ttl": LONG_TTL}}) as client:
         yield client
 
 

@@ -9,10 +9,21 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import distjob
-from distjob import BadRequest, ConfigError, JobTimeout, OutcomeUnknown, WrongJob, worker
+from distjob import (
+    BackendUnavailable,
+    BadRequest,
+    ConfigError,
+    JobTimeout,
+    OutcomeUnknown,
+    WrongJob,
+    worker,
+)
+from distjob.protocol import async_job
+from distjob.protocol.retry import SessionEnded
 from distjob.testing import crash
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.worker import aio, protocol
+from support.store_requests import before_request, fail_once, failing
 from support.wait import until
 from support.workers import InterruptedStore
 
@@ -57,6 +68,62 @@ def test_requests_with_one_key_that_wait_together_get_one_job(jobs):
             until(lambda: len(jobs.status("vm").waiters) == 3)
         assert len({call.result(30) for call in calls}) == 1
     until(lambda: not jobs.status("vm").waiters)
+
+
+def test_same_key_returns_the_same_job_on_asyncio_and_without_a_history(settings):
+    async def accept():
+        async with distjob.aio.connect(settings | {"history": False}) as api:
+            return await aio.accept(api, "vm", "backup", key="k", wait=0)
+
+    assert asyncio.run(accept()) == asyncio.run(accept())
+
+
+def test_repeated_request_writes_nothing(jobs):
+    worker.accept(jobs, "vm", "backup", key="k")
+    jobs.discard("vm")
+    with before_request(jobs, lambda: None, "commit") as commits:
+        worker.accept(jobs, "vm", "backup", key="k")
+    assert not commits
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_key_that_is_used_after_the_first_lookup_gets_no_second_job(jobs, other, has_ended):
+    tickets = []
+
+    def accept():
+        tickets.append(worker.accept(other, "vm", "backup", key="k"))
+        if has_ended:
+            other.discard("vm")
+
+    with before_request(jobs, accept, "commit"):
+        assert [worker.accept(jobs, "vm", "backup", key="k", wait=0)] == tickets
+    assert other.status("vm").idle == has_ended
+
+
+def test_waiting_request_does_not_take_the_job_of_another_key_for_its_own(jobs, monkeypatch):
+    worker.accept(jobs, "vm", "backup", key="first")
+    monkeypatch.setattr(protocol, "FIRST_INTERVAL", 0.001)
+    with pytest.raises(JobTimeout):
+        worker.accept(jobs, "vm", "backup", key="second", wait=0.05)
+
+
+def test_accept_that_fails_after_its_grant_frees_the_vm(jobs, monkeypatch):
+    fail_once(monkeypatch, async_job, "detach_job", BackendUnavailable("down"))
+    with pytest.raises(BackendUnavailable):
+        worker.accept(jobs, "vm", "backup")
+    until(lambda: jobs.status("vm").idle)
+
+
+@pytest.mark.parametrize("error", [BackendUnavailable("down"), SessionEnded()])
+def test_job_is_accepted_although_its_history_cannot_be_written(jobs, error):
+    with failing(jobs, error, "commit_range"):
+        ticket = worker.accept(jobs, "vm", "backup")
+    assert worker.outcome(jobs, "vm", ticket).state == "waiting"
+
+
+def test_lookup_of_a_key_is_retried(jobs, monkeypatch):
+    fail_once(monkeypatch, protocol, "read_record", BackendUnavailable("down"))
+    assert worker.accept(jobs, "vm", "backup", key="k")
 
 
 def test_cancelled_accept_leaves_an_accepted_job_or_none(settings, jobs):
@@ -122,6 +189,48 @@ def test_end_that_nobody_recorded_is_not_guessed_from_a_later_job(settings, jobs
         worker.outcome(jobs, "vm", ticket)
 
 
+def test_outcome_is_not_that_of_another_job_of_the_vm(jobs):
+    tickets = []
+    for reason in "first", "second":
+        tickets.append(worker.accept(jobs, "vm", "backup"))
+        jobs.evict("vm", [jobs.status("vm").long.ticket], reason=reason)
+    with jobs.begin_async("vm", "backup"):
+        assert worker.outcome(jobs, "vm", tickets[0]).state == "aborted"
+    worker.accept(jobs, "vm", "backup")
+    assert [worker.outcome(jobs, "vm", each).reason for each in tickets] == ["first", "second"]
+
+
+def test_outcome_without_a_worker_follows_only_the_owners_of_its_job(settings, jobs):
+    with distjob.connect(settings) as owner:
+        with pytest.raises(ZeroDivisionError), owner.begin_async("vm", "backup"):
+            raise ZeroDivisionError
+        ticket = worker.accept(owner, "vm", "backup")
+        owner.adopt("vm", "backup").end()
+    assert worker.outcome(jobs, "vm", ticket).state == "done"
+
+
+def test_outcome_waits_for_a_report_that_is_not_written_yet(jobs, monkeypatch):
+    ticket = worker.accept(jobs, "vm", "backup")
+    unreported = [jobs.history("vm").entries]
+    jobs.discard("vm")
+
+    def read_entries(*arguments, real=protocol.history.read_entries):
+        return unreported.pop() if unreported else (yield from real(*arguments))
+
+    monkeypatch.setattr(protocol.history, "read_entries", read_entries)
+    monkeypatch.setattr(protocol, "MAX_INTERVAL", 0.0)
+    assert worker.outcome(jobs, "vm", ticket).state == "aborted"
+
+
+def test_outcome_retries_an_outage_only_within_its_wait(jobs):
+    ticket = worker.accept(jobs, "vm", "backup")
+    jobs.discard("vm")
+    with failing(jobs, BackendUnavailable("down")):
+        assert worker.outcome(jobs, "vm", ticket, wait=3600).state == "aborted"
+    with failing(jobs, BackendUnavailable("down")), pytest.raises(BackendUnavailable):
+        worker.outcome(jobs, "vm", ticket)
+
+
 def test_outcome_says_that_the_history_is_off(settings):
     with distjob.connect(settings | {"history": False}) as jobs:
         ticket = worker.accept(jobs, "vm", "backup")
@@ -148,6 +257,7 @@ async def later(_job):
     [
         (lambda jobs: worker.accept(jobs, "vm", "modify"), "modify"),
         (lambda jobs: worker.accept(jobs, "vm", "backup", key=7), "key must be"),
+        (lambda jobs: worker.accept(jobs, "vm", "backup", key=""), "key must be"),
         (lambda jobs: worker.accept(jobs, "vm", "backup", labels={"n": 1}), "label 'n'"),
         (lambda jobs: worker.outcome(jobs, "vm", ""), "ticket must be"),
         (lambda jobs: worker.run(jobs, print), "handlers must map"),

@@ -1,0 +1,129 @@
+"""Which jobs a worker adopts when they change after its scan, or when a step fails."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+import pytest
+
+from distjob import BackendUnavailable, ClientClosed, worker
+from distjob.backend.runtime import run_sync
+from distjob.worker import blocking, loop, protocol
+from support.store_requests import fail_once, intercepted, raises
+from support.wait import until
+
+
+class SteppedWorker(blocking._Threads):
+    """A worker without threads. The test runs its scans, its adoptions and its attempts."""
+
+    def __init__(self, client):
+        super().__init__(None)
+        self.handler, self.attempts = lambda _: None, []
+        self._worker = loop.Worker(client, {"backup": print}, 10, 1, self)
+
+    def spawn(self, work):
+        self.attempts.append(work)
+
+    async def call(self, _handler, lease):
+        self.handler(lease)
+
+    def scan(self):
+        run_sync(self._worker._scan())
+
+    def adopt(self):
+        """Adopt the jobs of the last scan, and return the number of unfinished attempts."""
+        run_sync(self._worker._start_jobs(math.inf))
+        return len(self.attempts)
+
+    def finish(self):
+        while self.attempts:
+            run_sync(self.attempts.pop()())
+
+
+@pytest.fixture
+def stepped(jobs, other):
+    """Provide a worker whose scan has found one job."""
+    worker.accept(jobs, "vm", "backup")
+    (stepped := SteppedWorker(other)).scan()
+    yield stepped
+    stepped.finish()
+
+
+def test_job_that_is_replaced_just_before_the_adoption_is_not_adopted(jobs, stepped, monkeypatch):
+    def then_replace(*arguments, real=protocol.is_unchanged):
+        result = yield from real(*arguments)
+        jobs.discard("vm")
+        worker.accept(jobs, "vm", "backup")
+        return result
+
+    monkeypatch.setattr(protocol, "is_unchanged", then_replace)
+    assert stepped.adopt() == 0
+
+
+def test_job_that_another_worker_has_adopted_costs_one_read(jobs, other, stepped):
+    requests = []
+    with (
+        jobs.adopt("vm", "backup"),
+        intercepted(other, lambda send, name, *_: requests.append(name) or send()),
+    ):
+        assert (stepped.adopt(), requests) == (0, ["read"])
+
+
+def test_lost_job_is_not_adopted_again_while_its_handler_runs(jobs, other, stepped):
+    assert stepped.adopt() == 1
+    jobs._store.close_session((session := other._state.session).id)
+    until(lambda: other._state.session not in (None, session))
+    stepped.scan()
+    assert stepped.adopt() == 1
+    stepped.finish()
+    stepped.scan()
+    assert stepped.adopt() == 1
+
+
+def test_stopped_worker_adopts_nothing(stepped):
+    run_sync(stepped.stop(0))
+    assert stepped.adopt() == 0
+
+
+def test_job_that_is_given_up_is_not_adopted_again(jobs, stepped):
+    stepped.handler = lambda job: (job.set_phase("copy"), raises(OSError())())
+    stepped.adopt()
+    stepped.finish()
+    stepped.scan()
+    assert (jobs.status("vm").long.accepted.given_up, stepped.adopt()) == (True, 0)
+
+
+def test_job_with_an_owner_does_not_wait_for_a_worker(jobs, stepped):
+    with jobs.adopt("vm", "backup") as lease:
+        assert lease._runner.run(protocol.waiting_jobs(jobs._state)) == []
+
+
+def test_error_in_a_block_of_the_handlers_lease_does_not_end_the_job(jobs, stepped):
+    def handler(job):
+        with suppress(OSError), job:
+            raise OSError
+
+    stepped.handler = handler
+    stepped.adopt()
+    stepped.finish()
+    assert jobs.status("vm").long.awaits_worker
+
+
+@pytest.mark.parametrize("step", ["waiting_jobs", "is_unchanged", "spawn"])
+def test_job_is_adopted_after_an_outage_or_a_lack_of_threads(jobs, stepped, monkeypatch, step):
+    if step == "spawn":
+        fail_once(monkeypatch, stepped, step, RuntimeError("can't start new thread"))
+    else:
+        fail_once(monkeypatch, protocol, step, BackendUnavailable("down"))
+    for adopted in 0, 1:
+        until(lambda: jobs.status("vm").long.awaits_worker)
+        stepped.scan()
+        assert stepped.adopt() == adopted
+
+
+@pytest.mark.parametrize("step", ["scan", "adopt"])
+def test_closed_client_ends_its_worker(other, stepped, step):
+    other.close()
+    with pytest.raises(ClientClosed):
+        getattr(stepped, step)()

@@ -1,0 +1,174 @@
+"""`delegate`, one round at a time: its keys, lost leases, outages and aborts."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+import distjob
+from distjob import (
+    BackendUnavailable,
+    BadRequest,
+    ConfigError,
+    JobFailed,
+    JobTimeout,
+    LeaseLost,
+    OutcomeUnknown,
+    QueueFull,
+    RecordError,
+    WrongJob,
+    worker,
+)
+from distjob.protocol import admin, async_job, begin
+from distjob.worker import protocol
+from support.store_requests import fail_once
+
+DOWN = BackendUnavailable("down")
+
+
+class StillWaiting(Exception):
+    pass
+
+
+@pytest.fixture
+def delegate(monkeypatch):
+    """Provide a function that delegates a job on "vm". Each pause runs one of ``steps`` instead."""
+
+    def begin_without_waiting(state, vm, request, wait, real=begin.begin):
+        return real(state, vm, request, wait and 0.0)
+
+    monkeypatch.setattr(begin, "begin", begin_without_waiting)
+    monkeypatch.setattr(async_job, "PROGRESS_INTERVAL", 0.0)
+
+    def delegate(job, *steps, kind="save"):
+        remaining = list(steps)
+
+        def sleep(_seconds):
+            if not remaining:
+                raise StillWaiting
+            remaining.pop(0)()
+            yield from ()
+
+        monkeypatch.setattr(protocol, "sleep", sleep)
+        with suppress(StillWaiting):
+            worker.delegate(job, kind, {"vm": None})
+
+    return delegate
+
+
+def adopted(client, host="host", key="drain"):
+    worker.accept(client, host, "maintenance", key=key)
+    return client.adopt(host, "maintenance")
+
+
+@pytest.fixture
+def drain(other):
+    lease = adopted(other)
+    yield lease
+    other.close()
+
+
+def test_job_has_a_phase_only_while_its_parts_may_run(jobs, drain, delegate):
+    delegate(drain)
+    assert jobs.status("host").long.phase == "delegating save"
+    with pytest.raises(JobFailed, match=r"vm \(aborted\)"):
+        delegate(drain, lambda: jobs.discard("vm"))
+    assert not jobs.status("host").long.phase
+
+
+def test_lost_job_accepts_no_further_part(jobs, drain, delegate):
+    busy = jobs.begin_async("vm", "backup")
+
+    def expire():
+        drain._held.session.deadline = 0.0
+        busy.end()
+
+    with pytest.raises(LeaseLost):
+        delegate(drain, expire)
+    assert jobs.status("vm").idle
+
+
+@pytest.mark.parametrize(("host", "key"), [("host", "second drain"), ("second host", "drain")])
+def test_part_of_another_job_does_not_count(jobs, other, drain, delegate, host, key):
+    with drain:
+        delegate(drain)
+    jobs.discard("vm")
+    with adopted(other, host, key) as second:
+        delegate(second)
+    assert jobs.status("vm").long.awaits_worker
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_part_waits_for_another_accepted_job_of_its_vm(jobs, drain, delegate, is_own):
+    if is_own:
+        delegate(drain, kind="backup")
+    else:
+        worker.accept(jobs, "vm", "backup")
+    delegate(drain, lambda: jobs.discard("vm"))
+    assert jobs.status("vm").long.job == "async save"
+
+
+def test_part_that_is_accepted_and_ended_behind_a_sync_job_is_not_repeated(
+    jobs, drain, delegate, monkeypatch
+):
+    delegate(drain)
+    jobs.discard("vm")
+    fail_once(monkeypatch, protocol, "_accept", begin.Busy())
+    with pytest.raises(JobFailed, match="aborted"):
+        delegate(drain)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "error"),
+    [
+        (begin, "begin", DOWN),
+        (begin, "begin", OutcomeUnknown("no reply")),
+        (begin, "begin", JobTimeout("busy")),
+        (begin, "begin", QueueFull("full")),
+        (async_job, "update_job", DOWN),
+        (protocol, "_look_up", DOWN),
+    ],
+)
+def test_temporary_error_is_retried(jobs, drain, delegate, monkeypatch, module, name, error):
+    fail_once(monkeypatch, module, name, error)
+    delegate(drain, lambda: None)
+    assert jobs.status("vm").long.awaits_worker
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [(RecordError, "unreadable"), (WrongJob, "unknown"), (OutcomeUnknown, "unknown")],
+)
+def test_part_without_a_known_outcome_is_not_done(drain, delegate, monkeypatch, error, outcome):
+    fail_once(monkeypatch, protocol, "_look_up", error("no entry"))
+    with pytest.raises(JobFailed, match=rf"vm \({outcome}\)"):
+        delegate(drain)
+
+
+def test_abort_does_not_reach_the_job_that_has_replaced_a_part(jobs, drain, delegate, monkeypatch):
+    def replace_and_abort(*arguments, real=admin.abort):
+        jobs.discard("vm")
+        worker.accept(jobs, "vm", "save")
+        return real(*arguments)
+
+    delegate(drain)
+    jobs.abort("host")
+    drain.wait_abort()
+    monkeypatch.setattr(admin, "abort", replace_and_abort)
+    with pytest.raises(JobFailed):
+        delegate(drain, lambda: None)
+    assert jobs.status("vm").long.abort is None
+
+
+def test_delegate_needs_an_accepted_job_on_another_vm_and_a_history(settings, jobs, delegate):
+    with jobs.begin_async("host", "backup") as job, pytest.raises(BadRequest, match="a worker"):
+        delegate(job)
+    with adopted(jobs, "vm") as job, pytest.raises(BadRequest, match="for other VMs"):
+        delegate(job)
+    with (
+        distjob.connect(settings | {"history": False}) as client,
+        adopted(client) as job,
+        pytest.raises(ConfigError, match="history"),
+    ):
+        delegate(job)
