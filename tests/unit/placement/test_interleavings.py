@@ -5,6 +5,7 @@ Each actor is a generator of protocol effects. A seeded scheduler performs one e
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 from collections.abc import Iterator
@@ -192,6 +193,24 @@ def test_start_that_loses_a_race_leaves_no_index_entry() -> None:
         if cluster.run(ops.update(cluster.connect(), VM, "b", partial(start, host="b"))).written:
             list(paused)
             assert not cluster.run(index.vms_of_host("a")), pause
+
+
+@pytest.mark.parametrize(("vm", "host"), [(VM, "a"), (VM, "b"), ("same name", "b")])
+def test_start_beside_the_cleanup_of_a_release_keeps_its_claim_and_its_entries(vm, host) -> None:
+    """Both pause after each of their requests in turn, and then either of them finishes first."""
+    start = partial(rules.start, host=host, name=NAME, wall=0.0, incoming=False)
+    for *pauses, order in itertools.product(range(2, 11), range(10), (1, -1)):
+        cluster = Cluster(Stage.RANGES)
+        state = cluster.connect()
+        cluster.run(ops.update(state, VM, "a", partial(start, host="a")))
+        release = cluster.steps(ops.release(state, VM, "a"))
+        actors = [release, cluster.steps(ops.update(state, vm, host, start))]
+        next(release)
+        for actor, pause in zip(actors, pauses, strict=True):
+            list(itertools.islice(actor, pause))
+        list(itertools.chain(*actors[::order]))
+        assert [one.vm for one in cluster.run(ops.scan(state, host))] == [vm], pauses
+        assert vm in cluster.run(index.vms_named(NAME)), pauses
 
 
 def test_failed_migration_with_a_new_name_leaves_no_index_entry() -> None:

@@ -70,3 +70,26 @@ def test_a_host_that_has_only_the_token_can_be_released() -> None:
 def test_the_stored_form_has_a_token_only_if_the_guest_has_one() -> None:
     assert b"token" not in rules.encode(on("ab"))
     assert rules.decode("vm", 1, rules.encode(on("ab", "a", "b"))).token == Token("a", "id", ("b",))
+
+
+@pytest.mark.parametrize(
+    ("before", "token"),
+    [
+        (on("a", "a"), Token("a", "id")),
+        (on("ab", "a", "b"), Token("a", "id")),
+        (on("ab", "b"), None),
+        (on("a", "c", "a"), Token("c", "id", ("a", "b"))),
+    ],
+)
+def test_a_new_target_is_outdated_only_if_its_source_is(before, token) -> None:
+    assert rules.start(before, "b", "web", 1.0, incoming=True).token == token
+
+
+def test_a_confirmed_claim_keeps_the_token() -> None:
+    assert rules.confirm(on("ab", "a", "b"), "b", "web", 2.0) == on("ab", "a", "b")
+
+
+def test_only_the_stored_token_is_given_back() -> None:
+    assert tokens.give_back(on("ab", "b", "a"), "id") == on("ab")
+    assert tokens.give_back(on("ab", "b", "a"), "earlier") is None
+    assert tokens.give_back(on("ab"), "id") is None

@@ -1,0 +1,80 @@
+"""A guest's name resolves only to a VM that has this name now."""
+
+from __future__ import annotations
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from distjob import RecordError
+from distjob._migration import migrate
+from distjob.placement import twins
+from distjob.placement.host import Host
+from distjob.ranges import Stage
+from distjob.rules.labels import TWIN
+from support.store_requests import before_request, failing
+from support.wait import until
+
+VM, OTHER_VM = (str(uuid.UUID(int=number)) for number in (1, 2))
+
+
+@pytest.fixture
+def resolve(client, monkeypatch):
+    monkeypatch.delenv("LIBVIRT_DEFAULT_URI", raising=False)
+    return lambda name: twins.resolve(client, name, pytest.fail)
+
+
+def test_guest_is_found_while_its_placement_moves_into_a_range(server, client, other, resolve):
+    server.stage = Stage.RESERVED_NAMES
+    Host(client, "a").start(VM, "web")
+    with before_request(client, lambda: migrate(other), "scan") as reached:
+        assert resolve("web") == VM
+    assert reached
+
+
+def test_name_of_a_host_or_another_label_is_no_guests_name(server, client, resolve):
+    server.stage = Stage.RESERVED_NAMES
+    Host(client, "web").start(VM, "db")
+    with client.begin(OTHER_VM, "modify", labels={"pool": "web"}):
+        assert resolve("web") == "web"
+
+
+def test_placement_takes_precedence_over_a_label(server, client, resolve):
+    server.stage = Stage.RESERVED_NAMES
+    Host(client, "a").start(VM, "web")
+    with client.begin(OTHER_VM, "modify", labels={"name": "web"}):
+        assert resolve("web") == VM
+
+
+def test_uuid_is_never_the_name_of_another_guest(client, resolve):
+    Host(client, "a").start(OTHER_VM, VM)
+    assert (resolve(VM), twins.resolve_for_begin(client, [VM])) == (VM, {VM: {}})
+
+
+def test_name_with_an_unreadable_record_means_itself(client, resolve):
+    Host(client, "a").start(VM, "web")
+    with failing(client, RecordError("corrupt"), "read", "web"):
+        assert resolve("web") == "web"
+
+
+def test_name_with_the_twins_of_two_guests_means_itself(client, resolve):
+    with (
+        client.begin(VM, "modify", labels={TWIN: "web"}),
+        client.begin(OTHER_VM, "modify", labels={TWIN: "web"}),
+        client.begin_async("web", "backup", labels={TWIN: VM}),
+        client.begin("web", "query", labels={TWIN: OTHER_VM}),
+    ):
+        assert resolve("web") == "web"
+
+
+def test_twin_counts_while_it_waits_but_not_if_it_has_another_name(client, resolve):
+    with (
+        ThreadPoolExecutor(1) as pool,
+        client.begin("web", "modify", labels={TWIN: VM}),
+        client.begin(VM, "modify", labels={TWIN: "db"}),
+    ):
+        assert resolve("web") == "web"
+        pool.submit(lambda: client.begin(VM, "modify", labels={TWIN: "web"}).end())
+        until(lambda: client.status(VM).waiters)
+        assert resolve("web") == VM
