@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import socket
 import tempfile
 import threading
@@ -11,11 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from support.lock_driver import Caller
+from support.lock_driver import SOURCE, Caller, compile_c
 
 pytestmark = pytest.mark.xdist_group("lock_driver")
 
 VM = "00ff10e0-52d1-4c6b-9a57-0f2c7d1e8a33"
+FAILING_CONNECT = """
+#include <errno.h>
+int __real_connect(int, const void *, unsigned), __wrap_connect(int, const void *, unsigned);
+int __wrap_connect(int fd, const void *address, unsigned size)
+{
+    static int calls, errors[] = {ENOENT, ECONNREFUSED, EPIPE};
+    return calls < 3 ? (errno = errors[calls++], -1) : __real_connect(fd, address, size);
+}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -108,6 +118,33 @@ def test_a_missing_or_silent_agent_is_an_error(impatient: Caller, which: str) ->
     assert impatient(which, VM, 7).startswith(f"{error} (No such file or directory)")
     with agent(impatient):
         assert impatient(which, VM, 7).startswith(f"{error} (Connection timed out)")
+
+
+def test_a_call_is_repeated_after_each_error_of_an_agent_that_restarts() -> None:
+    with tempfile.TemporaryDirectory(prefix="distjob-") as folder:
+        (source := Path(folder, "connect.c")).write_text(FAILING_CONNECT)
+        call = Caller(Path(folder), "-Wl,--wrap=connect", str(source))
+        with agent(call, [b"+token"]):
+            assert call("inquire", VM, 7) == "+token"
+
+
+def test_an_agent_with_a_full_backlog_is_an_error(impatient: Caller) -> None:
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as earlier_call,
+    ):
+        listener.bind(str(impatient.socket))
+        listener.listen(0)
+        earlier_call.connect(str(impatient.socket))
+        result = impatient("acquire", VM, 7)
+    impatient.socket.unlink()
+    assert "Connection timed out" in result
+
+
+def test_the_driver_tells_libvirt_that_a_migration_needs_its_state(tmp_path: Path) -> None:
+    compile_c("-shared", "-fPIC", "-o", library := tmp_path / "distjob.so", SOURCE)
+    version, flags = (ctypes.c_uint * 2).in_dll(ctypes.CDLL(library), "virLockDriverImpl")
+    assert (version, flags) == (1_000_000, 1)
 
 
 def test_a_pause_always_gets_a_state(impatient: Caller) -> None:

@@ -6,8 +6,9 @@ import uuid
 
 import pytest
 
+from distjob import ConfigError
 from distjob.config import load
-from distjob.hypervisor.setup import may_be_private
+from distjob.hypervisor.setup import Setup, may_be_private
 
 
 @pytest.mark.parametrize(
@@ -28,3 +29,19 @@ from distjob.hypervisor.setup import may_be_private
 )
 def test_a_store_on_loopback_counts_as_shared_only_with_an_identity(settings, expected) -> None:
     assert may_be_private(load(settings)) is expected
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "error"),
+    [
+        ("distjob/distjob.yaml", "backend: memory", "other hosts cannot see the claims"),
+        ("libvirt/hooks/distjob.conf", "DISTJOB_HOOK_PLACEMENT=no", "the lock driver needs"),
+        ("libvirt/qemu.conf", 'lock_manager = "sanlock"', "selects the lock manager 'sanlock'"),
+    ],
+)
+def test_a_host_that_would_be_unprotected_is_refused(tmp_path, monkeypatch, path, text, error):
+    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+    (file := tmp_path / "etc" / path).parent.mkdir(parents=True)
+    file.write_text(text)
+    with pytest.raises(ConfigError, match=error):
+        Setup(tmp_path, print, dry_run=True).install(None, lock_driver=True)

@@ -1,0 +1,327 @@
+"""The decisions of host b's agent. The test makes each call and each round of settling itself."""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+import subprocess
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from distjob import BackendUnavailable, ConfigError, DistjobError
+from distjob.hypervisor import agent as agent_module
+from distjob.hypervisor import outage, resumes
+from distjob.hypervisor.agent import Agent
+from distjob.hypervisor.copies import Copies
+from distjob.hypervisor.outage import Outage
+from distjob.hypervisor.settings import HostSettings
+from distjob.placement import tokens
+from distjob.placement.host import Host
+from distjob.placement.tokens import Role
+from support.store_requests import before_request, fail_once, raises
+
+VM = str(uuid.UUID(int=1))
+SOCKET = Path("agent")
+TOKEN_OF_A = resumes.state_of(resumes.Copy(VM, "web", incoming=False), "a") + "1"
+WAIT = 30
+
+
+class Rig:
+    """An agent and one guest. ``store`` is "up", "down", or "mute" if only its replies are lost."""
+
+    def __init__(self, stack, connect):
+        self.jobs, self.store, self.log = connect(), "up", []
+        self.variables = {"DISTJOB_HOOK_PATIENCE": "0"}
+        self._stack, self._connect = stack, connect
+        self.running = stack.enter_context(ExitStack())
+        self.restart()
+        self.start_qemu()
+
+    def restart(self):
+        self.running.close()
+        settings = partial(HostSettings, self.variables)
+        agent = Agent(SOCKET, "b", settings, self._connect, self.log.append)
+        self.agent = self.running.enter_context(closing(agent))
+
+    def start_qemu(self, *arguments):
+        command = ["sh", "-c", "echo; read line", "qemu", *arguments]
+        qemu = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.qemu = self._stack.enter_context(qemu)
+        qemu.stdout.readline()
+
+    def ask(self, settings, *arguments):
+        if self.store != "down":
+            settings.patience = 0
+            outage.ask(settings, *arguments)
+        if self.store != "up":
+            raise Outage("no reply")
+
+    def allow_outage(self):
+        self.variables["DISTJOB_HOOK_NO_STORE"], self.store = "allow", "down"
+
+    def call(self, verb, state="", *, waits=True, version="distjob/1"):
+        driver, connection = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        fields = version, verb, uuid.UUID(VM).hex, str(self.qemu.pid), state, "web", ""
+        with driver:
+            driver.send("\0".join(fields).encode())
+            if not waits:
+                driver.shutdown(socket.SHUT_RD)
+            self.agent._answer(connection)
+            return driver.recv(4096).decode()
+
+    def resumes(self, state=""):
+        return {"+": True, "-": False}[self.call("resume", state)[0]]
+
+    def settle(self, *stores):
+        """Run one round for each state of the store."""
+        rounds = list(stores)
+
+        def is_over(_seconds):
+            if not rounds:
+                return True
+            self.store = rounds.pop(0)
+            return False
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(self.agent._closed, "wait", is_over)
+            self.agent._settle_all()
+
+    def resume_on_a(self, state=""):
+        take = partial(tokens.take, role=Role.RECEIVED, presented=state, new_id=TOKEN_OF_A)
+        Host(self.jobs, "a")._update(VM, lambda old: take(old, "a", "web", 0.0))
+
+    def receive_migration(self):
+        self.resume_on_a()
+        Host(self.jobs, "b").start(VM, "web", incoming=True)
+        self.start_qemu("-incoming", "defer")
+
+    def holder(self):
+        token = self.jobs.placement(VM).token
+        return token and token.host
+
+
+@pytest.fixture
+def rig(tmp_path, monkeypatch, connect):
+    monkeypatch.chdir(tmp_path)  # the path of a socket must be short
+    monkeypatch.setattr(agent_module, "SETTLE_PATIENCE", 0.0)
+    monkeypatch.setattr(agent_module, "RETRY_DELAY", 0.0)
+    with ExitStack() as stack:
+        rig = Rig(stack, connect)
+        monkeypatch.setattr(agent_module, "ask", rig.ask)
+        yield rig
+
+
+# -- tokens ------------------------------------------------------------------------------------
+
+
+def test_only_a_target_with_the_current_token_resumes(rig):
+    rig.resume_on_a()
+    assert not rig.resumes(TOKEN_OF_A)
+    rig.start_qemu("-incoming", "defer")
+    assert not rig.resumes("stale")
+    assert (rig.resumes(TOKEN_OF_A), rig.holder()) == (True, "b")
+
+
+def test_source_does_not_resume_after_its_target_even_if_the_agent_has_restarted(rig):
+    assert rig.resumes()
+    rig.resume_on_a(rig.call("migrate")[1:])
+    rig.restart()
+    assert "is outdated" in rig.call("resume")
+
+
+def test_each_resume_and_each_migration_replaces_the_token(rig):
+    assert len({rig.call(verb, "paused") for verb in ("resume", "migrate") * 2}) == 4
+
+
+def test_copy_that_has_run_is_no_longer_a_target(rig):
+    rig.receive_migration()
+    assert rig.resumes(TOKEN_OF_A)
+    Host(rig.jobs, "b")._update(VM, lambda old: tokens.give_back(old, old.token.id))
+    assert not rig.resumes("paused")
+
+
+# -- outages -----------------------------------------------------------------------------------
+
+
+def test_outage_refuses_a_resume_but_neither_a_pause_nor_a_new_disk(rig):
+    rig.call("migrate")
+    state = rig.call("resume")
+    rig.store = "down"
+    rig.restart()
+    assert rig.call("resume") == rig.call("pause") == state
+    assert "DISTJOB_HOOK_NO_STORE=refuse" in rig.call("resume", state[1:])
+
+
+def test_resume_is_retried_within_the_patience(rig, monkeypatch):
+    rig.variables["DISTJOB_HOOK_PATIENCE"] = "1h"
+    fail_once(monkeypatch, agent_module, "ask", Outage())
+    assert (rig.resumes(), rig.holder()) == (True, "b")
+
+
+@pytest.mark.parametrize("case", ["boot", "restore", "restore with a state", "unknown state"])
+def test_unchecked_guest_gets_its_token_after_the_outage(rig, case):
+    states = {"restore with a state": rig.call("pause")[1:], "unknown state": "unknown"}
+    if "restore" in case:
+        rig.start_qemu("-incoming", "defer")
+    rig.allow_outage()
+    assert rig.resumes(states.get(case, ""))
+    rig.settle("down", "up")
+    assert rig.call("pause") == f"+{rig.jobs.placement(VM).token.id}"
+
+
+def test_unchecked_guest_that_has_ended_gets_no_claim_and_is_forgotten(rig):
+    rig.allow_outage()
+    assert rig.resumes()
+    rig.qemu.communicate()
+    rig.settle("up")
+    assert (rig.jobs.placements(), list(Path("agent.state").iterdir())) == ([], [])
+
+
+def test_unchecked_second_copy_is_reported_once_and_not_resumed_again(rig):
+    rig.resume_on_a()
+    rig.allow_outage()
+    assert rig.resumes()
+    rig.settle("up", "up", "down")
+    assert sum("may run twice" in line for line in rig.log) == 1
+    assert not rig.resumes("paused")
+
+
+@pytest.mark.parametrize("case", ["begin", "source", "target", "refused"])
+def test_allow_does_not_cover_a_migration(rig, case):
+    if case == "source":
+        rig.call("migrate")
+    elif case == "target":
+        rig.receive_migration()
+    elif case == "refused":  # libvirt does not call the driver when it migrates a paused guest
+        rig.resume_on_a(rig.call("resume")[1:])
+        assert not rig.resumes("paused")
+    rig.allow_outage()
+    reply = rig.call("migrate" if case == "begin" else "resume", TOKEN_OF_A)
+    assert (reply[0], "allow does not apply to a migration" in reply) == ("-", True)
+
+
+def test_allow_does_not_cover_a_store_that_refuses(rig, monkeypatch):
+    rig.variables["DISTJOB_HOOK_NO_STORE"] = "allow"
+    monkeypatch.setattr(agent_module, "update", raises(BackendUnavailable("full", full=True)))
+    assert rig.call("resume") == "-full"
+
+
+def test_token_of_a_refused_target_is_not_passed_on_and_is_given_back(rig):
+    rig.receive_migration()
+    for rig.store in "mute", "down":
+        assert not rig.resumes(TOKEN_OF_A)
+    assert rig.holder() == "b"
+    assert rig.call("pause") != f"+{rig.jobs.placement(VM).token.id}"
+    rig.restart()
+    rig.settle("down", "up")
+    assert rig.holder() is None
+
+
+def test_token_that_the_driver_no_longer_awaits_is_given_back(rig):
+    rig.receive_migration()
+    rig.call("resume", TOKEN_OF_A, waits=False)
+    assert rig.holder() == "b"
+    rig.settle("up")
+    assert rig.holder() is None
+
+
+def test_token_is_not_given_back_during_its_call(rig, monkeypatch):
+    def ask_and_settle(*arguments):
+        monkeypatch.setattr(agent_module, "ask", rig.ask)
+        rig.ask(*arguments)
+        rig.settle("up")
+
+    monkeypatch.setattr(agent_module, "ask", ask_and_settle)
+    assert (rig.resumes(), rig.holder()) == (True, "b")
+
+
+def test_change_that_begins_after_its_refusal_sends_no_request(rig, monkeypatch):
+    late = []
+
+    def time_out(_settings, _connect, _vm, request):
+        late.append(request)
+        raise Outage
+
+    monkeypatch.setattr(agent_module, "ask", time_out)
+    assert not rig.resumes()
+    with before_request(rig.jobs, lambda: None) as requests:
+        late[0](rig.jobs)
+    assert not requests
+
+
+def test_change_that_outlasts_its_refusal_blocks_the_next_and_takes_no_token(rig, monkeypatch):
+    reading, refused, late = threading.Event(), threading.Event(), []
+
+    def read_slowly(request):
+        with before_request(rig.jobs, lambda: (reading.set(), refused.wait(WAIT))):
+            request(rig.jobs)
+
+    def time_out(_settings, _connect, _vm, request):
+        late.append(pool.submit(read_slowly, request))
+        reading.wait(WAIT)
+        raise Outage
+
+    monkeypatch.setattr(agent_module, "ask", time_out)
+    with ThreadPoolExecutor(1) as pool:
+        resumed, blocks = rig.resumes(), rig.agent._store._changing[VM].locked()
+        refused.set()
+        late[0].result()
+    assert (resumed, blocks, rig.holder()) == (False, True, None)
+
+
+# -- the process -------------------------------------------------------------------------------
+
+
+def test_stopped_agent_leaves_a_call_to_the_next_one(rig):
+    rig.running.close()
+    assert (rig.call("resume"), rig.holder()) == ("", None)
+
+
+def test_client_that_connects_during_a_stop_is_closed(jobs):
+    store = agent_module._Store("b", lambda: store.close() or jobs)
+    with pytest.raises(DistjobError, match="stopping"):
+        store.client()
+    assert repr(jobs).endswith("closed>")
+
+
+def test_another_version_and_another_user_are_refused(rig, monkeypatch):
+    assert rig.call("resume", version="distjob/0").startswith("-the agent does not understand")
+    assert stat.S_IMODE(SOCKET.stat().st_mode) == 0o600
+    monkeypatch.setattr(os, "geteuid", lambda user=os.geteuid(): user + 1)  # noqa: B008
+    assert (rig.resumes(), rig.holder()) == (False, None)
+
+
+@pytest.mark.parametrize(("path", "error"), [("agent", "another agent"), ("file", "cannot listen")])
+def test_agent_replaces_neither_a_running_agent_nor_a_file(rig, connect, path, error):
+    Path("file").touch()
+    with pytest.raises(ConfigError, match=error):
+        Agent(Path(path), "b", dict, connect, print).close()
+
+
+@pytest.mark.parametrize("field", ["boot", "start time"])
+def test_process_with_a_reused_pid_is_a_new_copy(tmp_path, monkeypatch, field):
+    with closing(Copies(tmp_path)) as copies:
+        key, _ = copies.find(VM, "web", os.getpid())
+        copies.save(key, resumes.Copy(VM, "web", incoming=False, has_run=True))
+    if field == "boot":
+        monkeypatch.setattr(Path, "read_text", lambda _: "another")
+    with closing(Copies(tmp_path)) as copies:
+        if field == "start time":
+            monkeypatch.setattr(Path, "read_bytes", lambda _: b"1 (qemu)" + b" 1" * 50)
+        found = copies.is_alive(key), copies.find(VM, "web", os.getpid())[1].has_run
+    monkeypatch.undo()
+    assert found == (False, False)
+
+
+def test_copy_whose_process_cannot_be_read_is_not_forgotten(rig, monkeypatch):
+    state = rig.call("resume")
+    fail_once(monkeypatch, Copies, "_key", OSError("too many open files"))
+    rig.settle("up")
+    assert rig.call("pause") == state

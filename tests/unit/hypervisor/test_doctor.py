@@ -1,0 +1,28 @@
+"""``distjob doctor --host`` compares the running guests with the host's claims."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+from distjob.config import load
+from distjob.hypervisor import doctor, probe
+from distjob.hypervisor.settings import HostSettings
+from distjob.placement.host import Host
+
+
+def test_missing_and_second_claims_are_reported_unless_the_guest_starts_or_stops(
+    connect, jobs, monkeypatch
+):
+    for host, vm in ("b", "fine"), ("a", "unclaimed"), ("a", "twice"), ("b", "twice"):
+        Host(jobs, host).confirm(vm, vm)
+    listings = (["fine", "unclaimed", "twice", last] for last in ("stops", "starts"))
+    monkeypatch.setattr(doctor, "connect", connect)
+    monkeypatch.setattr(probe, "system_daemon", lambda: nullcontext("connection"))
+    monkeypatch.setattr(probe, "running_guests", lambda _: {vm: vm for vm in next(listings)})
+    found = doctor.check_claims(HostSettings({"DISTJOB_HOST": "b"}), load({"backend": "memory"}))
+    assert [each.what for each in found] == [
+        "other hosts cannot see this store",
+        "guest 'unclaimed' runs without a claim",
+        "guest 'twice' is on the hosts 'a' and 'b'",
+        "host 'b' has claims on 2 of its 3 running guests",
+    ]

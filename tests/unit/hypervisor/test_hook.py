@@ -1,0 +1,341 @@
+"""The verdicts of the hook of host b. This process stands in for the daemon and runs the hook."""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import logging
+import os
+import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from distjob import BackendUnavailable, Client, ConfigError
+from distjob.hypervisor import daemons, hook
+from distjob.hypervisor.incoming import Caller, GuestState
+from distjob.placement.host import Host
+from distjob.testing import crash
+from support.placement import corrupt
+from support.store_requests import fail_once, raises
+from support.wait import until
+
+VM, OTHER_VM, THIRD_VM = (str(uuid.UUID(int=number)) for number in (1, 2, 3))
+ALLOW, REFUSE = 10, 11
+DOWN = BackendUnavailable("down")
+
+
+def xml_of(vm):
+    return f"<domain><uuid>{vm}</uuid></domain>".encode()
+
+
+class Daemon:
+    """Calls the hook. ``launcher`` is a child of one thread, and ``other_launcher`` of another."""
+
+    def __init__(self, folder, launchers, capsys):
+        self.launcher, self.other_launcher = launchers
+        self.folder, self._capsys = folder, capsys
+        self.environment = {
+            "DISTJOB_CONFIG": f"sqlite:///{folder}/unused.db",
+            "DISTJOB_HOST": "b",
+            "DISTJOB_HOOK_STATE": str(folder / "state"),
+            "DISTJOB_HOOK_DEFINITIONS": str(folder),
+            "DISTJOB_HOOK_PATIENCE": "0",
+            "DISTJOB_HOOK_MIGRATION_TIMEOUT": "600",
+            "DISTJOB_HOOK_REQUIRE_JOB": "no",
+        }
+
+    def set(self, **settings):
+        self.environment |= {f"DISTJOB_HOOK_{k.upper()}": v for k, v in settings.items()}
+
+    def call(self, operation, xml=None, launcher=None):
+        pids = os.getpid(), launcher or self.launcher
+        arguments = "call", self.folder / "hooks/qemu", *pids, "web", operation
+        return self.run(*map(str, arguments), xml=xml or xml_of(VM))
+
+    def migrate(self, launcher=None):
+        """Announce a migration, and return its XML."""
+        assert self.call("migrate", launcher=launcher) == ALLOW
+        return self.out.encode()
+
+    def run(self, *arguments, xml=b""):
+        """Return the hook's exit code, and keep its output in ``out`` and ``err``."""
+        states = set()
+
+        class State(GuestState):  # the hook leaves it to its exit to close the file
+            def __init__(self, *arguments):
+                states.add(self)
+                super().__init__(*arguments)
+
+            def close(self):
+                states.remove(self)
+                super().close()
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(os, "environ", self.environment)
+            patch.setattr(os, "_exit", sys.exit)
+            patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(xml)))
+            patch.setattr(hook, "GuestState", State)
+            with pytest.raises(SystemExit) as exit_:
+                hook.main(arguments)
+        for state in list(states):
+            state.close()
+        self.out, self.err = self._capsys.readouterr()
+        return exit_.value.code
+
+    def queue(self, *entries):
+        """Queue a ``reconnect`` for each pair of a launcher and an XML."""
+        (folder := self.folder / "queue").mkdir()
+        self.environment["reconnect_queue"] = str(folder)
+        for launcher, xml in entries:
+            (folder / f"{os.getpid()}-{launcher}.xml").write_bytes(b"db\n" + xml)
+
+
+@pytest.fixture
+def daemon(tmp_path, capsys, caplog, monkeypatch, connect):
+    caplog.set_level(logging.ERROR, "distjob")  # restores the level, which the hook sets
+    monkeypatch.setattr("distjob.client.connect", connect)
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
+
+        def launch():
+            return stack.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE)).pid
+
+        yield Daemon(tmp_path, (launch(), pool.submit(launch).result()), capsys)
+
+
+# -- jobs --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("placement", ["yes", "no"])
+def test_start_needs_a_job_that_may_start_a_guest(daemon, jobs, placement):
+    daemon.set(require_job="", placement=placement)
+    assert (daemon.call("prepare"), "no job is held" in daemon.err) == (REFUSE, True)
+    for kind in "query", "destroy", "suspend":
+        with jobs.begin(VM, kind):
+            assert daemon.call("prepare") == REFUSE
+    assert jobs.placements() == []
+    with jobs.begin(VM, "modify"):
+        assert daemon.call("prepare") == ALLOW
+    assert bool(jobs.placements()) == (placement == "yes")
+    assert (daemon.call("release"), jobs.placements()) == (ALLOW, [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "owner", "verdict"),
+    [
+        *[(kind, "alive", ALLOW) for kind in ("start", "snapshot", "maintenance")],
+        *[(kind, "alive", ALLOW) for kind in ("migration in", "migration out")],
+        *[(kind, "alive", REFUSE) for kind in ("save", "dump", "backup")],
+        ("start", "dead", REFUSE),
+        ("start", "detached", REFUSE),
+        ("maintenance", "dead", REFUSE),
+        ("maintenance", "detached", ALLOW),
+    ],
+)
+def test_only_a_hold_allows_a_start_without_a_live_owner(daemon, jobs, kind, owner, verdict):
+    daemon.set(require_job="yes")
+    lease = jobs.begin_async(VM, kind, on_owner_loss="orphan")
+    if owner == "dead":
+        crash(jobs)
+    elif owner == "detached":
+        lease.detach()
+    assert daemon.call("prepare") == verdict
+    jobs.close()
+
+
+def test_sync_job_of_a_dead_controller_allows_no_start(daemon, jobs):
+    daemon.set(require_job="yes")
+    lease = jobs.begin(VM, "modify")
+    crash(jobs)
+    assert (lease.lost, daemon.call("prepare")) == (True, REFUSE)
+
+
+def test_request_that_waits_allows_no_start(daemon, jobs):
+    daemon.set(require_job="yes")
+    with ThreadPoolExecutor(1) as pool, jobs.begin(VM, "query"):
+        pool.submit(lambda: jobs.begin(VM, "modify").end())
+        until(lambda: jobs.status(VM).waiters)
+        assert daemon.call("prepare") == REFUSE
+
+
+def test_incoming_migration_needs_a_job(daemon):
+    daemon.set(require_job="yes")
+    assert daemon.call("prepare", daemon.migrate()) == REFUSE
+
+
+# -- claims ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("owner", [("a",), ("b", "another daemon")])
+def test_claim_of_another_host_or_daemon_refuses_a_start_and_is_not_released(daemon, jobs, owner):
+    daemon.set(no_store="allow")
+    Host(jobs, *owner).start(VM, "web")
+    before = jobs.placement(VM)
+    assert (daemon.call("prepare"), "is on host" in daemon.err) == (REFUSE, True)
+    assert (daemon.call("release"), jobs.placement(VM).claims) == (ALLOW, before.claims)
+
+
+def test_reconnect_claims_a_guest_that_another_host_claims_too(daemon, jobs):
+    Host(jobs, "a").start(VM, "web")
+    assert (daemon.call("reconnect"), jobs.placement(VM).duplicated) == (ALLOW, True)
+
+
+@pytest.mark.parametrize("launcher", [os.getppid(), 2**31 - 1], ids=["no child", "ended"])
+def test_release_whose_daemon_no_longer_waits_keeps_the_claim(daemon, jobs, launcher):
+    assert daemon.call("prepare") == ALLOW
+    assert (daemon.call("release", launcher=launcher), jobs.placement(VM).hosts) == (REFUSE, ("b",))
+
+
+def test_guest_is_locked_during_a_request(daemon, monkeypatch):
+    def lock(*_):
+        with (daemon.folder / "state" / VM).open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    monkeypatch.setattr(Host, "release", lock)
+    assert (daemon.call("release"), "BlockingIOError" in daemon.err) == (REFUSE, True)
+
+
+@pytest.mark.parametrize("problem", ["ended call", "bad XML", "corrupt record"])
+def test_problem_of_one_queued_guest_does_not_affect_the_others(daemon, jobs, problem):
+    if problem == "corrupt record":
+        corrupt(jobs, THIRD_VM)
+    launcher = os.getppid() if problem == "ended call" else daemon.other_launcher
+    xml = b"<domain/>" if problem == "bad XML" else xml_of(THIRD_VM)
+    daemon.queue((launcher, xml), (daemon.launcher, xml_of(OTHER_VM)))
+    assert daemon.call("reconnect") == ALLOW
+    name = daemons.name_of_process(os.getpid(), os.geteuid())
+    claims = [(one.vm, claim.daemon) for one in jobs.placements() for claim in one.claims]
+    assert claims == [(VM, name), (OTHER_VM, name)]
+
+
+# -- migrations --------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def incoming(daemon, jobs):
+    """Provide the XML of a migration from host a."""
+    Host(jobs, "a").start(VM, "web")
+    (daemon.folder / "web.xml").touch()
+    return daemon.migrate()
+
+
+def test_migration_admits_one_start_even_after_a_refused_one(daemon, jobs, incoming):
+    assert daemon.call("prepare", launcher=daemon.other_launcher) == REFUSE
+    assert (daemon.call("prepare", incoming), jobs.placement(VM).hosts) == (ALLOW, ("a", "b"))
+    assert daemon.call("prepare", incoming) == REFUSE
+
+
+def test_start_without_the_mark_is_refused_and_ends_the_migration(daemon, incoming):
+    assert [daemon.call("prepare"), daemon.call("prepare", incoming)] == [REFUSE, REFUSE]
+
+
+def test_start_by_another_thread_is_refused_and_uses_up_the_mark(daemon, incoming):
+    assert daemon.call("prepare", incoming, daemon.other_launcher) == REFUSE
+    assert daemon.call("prepare", incoming) == REFUSE
+
+
+def test_mark_of_an_earlier_migration_is_refused(daemon, incoming):
+    daemon.migrate()
+    assert daemon.call("prepare", incoming) == REFUSE
+
+
+def test_migration_replaces_the_longer_record_of_another_thread(daemon, incoming):
+    (daemon.folder / "web.xml").unlink()
+    xml = daemon.migrate(daemon.other_launcher)
+    assert daemon.call("prepare", xml, daemon.other_launcher) == ALLOW
+
+
+def test_start_after_the_definition_was_saved_is_refused(daemon, incoming):
+    file = daemon.folder / "web.xml"
+    before = file.stat().st_ctime_ns
+    until(lambda: file.touch() or file.stat().st_ctime_ns != before)
+    assert (daemon.call("prepare", incoming), "was defined here" in daemon.err) == (REFUSE, True)
+
+
+@pytest.mark.parametrize("age", [601, -601], ids=["too old", "earlier boot"])
+def test_start_outside_the_timeout_of_a_migration_is_refused(daemon, incoming, monkeypatch, age):
+    now = hook.clock.monotonic() + age
+    monkeypatch.setattr("distjob.hypervisor.incoming.clock", SimpleNamespace(monotonic=lambda: now))
+    assert (daemon.call("prepare", incoming), "is on host 'a'" in daemon.err) == (REFUSE, True)
+
+
+def test_damaged_record_of_a_migration_does_not_prevent_a_start(daemon):
+    daemon.migrate()
+    (daemon.folder / "state" / VM).write_text("this is no record")
+    assert daemon.call("prepare") == ALLOW
+
+
+@pytest.mark.parametrize("problem", ["missing folder", "missing file", "copied file"])
+def test_migration_is_refused_with_a_wrong_folder_of_definitions(daemon, monkeypatch, problem):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    if problem == "missing folder":
+        daemon.set(definitions=str(daemon.folder / "typo"))
+    else:
+        (daemon.folder / "qemu").mkdir()
+        (daemon.folder / "qemu/web.xml").touch()
+    if problem == "copied file":
+        (daemon.folder / "web.xml").touch()
+    assert (daemon.call("migrate"), "set DISTJOB_HOOK_DEFINITIONS" in daemon.err) == (REFUSE, True)
+
+
+def test_thread_that_cannot_be_identified_is_an_error():
+    with pytest.raises(ConfigError, match="children"):
+        Caller("hook", str(os.getpid()), str(os.getppid()), {}).thread()
+
+
+# -- outages -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("no_store", "operation", "error", "verdict"),
+    [
+        ("allow", "prepare", DOWN, ALLOW),
+        ("", "prepare", DOWN, REFUSE),
+        ("allow", "release", DOWN, REFUSE),
+        ("allow", "reconnect", DOWN, REFUSE),
+        ("allow", "prepare", BackendUnavailable("full", full=True), REFUSE),
+        ("allow", "prepare", ConfigError("wrong password"), REFUSE),
+        ("allow", "prepare", TypeError("a bug"), REFUSE),
+    ],
+)
+def test_allow_covers_only_a_start_in_an_outage(
+    daemon, monkeypatch, no_store, operation, error, verdict
+):
+    daemon.set(no_store=no_store)
+    monkeypatch.setattr("distjob.client.connect", raises(error))
+    assert (daemon.call(operation), str(error) in daemon.err) == (verdict, True)
+
+
+def test_release_needs_no_store_without_placements(daemon, monkeypatch):
+    daemon.set(placement="no", require_job="yes")
+    monkeypatch.setattr("distjob.client.connect", raises(DOWN))
+    assert daemon.call("release") == ALLOW
+
+
+def test_outage_ends_the_queue_of_reconnects(daemon, monkeypatch):
+    daemon.queue((daemon.launcher, xml_of(OTHER_VM)))
+    monkeypatch.setattr(Host, "confirm", lambda _, vm, _name: vm == VM or raises(DOWN)())
+    assert daemon.call("reconnect") == REFUSE
+
+
+@pytest.mark.parametrize("no_store", ["allow", "refuse"])
+def test_probe_is_refused_and_gets_its_reply_only_from_a_reachable_store(
+    daemon, monkeypatch, no_store
+):
+    daemon.set(no_store=no_store)
+    fail_once(monkeypatch, Client, "placement", DOWN)
+    for is_reachable in False, True:
+        assert daemon.call("prepare", xml_of(hook.PROBE_UUID)) == REFUSE
+        assert (hook.PROBE_REPLY in daemon.err) == is_reachable
+
+
+def test_hook_of_0_3_0_gets_a_verdict_unless_the_store_is_unreachable(daemon, jobs, monkeypatch):
+    Host(jobs, "a").start(VM, "web")
+    assert (daemon.run("start", VM, "web"), daemon.out) == (1, "refuse\n")
+    assert (daemon.run("incoming", VM, "web"), daemon.out) == (0, "allow\n")
+    monkeypatch.setattr("distjob.client.connect", raises(DOWN))
+    assert (daemon.run("start", VM, "web"), daemon.out) == (1, "")
