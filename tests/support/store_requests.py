@@ -80,3 +80,10 @@ def fail_once(monkeypatch, owner, name, error):
         return real(*arguments, **options)
 
     monkeypatch.setattr(owner, name, call)
+
+
+def begin_closing(client):
+    """Put the client into the state in which it is closing, and its store still answers."""
+    connection = client._router.first
+    with connection.runner.lock:
+        connection.state.close()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob import BackendUnavailable, ConfigError, DistjobError
+from distjob import BackendUnavailable, ConfigError, DistjobError, WrongHost
 from distjob.hypervisor import agent as agent_module
 from distjob.hypervisor import outage, resumes
 from distjob.hypervisor.agent import Agent
@@ -140,6 +140,16 @@ def test_each_resume_and_each_migration_replaces_the_token(rig):
     assert len({rig.call(verb, "paused") for verb in ("resume", "migrate") * 2}) == 4
 
 
+def test_state_names_its_host():
+    copy = resumes.Copy(VM, "web", incoming=False)
+    assert resumes.state_of(copy, "a") != resumes.state_of(copy, "b")
+
+
+@pytest.mark.parametrize("fields", [{}, {"token": "id", "has_run": True}])
+def test_copy_without_an_unanswered_change_needs_no_settling(fields):
+    assert resumes.Copy(VM, "web", incoming=False, **fields).is_settled
+
+
 def test_copy_that_has_run_is_no_longer_a_target(rig):
     rig.receive_migration()
     assert rig.resumes(TOKEN_OF_A)
@@ -232,6 +242,18 @@ def test_token_that_the_driver_no_longer_awaits_is_given_back(rig):
     assert rig.holder() is None
 
 
+def test_token_is_given_back_if_the_retry_of_its_change_is_refused(rig, monkeypatch):
+    def ask_and_refuse(*arguments):
+        monkeypatch.setattr(agent_module, "ask", rig.ask)
+        rig.ask(*arguments)
+        raise WrongHost("refused", vm=VM, hosts=("a",))
+
+    monkeypatch.setattr(agent_module, "ask", ask_and_refuse)
+    assert not rig.resumes()
+    rig.settle("up")
+    assert rig.holder() is None
+
+
 def test_token_is_not_given_back_during_its_call(rig, monkeypatch):
     def ask_and_settle(*arguments):
         monkeypatch.setattr(agent_module, "ask", rig.ask)
@@ -282,6 +304,12 @@ def test_change_that_outlasts_its_refusal_blocks_the_next_and_takes_no_token(rig
 def test_stopped_agent_leaves_a_call_to_the_next_one(rig):
     rig.running.close()
     assert (rig.call("resume"), rig.holder()) == ("", None)
+
+
+def test_stopped_agent_does_not_connect():
+    (store := agent_module._Store("b", pytest.fail)).close()
+    with pytest.raises(DistjobError, match="stopping"):
+        store.client()
 
 
 def test_client_that_connects_during_a_stop_is_closed(jobs):

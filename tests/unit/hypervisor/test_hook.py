@@ -11,6 +11,7 @@ import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -280,6 +281,15 @@ def test_migration_is_refused_with_a_wrong_folder_of_definitions(daemon, monkeyp
     if problem == "copied file":
         (daemon.folder / "web.xml").touch()
     assert (daemon.call("migrate"), "set DISTJOB_HOOK_DEFINITIONS" in daemon.err) == (REFUSE, True)
+
+
+def test_definition_that_is_replaced_within_one_clock_tick_has_changed(tmp_path):
+    settings = {"DISTJOB_HOOK_DEFINITIONS": str(tmp_path)}
+    caller, inodes = Caller(f"{tmp_path}/hooks/qemu", str(os.getpid()), "", settings), [1, 2]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: 0)
+        patch.setattr(Path, "stat", lambda _: SimpleNamespace(st_ino=inodes.pop(), st_ctime_ns=0))
+        assert caller.definition("web") != caller.definition("web")
 
 
 def test_thread_that_cannot_be_identified_is_an_error():

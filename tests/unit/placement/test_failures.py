@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 
 from distjob import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
+from distjob._internal import run_on_shard_of
+from distjob.placement.conflicts import find_conflicts
 from distjob.placement.host import Host
+from distjob.placement.names import find_named
 from distjob.protocol.retry import SessionEnded
 from distjob.ranges import Stage
 from support.placement import corrupt
-from support.store_requests import before_request, failing, intercepted
+from support.store_requests import before_request, begin_closing, failing, intercepted
 
 COMMIT = "commit_range", "placements"
 DOWN, NO_REPLY = BackendUnavailable("down"), BackendUnavailable("no reply", unanswered=True)
@@ -100,3 +103,10 @@ def test_store_that_can_lose_writes_replicates_claims_and_their_index(client, ho
         host.start("vm", "web")
         host.release("vm")
     assert replicated == {True}
+
+
+@pytest.mark.parametrize("search", [find_conflicts, lambda state: find_named(state, "web")])
+def test_client_that_is_closing_refuses_a_search(client, search):
+    begin_closing(client)
+    with pytest.raises(ClientClosed):
+        run_on_shard_of(client, "vm", search)

@@ -213,6 +213,20 @@ def test_start_beside_the_cleanup_of_a_release_keeps_its_claim_and_its_entries(v
         assert vm in cluster.run(index.vms_named(NAME)), pauses
 
 
+def test_repair_beside_an_incoming_migration_keeps_its_entries() -> None:
+    start = partial(rules.start, name=NAME, wall=0.0, incoming=True)
+    for pauses in itertools.product(range(8), range(12)):
+        cluster = Cluster(Stage.RANGES)
+        state = cluster.connect()
+        cluster.run(ops.update(state, VM, "a", partial(start, host="a")))
+        target = cluster.steps(ops.update(state, VM, "b", partial(start, host="b")))
+        actors = [target, cluster.steps(ops.repair_index(state, "b", ()))]
+        for actor, pause in zip(actors, pauses, strict=True):
+            list(itertools.islice(actor, pause))
+        list(itertools.chain(*actors))
+        cluster.check(state)
+
+
 def test_failed_migration_with_a_new_name_leaves_no_index_entry() -> None:
     cluster = Cluster(Stage.RANGES)
     state = cluster.connect()

@@ -7,12 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from distjob import RecordError
+from distjob import AsyncJob, RecordError
 from distjob._migration import migrate
 from distjob.placement import twins
 from distjob.placement.host import Host
 from distjob.ranges import Stage
 from distjob.rules.labels import TWIN
+from distjob.testing import crash
 from support.store_requests import before_request, failing
 from support.wait import until
 
@@ -78,3 +79,10 @@ def test_twin_counts_while_it_waits_but_not_if_it_has_another_name(client, resol
         pool.submit(lambda: client.begin(VM, "modify", labels={TWIN: "web"}).end())
         until(lambda: client.status(VM).waiters)
         assert resolve("web") == VM
+
+
+def test_only_the_chosen_twin_outlives_its_owner(client, other):
+    options = {"orphaning": [VM], "api": "", "wait": None}
+    leases = twins.begin_async_jobs(other, {"web": {}, VM: {}}, AsyncJob.BACKUP, **options)
+    crash(other)
+    assert (leases[VM].lost, [each.vm for each in client.orphans()]) == (True, [VM])

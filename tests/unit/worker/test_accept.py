@@ -23,7 +23,7 @@ from distjob.protocol.retry import SessionEnded
 from distjob.testing import crash
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.worker import aio, protocol
-from support.store_requests import before_request, fail_once, failing
+from support.store_requests import before_request, begin_closing, fail_once, failing
 from support.wait import until
 from support.workers import InterruptedStore
 
@@ -57,6 +57,33 @@ def test_key_of_another_request_is_refused(jobs, other):
     worker.accept(jobs, "vm", "backup", key="k")
     with pytest.raises(BadRequest, match="key was already used"):
         worker.accept(jobs, "vm", key="k", **other)
+
+
+def test_key_of_another_request_is_refused_after_its_job_has_ended(jobs):
+    worker.accept(jobs, "vm", "backup", key="k")
+    jobs.discard("vm")
+    with pytest.raises(BadRequest, match="key was already used"):
+        worker.accept(jobs, "vm", "save", key="k")
+
+
+def test_key_is_found_if_its_job_ends_between_the_two_reads(jobs, other, monkeypatch):
+    with failing(jobs, BackendUnavailable("down"), "commit_range"):  # so only the record has it
+        ticket = worker.accept(jobs, "vm", "backup", key="k")
+
+    def read_and_discard(*arguments, real=protocol.history.read_entries):
+        entries = yield from real(*arguments)
+        other.discard("vm")
+        return entries
+
+    monkeypatch.setattr(protocol.history, "read_entries", read_and_discard)
+    assert worker.accept(jobs, "vm", "backup", key="k") == ticket
+
+
+def test_client_that_is_closing_refuses_a_repeated_request(jobs):
+    worker.accept(jobs, "vm", "backup", key="k")
+    begin_closing(jobs)
+    with pytest.raises(distjob.ClientClosed):
+        worker.accept(jobs, "vm", "backup", key="k")
 
 
 def test_requests_with_one_key_that_wait_together_get_one_job(jobs):

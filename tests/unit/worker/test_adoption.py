@@ -10,7 +10,7 @@ import pytest
 from distjob import BackendUnavailable, ClientClosed, worker
 from distjob.backend.runtime import run_sync
 from distjob.worker import blocking, loop, protocol
-from support.store_requests import fail_once, intercepted, raises
+from support.store_requests import begin_closing, fail_once, intercepted, raises
 from support.wait import until
 
 
@@ -81,6 +81,16 @@ def test_lost_job_is_not_adopted_again_while_its_handler_runs(jobs, other, stepp
     assert stepped.adopt() == 1
 
 
+def test_job_that_was_adopted_only_to_be_ended_starts_no_handler(stepped, monkeypatch):
+    """Such a job does not count against the bound of its type."""
+    monkeypatch.setattr(loop, "step_for", lambda *_: "abort")
+    stepped.handler = (calls := []).append
+    stepped.scan()
+    assert stepped.adopt() == 1
+    stepped.finish()
+    assert calls == []
+
+
 def test_stopped_worker_adopts_nothing(stepped):
     run_sync(stepped.stop(0))
     assert stepped.adopt() == 0
@@ -123,7 +133,8 @@ def test_job_is_adopted_after_an_outage_or_a_lack_of_threads(jobs, stepped, monk
 
 
 @pytest.mark.parametrize("step", ["scan", "adopt"])
-def test_closed_client_ends_its_worker(other, stepped, step):
-    other.close()
+def test_closed_client_ends_its_worker(jobs, other, stepped, step):
+    jobs.discard("vm")
+    begin_closing(other)
     with pytest.raises(ClientClosed):
         getattr(stepped, step)()

@@ -23,9 +23,10 @@ from distjob import (
 )
 from distjob.backend.runtime import run_sync
 from distjob.history.rules import Outcome
-from distjob.rules.labels import SOURCE_ID, with_own_labels
+from distjob.protocol.retry import SessionEnded
+from distjob.rules.labels import CALL, SOURCE_ID, with_own_labels
 from distjob.worker import attempt, protocol, rules
-from support.store_requests import before_request, fail_once, raises
+from support.store_requests import before_request, fail_once, failing, raises
 from support.wait import until
 
 DOWN = BackendUnavailable("down")
@@ -147,6 +148,23 @@ def test_outcome_is_refused_if_the_session_ends_during_the_write(jobs, other, ru
     assert run()
 
 
+def test_refused_outcome_loses_the_lease_before_the_client_is_notified(other):
+    lease = other.adopt("vm", "backup")
+    with failing(other, SessionEnded(), "commit_range"), pytest.raises(LeaseLost):
+        lease._runner.run(protocol.write_outcome(other._state, lease._held, 0, Outcome.ENDED, {}))
+    assert lease.lost
+
+
+def test_outcome_is_not_written_in_a_later_session(jobs, other, run, ticket):
+    def handler(job):
+        job.end()
+        jobs._store.close_session((session := job._held.session).id)
+        until(lambda: other._state.session not in (None, session))
+
+    run(handler)
+    assert [e.outcome for e in jobs.history("vm").entries if e.ticket == ticket] == ["detached"]
+
+
 def test_outcome_of_an_earlier_job_does_not_end_a_job_that_is_retried(jobs, run):
     run()
     worker.accept(jobs, "vm", "backup")
@@ -238,6 +256,11 @@ def test_unexpected_error_after_an_abort_keeps_a_job_that_has_a_phase(jobs, run,
     run(handler)
     assert state() == "waiting"
     assert attempt.step_for(jobs.status("vm").long, 5) == "run"
+
+
+def test_handler_that_returns_during_a_libvirt_call_is_neither_done_nor_failed(jobs, run, ticket):
+    run(lambda job: job.set_labels(with_own_labels({}, {CALL: "virDomainSave", SOURCE_ID: "a"})))
+    assert jobs.status("vm").long.accepted == Acceptance(ticket, attempts=1)
 
 
 def test_phase_of_a_finished_libvirt_call_does_not_keep_a_failed_job(run, state):

@@ -22,7 +22,7 @@ from distjob import (
 )
 from distjob.protocol import admin, async_job, begin
 from distjob.worker import protocol
-from support.store_requests import fail_once
+from support.store_requests import fail_once, raises
 
 DOWN = BackendUnavailable("down")
 
@@ -144,6 +144,22 @@ def test_part_without_a_known_outcome_is_not_done(drain, delegate, monkeypatch, 
     fail_once(monkeypatch, protocol, "_look_up", error("no entry"))
     with pytest.raises(JobFailed, match=rf"vm \({outcome}\)"):
         delegate(drain)
+
+
+def test_part_does_not_queue_behind_an_async_job_of_its_own_client(other, drain, delegate):
+    with other.begin_async("vm", "backup"), pytest.MonkeyPatch.context() as patch:
+        waits, real = [], begin.begin
+        patch.setattr(begin, "begin", lambda *a: waits.append(a[-1]) or real(*a))
+        delegate(drain)
+    assert waits == [None]
+
+
+def test_abort_is_forwarded_only_once(jobs, drain, delegate, monkeypatch):
+    delegate(drain)
+    jobs.abort("host", reason="enough")
+    drain.wait_abort()
+    delegate(drain, lambda: monkeypatch.setattr(admin, "abort", raises(AssertionError())))
+    assert jobs.status("vm").long.abort.reason == "enough"
 
 
 def test_abort_does_not_reach_the_job_that_has_replaced_a_part(jobs, drain, delegate, monkeypatch):
