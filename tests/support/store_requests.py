@@ -23,7 +23,7 @@ def intercepted(client, around):
         return around(send, name, *arguments) if threading.current_thread() is thread else send()
 
     with pytest.MonkeyPatch.context() as patch:
-        for name in (*REQUESTS, "settle"):
+        for name in REQUESTS:
             patch.setattr(client._store, name, partial(call, getattr(client._store, name), name))
         yield
 

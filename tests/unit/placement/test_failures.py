@@ -42,12 +42,15 @@ def test_outcome_is_unknown_if_the_stage_cannot_be_read_after_the_commit(server,
 
 
 @pytest.mark.parametrize("error", [NO_REPLY, KeyboardInterrupt()])
-def test_commit_in_doubt_is_settled_before_the_next_change_reads(client, host, error):
+def test_commit_in_doubt_is_settled_before_the_next_change_reads(client, host, monkeypatch, error):
+    events = []
+    # The client's own thread may be the first to settle.
+    monkeypatch.setattr(client._store, "settle", lambda _: events.append("settle"))
     with failing(client, error, *COMMIT), pytest.raises((OutcomeUnknown, KeyboardInterrupt)):
         host.start("vm", "web")
-    with before_request(client, lambda: None) as first:
+    with before_request(client, lambda: events.append("read"), "read_range"):
         host.release("vm")
-    assert first[0][0] == "settle"
+    assert events[0] == "settle"
 
 
 @pytest.mark.parametrize("is_own", [True, False])
