@@ -136,8 +136,10 @@ def _last_owner(entry: HistoryEntry, others: Sequence[HistoryEntry]) -> HistoryE
     owners = [each for each in others if Slot.ASYNC in each.slots and each.token and each != entry]
     owners.sort(key=lambda each: each.token or 0)
     last = next((each for each in owners if each.token == entry.token), None)
-    for each in owners[owners.index(last) + 1 :] if last else ():
+    if last is None:
+        return None
+    for each in owners[owners.index(last) + 1 :]:
         # The report of an adoption ends the old owner's entry at the time of the new one's request.
-        if last and last.outcome is Outcome.ADOPTED and each.requested == last.ended:
+        if last.outcome is Outcome.ADOPTED and each.requested == last.ended:
             last = each
     return last
