@@ -13,6 +13,9 @@ from pathlib import Path
 
 import pytest
 
+REPORT = "test_guarantee_without_a_test_is_reported"
+"""This test of the store contract always skips, in order to print its reason."""
+
 
 class Recorder:
     def __init__(self, file: Path) -> None:
@@ -50,7 +53,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         return
     rows = [line.split("\t", 2) for line in Path(file).read_text().splitlines()]
     selected = {nodeid for _, _, nodeid in rows}
-    ran = {nodeid for _, outcome, nodeid in rows if outcome != "skipped"}
+    ran = {nodeid for _, outcome, nodeid in rows if outcome != "skipped" or REPORT in nodeid}
     functions = {item.function for item in session.items if item.nodeid in ran}
     missing = [
         f"{'always skipped' if item.nodeid in selected else 'never selected'}: {item.nodeid}"

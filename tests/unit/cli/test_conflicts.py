@@ -56,7 +56,7 @@ async def page_data(poller):
     return json.loads(b"".join(poller.snapshot.changes_since(0, 0.0)))
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_leftover_claim_is_shown_until_its_remedy_is_applied(client, config, sync):
     Host(client, "b").start(UUID, "web-1", incoming=True)
     assert REMEDY not in invoke("ls").stderr  # it may be a migration

@@ -55,6 +55,7 @@ def run_in(encoding, *args):
     return result.stdout
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("encoding", ["latin-1", "ascii"])
 def test_characters_that_the_terminal_lacks_are_escaped(config, client, encoding):
     with client.begin(VM, Job.MODIFY):

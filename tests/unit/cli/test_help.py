@@ -176,6 +176,7 @@ def test_shell_completes_resources_and_vms_with_a_history(config: Path, client: 
 # -- a full disk -----------------------------------------------------------------------------------
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("args", [("--help",), ("config", "path"), ("config", "backends")])
 def test_full_stdout_is_reported_with_exit_code_74(config: Path, args: tuple[str, ...]) -> None:
     with Path("/dev/full").open("w") as full:
@@ -188,6 +189,7 @@ def test_full_stdout_is_reported_with_exit_code_74(config: Path, args: tuple[str
 # -- manual pages ----------------------------------------------------------------------------------
 
 
+@pytest.mark.second_tier
 def test_every_command_has_a_manual_page(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "distjob.cli.manual", str(tmp_path / "man1")]
     subprocess.run(command, check=True, timeout=60)

@@ -11,6 +11,7 @@ import distjob
 from support.cli import process
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize(
     ("args", "unneeded"),
     [

@@ -38,6 +38,7 @@ def test_invalid_watch_interval_is_a_usage_error(config: Path, seconds: str) -> 
     assert invoke("ls", "--watch", seconds, "--config", config).exit_code == 2
 
 
+@pytest.mark.second_tier
 def test_watch_retries_if_the_store_is_unreachable_at_startup(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]

@@ -197,7 +197,7 @@ def test_a_failed_shard_refuses_only_unknown_names_and_only_with_placements(dead
             resolve_for_begin(client, ["web-2"])
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_libvirt_resolves_a_name_that_the_store_does_not_know(client, monkeypatch) -> None:
     require_libvirt()
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", "test:///default")
@@ -207,7 +207,7 @@ def test_libvirt_resolves_a_name_that_the_store_does_not_know(client, monkeypatc
     assert busy(client) == [TEST_DOMAIN, "plain", "test"]
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_an_unreachable_libvirt_refuses_a_hold(client, tmp_path, monkeypatch) -> None:
     require_libvirt()
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")

@@ -105,6 +105,7 @@ def test_ticket_option_restricts_commands_to_that_job(config: Path, client: Clie
     assert client.status("vm").idle
 
 
+@pytest.mark.second_tier
 def test_eviction_is_reported_once_unless_verbose(config: Path, client: Client) -> None:
     for flags, count in (((), 0), (("-v",), 1)):
         keep(client.begin("vm", "modify"))

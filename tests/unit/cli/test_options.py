@@ -56,6 +56,7 @@ def test_options_are_accepted_before_and_after_the_subcommand(config: Path, clie
     assert f"configuration: {config}\n" in output
 
 
+@pytest.mark.second_tier
 def test_verbose_after_the_subcommand_enables_debug_logs(config: Path) -> None:
     args = ("run", "vm", "--job", "modify", "--config", config)
     quiet, verbose = (

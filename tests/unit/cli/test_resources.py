@@ -218,6 +218,7 @@ def test_terminal_shows_a_request_that_waits_for_a_permit(
     assert expected in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize(
     ("args", "message"),
     [

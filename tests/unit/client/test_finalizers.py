@@ -256,6 +256,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize(
     "script", [BLOCKING, ASYNCIO, BLOCKING + "raise KeyError"], ids=["end", "loop", "error"]
 )

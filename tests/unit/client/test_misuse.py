@@ -244,6 +244,7 @@ def test_blocking_client_used_in_an_event_loop_warns_once() -> None:
 # -- unclosed clients ------------------------------------------------------------------------------
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize(
     ("ending", "warns"),
     [("", True), ("client.close()", False), ("import os; os.fork() or os._exit(0)", True)],

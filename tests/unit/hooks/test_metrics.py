@@ -241,7 +241,7 @@ report()
 """
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_gauges_cover_all_live_processes_in_multiprocess_mode(tmp_path: Path) -> None:
     (tmp_path / "metrics").mkdir()
     result = subprocess.run(

@@ -97,7 +97,7 @@ def test_invalid_arguments_are_refused(env, me):
         me.do(me.domains.reconcile("test:///default"))
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_abort_that_libvirts_client_holds_back_is_sent_with_an_extra_call(env, me):
     """The race in libvirt's remote client cannot be forced, so its effect is imitated."""
     queued, sent, aborted = threading.Event(), threading.Event(), threading.Event()
@@ -170,7 +170,7 @@ def test_adoption_through_a_vanished_domain_keeps_the_orphan(env, me, libvirt):
     assert env.jobs.status(env.vm).version == before
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_call_that_outlasts_its_session_ends_its_own_orphan(env, me):
     def lose_session():
         env.server.close_session(env.jobs.status(env.vm).long.session)

@@ -196,6 +196,7 @@ def _parse(command: click.Command, name: str, args: list[str]) -> None:
             _parse(subcommand, rest[0], remaining)
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("args", MODULE_COMMANDS)
 def test_module_commands_use_existing_options_and_files(args: list[str]) -> None:
     module = args[2]

@@ -6,6 +6,8 @@ import ast
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 from distjob import errors
 
 ROOT = Path(__file__).parents[3]
@@ -29,6 +31,7 @@ def classes() -> list[tuple[str, str, set[str]]]:
     return found
 
 
+@pytest.mark.second_tier
 def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
     """A private subclass that one place handles specially looks like its parent elsewhere.
 
@@ -47,6 +50,7 @@ def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
     assert derived == set()
 
 
+@pytest.mark.second_tier
 def test_store_error_is_not_a_distjob_error() -> None:
     """Otherwise a handler for `DistjobError` could catch this internal error by mistake."""
     all_classes = {name: bases for _, name, bases in classes()}

@@ -340,6 +340,7 @@ def finish(jobs, vm):
     until(lambda: jobs.status(vm).idle)
 
 
+@pytest.mark.second_tier
 def test_drain_waits_for_a_busy_guest_and_does_not_repeat_a_job_after_a_deploy(jobs, start):
     done = []
 

@@ -84,7 +84,7 @@ def test_generated_code_matches_the_proto_file() -> None:
     assert generated_fields() == proto_file_fields()
 
 
-@pytest.mark.third_tier
+@pytest.mark.second_tier
 def test_fields_match_the_upstream_etcd_messages() -> None:
     """Compares with pyetcd, a fork of python-etcd3, which is imported in a separate process."""
     script = (

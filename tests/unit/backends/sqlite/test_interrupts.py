@@ -79,6 +79,7 @@ def test_collecting_an_interrupted_operation_does_not_roll_back_a_later_one(conn
         assert conn.in_transaction
 
 
+@pytest.mark.second_tier
 def test_file_works_after_an_interrupted_reopening(path):
     """A fork closes the only connection, so SQLite deletes its -shm file and creates another."""
     with closing(Database(path, 5.0)) as database:
