@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from distjob.errors import (
     BackendUnavailable,
@@ -302,3 +304,9 @@ def test_permit_that_is_adopted_after_the_loss_of_its_job_is_released(store, a, 
     (call if answered else call.lose_reply()).raises(LeaseLost)
     b.run_callbacks()
     assert store.scan() == []
+
+
+def test_accepted_job_stays_accepted_when_it_gets_limits(store, a):
+    a.detach(a.begin(replace(BACKUP, more=msgspec.Raw(b'{"accepted":{"ticket":"t"}}'))))
+    a.add_limits(a.begin(ADOPT)).finish()
+    assert msgspec.json.decode(store.record().async_.more).keys() >= {"accepted", "limits"}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from distjob import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
@@ -12,7 +14,7 @@ from distjob.placement.names import find_named
 from distjob.protocol.retry import SessionEnded
 from distjob.ranges import Stage
 from support.placement import corrupt
-from support.store_requests import before_request, begin_closing, failing, intercepted
+from support.store_requests import before_request, begin_closing, failing, intercepted, raises
 
 COMMIT = "commit_range", "placements"
 DOWN, NO_REPLY = BackendUnavailable("down"), BackendUnavailable("no reply", unanswered=True)
@@ -30,6 +32,18 @@ def host(client):
 )
 def test_outcome_is_unknown_only_if_the_commit_was_sent(client, host, error, raised):
     with failing(client, error, *COMMIT), pytest.raises(raised):
+        host.release("vm")
+
+
+def test_outcome_stays_unknown_if_the_retry_of_an_unanswered_commit_is_refused(
+    client, host, monkeypatch
+):
+    monkeypatch.setattr("distjob.protocol.retry.RETRY_PERIOD", inf)
+    with (
+        before_request(client, raises(BackendUnavailable("full", full=True)), *COMMIT),
+        before_request(client, raises(NO_REPLY), *COMMIT),
+        pytest.raises(OutcomeUnknown, match="full"),
+    ):
         host.release("vm")
 
 
