@@ -286,8 +286,8 @@ class Runner:
         """
         outbox = self.state.outbox
         if outbox.events:
-            events += outbox.events
-            outbox.events = []
+            taken, outbox.events = outbox.events, []
+            events += taken
 
     def _deliver(self, events: list[Event]) -> None:
         """Empty ``events`` and pass them to the hooks."""
