@@ -24,7 +24,7 @@ lint:  ## run ruff and import-linter
 types:  ## run mypy --strict
 	$(BIN)/mypy
 
-fast:  ## run the unit tests (a minute, no server)
+fast:  ## run the short unit tests (a minute, no server)
 	$(BIN)/python -m pytest --tier all tests/unit --ignore tests/unit/project -m "not second_tier and not third_tier"
 
 test:  ## run the first tier: unit tests, a short simulation, and the contract on each store

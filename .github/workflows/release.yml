@@ -6,6 +6,16 @@ on:
 permissions: {contents: read}
 
 jobs:
+  gate:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false, fetch-depth: 0}
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.12"}
+      - run: sudo env "PATH=$PATH" .ci/run
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -15,16 +25,13 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
       - run: make venv
-      - run: make lint
-      - run: make types
       - run: make docs
-      - run: make fast
       - run: make package TAG=${{ github.ref_name }}
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist, if-no-files-found: error}
 
   publish:
-    needs: build
+    needs: [gate, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     environment: release

@@ -164,7 +164,6 @@ def test_guard_refuses_a_command_that_was_stopped_beyond_its_ttl(
     assert (tmp_path / "disk").read_text().splitlines() == ["in time", "by the next", "and again"]
 
 
-@pytest.mark.third_tier
 def test_guard_refuses_the_old_owners_nested_job_after_adoption(
     start_writer: Callable[..., Writer], tmp_path: Path, config: Path
 ) -> None:

@@ -60,5 +60,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         for item in session.items
         if item.nodeid not in selected or item.function not in functions
     ]
+    skipped_files = session.config.pluginmanager.get_plugin("terminalreporter").stats.get("skipped")
+    missing += [f"skipped at import: {report.nodeid}" for report in skipped_files or ()]
     summary = f"{len(missing)} of {len(session.items)} tests ran nowhere"
     pytest.exit("\n".join([summary, *missing]), returncode=int(bool(missing)))

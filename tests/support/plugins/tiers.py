@@ -36,6 +36,7 @@ FAILOVER_FILES = (
     "fault/zookeeper/test_quorum.py",
     "fault/zookeeper/test_servers.py",
     "fault/zookeeper/test_settling.py",
+    "fault/zookeeper/test_tasks_cut_off.py",
 )
 """Only these files use clusters in the second tier."""
 FILES = {
@@ -138,7 +139,7 @@ def part_of(item: pytest.Item) -> str:
         return "libvirt"
     if CLUSTERS & names or file == "fault/test_leader_campaign.py":
         return "clusters"
-    return "stores" if FIXTURES & names else "other"
+    return "stores" if FIXTURES & names and "browser" not in names else "other"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -42,3 +42,5 @@ def test_check_fails_until_each_test_has_run_somewhere(tmp_path):
     assert "never selected: test_inner.py::test_forgotten" in check.stdout
     assert run("-k", "tool or forgotten", TOOL="1").returncode == 0
     assert run("--check-results=results.tsv").returncode == 0
+    (tmp_path / "test_module.py").write_text("import pytest; pytest.importorskip('absent')")
+    assert "skipped at import: test_module.py" in run("--check-results=results.tsv").stdout
