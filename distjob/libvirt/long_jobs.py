@@ -85,6 +85,8 @@ class LongJob:
         monitor.in_background = True
         monitor.backup_begun = proxy.runs_in_background(lease.kind)
         try:
+            # A poll before the fence would miss work that the former owner can still begin.
+            await proxy.present_fence(self.settings, self.vm, held)
             async with self._finishing(held), self._polling(held):
                 yield held
         except BaseException as error:
@@ -110,6 +112,7 @@ class LongJob:
         """
         held = self._take_over(lease, wait)
         try:
+            await proxy.present_fence(self.settings, self.vm, held)
             held.watch.in_background = await self.is_working(held)
             async with self._finishing(held):
                 yield held

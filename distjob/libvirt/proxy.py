@@ -338,6 +338,12 @@ def admit(settings: DomainSettings, vm: str, held: Held) -> None:
         await_renewal(keepalive, held)
 
 
+async def present_fence(settings: DomainSettings, vm: str, held: Held) -> None:
+    """Make the guard refuse all former holders, so that they cannot change what is read."""
+    if settings.guard is not None:
+        await settings.runtime.call(admit, settings, vm, held)
+
+
 def guarded(
     settings: DomainSettings, vm: str, held: Held, invoke: Callable[[], Any]
 ) -> Callable[[], Any]:

@@ -257,7 +257,7 @@ class CallRunner:
             # The enclosing jobs may have been lost during the wait.
             (await self._with_outer(held)).check()
             if call.is_block or call.is_for_the_guest:  # other calls are their own first read
-                await self._present_fence(held)
+                await proxy.present_fence(self._settings, self._vm, held)
             current = await self._with_state(held)
             if may_move and list(current.state) == LEFT_BY_MIGRATION:
                 current = current._replace(moved=True)
@@ -271,7 +271,7 @@ class CallRunner:
     async def _covered(self, call: PlannedCall, held: Held, *, is_checked: bool) -> Held:
         """Prepare a call or a block that needs no job in addition to ``held``."""
         if held.outer is not None and (call.is_block or call.is_for_the_guest):
-            await self._present_fence(held)
+            await proxy.present_fence(self._settings, self._vm, held)
         if is_checked:
             current = await self._with_state(held)
             await tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
@@ -303,11 +303,6 @@ class CallRunner:
             if proxy.is_connection(conn):
                 await self._runtime.query(check_connection, self._vm, conn)
 
-    async def _present_fence(self, held: Held) -> None:
-        """Make the guard refuse all former holders, so that they cannot change what is read."""
-        if self._settings.guard is not None:
-            await self._runtime.call(proxy.admit, self._settings, self._vm, held)
-
     async def _with_state(self, held: Held) -> Held:
         """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
         if self._domain is None:
@@ -328,7 +323,6 @@ class CallRunner:
             adoption = self._settings.jobs.adopt(self._vm, kind, api=api, **self._options)
             lease = await self._runtime.enter(stack, adoption)
             held = await stack.enter_async_context(self._long.adopted(lease, self._seconds))
-            await self._present_fence(held)
             yield await self._with_state(held)
 
     def under(self, lease: Any, limits: Limits | None) -> AbstractAsyncContextManager[Held]:
@@ -345,7 +339,6 @@ class CallRunner:
         async with self._long.borrowed(lease, self._seconds) as held:
             if limits:
                 await result_of(lease.add_limits(limits, self._wait, **self._options))
-            await self._present_fence(held)
             try:
                 current = await self._with_state(held)
             except libvirt.libvirtError as error:

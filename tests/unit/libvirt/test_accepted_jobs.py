@@ -5,23 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from contextlib import closing
 
 import pytest
 
 import distjob
 from distjob.rules.labels import has_call, own_labels, with_own_labels
 from distjob.testing.memory import MemoryStore
-from support.wrappers import APIS, Controller
 
 MINE = {"name": "n", "source": "s", "target": "t", "call": "c", "owner": "o"}
 MINE |= {f"more-{number}": "" for number in range(11)}
-
-
-@pytest.fixture(params=APIS)
-def me(request, env):
-    with closing(Controller(request.param, env.server, ttl=60)) as controller:
-        yield controller
 
 
 def accept(env, kind, **labels):

@@ -12,6 +12,7 @@ import pytest
 
 from distjob import BackendUnavailable, BadRequest, LeaseLost, StaleToken
 from distjob.fencing import Fence, Guard
+from support.libvirt_guest import crash_in_call, job_state, owning
 from support.wait import until
 from support.wrappers import APIS, Controller
 
@@ -167,6 +168,40 @@ def test_fence_is_presented_before_the_first_read_under_a_job(env, controller, t
                 pass
     assert marks
     assert all(marks)
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+def test_work_that_a_former_owner_starts_just_before_the_fence_is_aborted(env, me, guest, how):
+    def admit(*_):
+        if not admitted:
+            admitted.append(list(reads))
+            guest.working = "coreDump"
+
+    def spawn(work):
+        reads.append("monitor")  # its reads are concurrent, so its start counts as the first
+        return type(runtime).spawn(runtime, work)
+
+    crash_in_call(env, guest, "dump", "coreDump")
+    env.jobs.abort(env.vm)
+    admitted, reads, job_info = [], [], env.raw.jobInfo
+    env.raw.jobInfo = lambda: reads.append("jobInfo") or job_info()
+    dom = guarded(env, me, SimpleNamespace(admit=admit))
+    runtime = dom._settings.runtime
+    runtime.spawn = spawn
+    with owning(env, me, dom, how, "dump"):
+        pass
+    assert (admitted, guest.calls, job_state(env)) == ([[]], ["abortJob"], "ended")
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+def test_adopter_that_the_guard_refuses_leaves_the_job_and_its_work(env, me, guest, how):
+    crash_in_call(env, guest, "dump", "coreDump")
+    guest.working = "coreDump"
+    guest.when_polled(guest.finish, "jobInfo")
+    dom = guarded(env, me, SimpleNamespace(admit=lambda *_: 1 / 0))
+    with pytest.raises(ZeroDivisionError), owning(env, me, dom, how, "dump"):
+        pytest.fail("the block was entered")
+    assert (guest.working, job_state(env)) == ("coreDump", "detached")
 
 
 @pytest.mark.parametrize("job", ["modify", "maintenance"])

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from importlib import import_module
 
 import pytest
@@ -16,16 +15,10 @@ import pytest
 import distjob
 from distjob.testing.memory import MemoryStore
 from support.libvirt import DOMAIN, LibvirtEnv
+from support.libvirt_guest import Stop
 from support.wait import until
-from support.wrappers import APIS, Controller
 
 TIMEOUT = 60
-
-
-@pytest.fixture(params=APIS)
-def me(request, env):
-    with closing(Controller(request.param, env.server, ttl=TIMEOUT)) as controller:
-        yield controller
 
 
 @pytest.fixture
@@ -111,10 +104,6 @@ def test_call_behind_the_orphan_of_a_finished_migration_is_refused(env, me, libv
         with pytest.raises(distjob.WrongHost):
             waiting.result(TIMEOUT)
     assert me.do(dom.setMaxMemory(4_000_000)) == 0
-
-
-class Stop(BaseException):
-    """Like SystemExit, which would also stop the event loop of `Controller`."""
 
 
 @pytest.mark.parametrize("error", [Stop, distjob.BackendUnavailable])
