@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -12,8 +13,9 @@ from importlib import import_module
 
 import pytest
 
-from distjob import BadRequest, StaleDefinition
+from distjob import BadRequest, LeaseLost, StaleDefinition
 from support.libvirt import DOMAIN
+from support.libvirt_guest import evict
 from support.libvirt_install import open_program
 from support.wait import until
 
@@ -174,6 +176,72 @@ def test_unwrapped_change_inside_the_block_of_the_read_causes_no_refusal(env):
         xml = env.dom.XMLDesc(INACTIVE)
         describe(env.raw, "own")
         env.domains.defineXML(env.conn, titled(xml))
+
+
+@pytest.mark.parametrize("job", ["modify", "maintenance"])
+def test_read_is_trusted_only_under_the_same_exclusive_job(env, other, job):
+    with env.dom.job(job):
+        xml = env.dom.XMLDesc(INACTIVE)
+        describe(env.raw, "own")
+        env.domains.defineXML(env.conn, titled(xml))
+    describe(other, "theirs")
+    with env.dom.job(job), pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, titled(xml))
+
+
+def test_read_under_a_job_that_allows_changes_is_not_trusted(env, other):
+    with env.dom.job("backup"):
+        xml = env.dom.XMLDesc(INACTIVE)
+        describe(other, "theirs")
+        with pytest.raises(StaleDefinition):
+            env.domains.defineXML(env.conn, titled(xml))
+
+
+def test_change_directly_after_a_read_of_the_live_xml_is_noticed(env, other):
+    def read_and_change(flags):
+        xml = read(flags)
+        if not flags:
+            describe(other, "theirs")
+        return xml
+
+    read, env.raw.XMLDesc = env.raw.XMLDesc, read_and_change
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, titled(env.dom.XMLDesc(0)))
+
+
+def test_change_during_a_call_that_loses_its_job_is_not_taken_for_its_own(env, other):
+    xml = env.dom.XMLDesc(INACTIVE)
+    env.raw.resume = lambda: evict(env, held.lease) or describe(other, "theirs")
+    with suppress(LeaseLost), env.dom.job("modify") as held:
+        results = [env.dom.resume()]
+    assert results == [None]
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, titled(xml))
+
+
+def test_failed_lookup_is_not_taken_for_an_undefined_domain(env, guest, other):
+    xml = env.dom.XMLDesc(INACTIVE)
+    describe(other, "theirs")
+    guest.connected = False
+    with pytest.raises(guest.libvirt.libvirtError, match="INTERNAL_ERROR"):
+        env.domains.defineXML(env.conn, titled(xml))
+
+
+def test_definition_of_one_task_outdates_the_read_of_another(env, other):
+    async def edit(dom, title, have_read):
+        xml = await dom.XMLDesc(INACTIVE)
+        await have_read.wait()
+        async with turn:
+            await domains_class(dom._settings.jobs).defineXML(env.conn, titled(xml, title))
+
+    async def main():
+        async with env.async_domain() as dom:
+            have_read = asyncio.Barrier(2)
+            edits = [edit(dom, title, have_read) for title in "ab"]
+            return await asyncio.gather(*edits, return_exceptions=True)
+
+    domains_class, turn = import_module("distjob.libvirt.aio").AsyncDomains, asyncio.Lock()
+    assert sum(isinstance(result, StaleDefinition) for result in asyncio.run(main())) == 1
 
 
 def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch):

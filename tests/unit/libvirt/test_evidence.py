@@ -43,6 +43,12 @@ PLACED = {"_placed": "a"}
         (MANAGED | {"_source_state": "stranded"}, {"b": "active"}, "", False),
         ({"target": "b"}, {"a": "active"}, "", False),
         ({"target": "b"}, {"a": "active"}, "a", True),
+        (PEER_TO_PEER | PLACED, {"b": "active"}, "", False),
+        (MANAGED, {"a": "active"}, "", True),
+        (MANAGED, {"a": "stranded", "b": "migrated"}, "", True),
+        (MANAGED | {"_source_state": "active"}, {"a": "stopped"}, "", False),
+        (MANAGED, {"b": "stopped"}, "", False),
+        (PEER_TO_PEER | {"_own": ""}, {"a": "stranded"}, "", False),
         ({"_source": "a"}, {"a": "stopped"}, "", True),
         ({"_source": "a"}, {"a": "busy"}, "a", False),
         ({"_source": "a"}, {"b": "active"}, "b", False),
@@ -54,3 +60,27 @@ def test_work_is_over_only_with_evidence(
     evidence = import_module("distjob.libvirt.evidence")
     states = {host: evidence.State(state) for host, state in seen.items()}
     assert (not evidence.unfinished(AsyncJob.MAINTENANCE, labels, states, tuple(placed))) == over
+
+
+@pytest.mark.parametrize(
+    ("labels", "host", "state", "placed", "arrived"),
+    [
+        ({}, "a", "migrated", "", True),
+        ({}, "a", "active", "", False),
+        ({}, "b", "active", "", True),
+        ({}, "b", "migrated", "", False),
+        ({}, "a", "stopped", "b", False),
+        (PLACED, "a", "stopped", "b", True),
+        (PLACED, "a", "stopped", "ab", False),
+        (PLACED, "a", "stopped", "", False),
+        ({"_arriving": "b"}, "a", "migrated", "", True),
+        ({"_arriving": "b"}, "a", "migrated", "b", True),
+        ({"_arriving": "b"}, "a", "migrated", "c", False),
+    ],
+)
+def test_guest_has_arrived_only_with_evidence(
+    libvirt: Any, labels: dict[str, str], host: str, state: str, placed: str, *, arrived: bool
+) -> None:
+    evidence = import_module("distjob.libvirt.evidence")
+    seen = evidence.State(state)
+    assert evidence.has_arrived(PEER_TO_PEER | labels, host, seen, tuple(placed)) == arrived

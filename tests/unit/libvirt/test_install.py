@@ -15,6 +15,7 @@ import distjob
 from distjob import BadRequest, ConfigError, JobTimeout, LeaseLost
 from distjob.testing.memory import MemoryStore
 from support.libvirt import DOMAIN
+from support.libvirt_guest import evict, job_state
 from support.libvirt_install import installed
 from support.wait import until
 
@@ -271,3 +272,64 @@ def test_plain_calls_use_the_job_of_an_asyncio_block(impatient):
     asyncio.run(scenario())
     assert env.raw.state()[0] == PAUSED
     assert env.pop_begun_jobs() == ["modify"]
+
+
+@pytest.mark.parametrize("moment", ["before the call", "in the call"])
+def test_plain_call_is_refused_when_the_asyncio_block_is_lost(impatient, moment):
+    env = impatient
+
+    def suspend(lease):
+        if moment == "before the call":
+            evict(env, lease)
+        else:
+            env.raw.state = lambda: evict(env, lease) or [RUNNING, 1]
+        env.raw.suspend()
+
+    async def scenario():
+        async with env.async_domain() as dom, dom.job("modify") as held:
+            await asyncio.to_thread(suspend, held.lease)
+
+    with pytest.raises(LeaseLost):
+        asyncio.run(scenario())
+    assert env.raw.info()[0] == RUNNING
+
+
+def test_block_on_another_vm_does_not_cover_a_plain_call(impatient):
+    env = impatient
+    other = env.conn.createXML(DOMAIN % ("other", ""))
+    with env.dom.job("modify"), env.jobs.begin(other.UUIDString(), "modify"):
+        env.raw.suspend()
+        with pytest.raises(JobTimeout):
+            other.suspend()
+
+
+# -- backups --------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def backup(libvirt, guest, monkeypatch):
+    """Return a function that begins a backup of ``guest`` with a method that `install` patches."""
+    for name in ("backupBegin", "abortJob", "jobInfo", "jobStats"):
+        method = vars(guest.raw).pop(name)
+        monkeypatch.setattr(libvirt.virDomain, name, lambda self, *args, m=method: m(*args))
+    monkeypatch.setattr("distjob.libvirt.job_monitor.POLL_INTERVAL", 0.1)
+    return lambda: guest.raw.backupBegin("<domainbackup/>")
+
+
+def test_backup_holds_its_job_after_the_call_until_it_is_stopped(env, guest, backup):
+    with installed(env.jobs):
+        assert (backup(), job_state(env)) == (0, "held")
+        env.raw.abortJob()
+        assert job_state(env) == "ended"
+
+
+@pytest.mark.parametrize(
+    ("then", "job"),
+    [({}, "detached"), ({"connected": False}, "detached"), ({"working": ""}, "ended")],
+)
+def test_exit_detaches_the_job_of_a_backup_that_may_continue(env, guest, backup, then, job):
+    with installed(env.jobs):
+        backup()
+        vars(guest).update(then)
+    until(lambda: job_state(env) != "held")
+    assert (guest.calls, job_state(env)) == (["backupBegin"], job)

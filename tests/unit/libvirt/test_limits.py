@@ -68,3 +68,16 @@ def test_call_without_a_job_of_its_own_refuses_limits(
         with controller.block(dom.job(job)):
             refused("suspend")
     assert env.raw.state()[0] == 1  # running
+
+
+def test_block_of_a_lease_is_entered_only_with_a_permit(
+    env: LibvirtEnv, controller: Controller
+) -> None:
+    dom = controller.domains.domain(env.raw)
+    with (
+        env.jobs.acquire("host/work"),
+        controller.block(controller.jobs.begin_async(env.vm, "dump")) as lease,
+        pytest.raises(JobTimeout, match="resource 'host/work'"),
+        controller.block(dom.job(lease, limits=LIMITS)),
+    ):
+        pass

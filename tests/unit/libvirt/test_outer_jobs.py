@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
-from distjob import BadRequest, JobTimeout, LeaseLost
+from distjob import BadRequest, Client, JobTimeout, LeaseLost
 from distjob.cli.run.execute import _job_variables
+from distjob.testing.memory import MemoryStore
+from support.wait import until
 
 RUNNING, PAUSED = 1, 3
 
@@ -93,3 +98,58 @@ def test_program_under_the_command_does_not_wait_for_it(libvirt, tmp_path, monke
     vm = libvirt.open("test:///default").lookupByName("test").UUIDString()
     run = [sys.executable, "-m", "distjob", "run", vm, "--job", "modify", "--"]
     subprocess.run([*run, sys.executable, "-c", PROGRAM], check=True, timeout=100)
+
+
+def test_job_whose_session_has_expired_covers_nothing(env, program, export):
+    with Client(MemoryStore(env.server)) as jobs:
+        export(lease := jobs.begin_async(env.vm, "save", on_owner_loss="orphan"))
+    assert env.jobs.status(env.vm).long.ticket == lease.ticket
+    with pytest.raises(LeaseLost if program.api == "install" else JobTimeout):
+        program.call(env.raw, "managedSave")
+    assert env.raw.state()[0] == RUNNING
+
+
+def test_without_a_ticket_the_token_identifies_the_job(env, program, export, monkeypatch):
+    with env.jobs.begin(env.vm, "modify") as lease:
+        export(lease)
+        for name in ("DISTJOB_TICKET", "DISTJOB_TICKET_1"):
+            monkeypatch.delenv(name, raising=False)
+        program.call(env.raw, "suspend")
+    with env.jobs.begin(env.vm, "modify"), pytest.raises((LeaseLost, JobTimeout)):
+        program.call(env.raw, "resume")
+
+
+@pytest.mark.parametrize("held", ["modify", "agent", "both"])
+def test_call_begins_only_the_jobs_that_are_not_held_for_it(env, export, held):
+    if held == "agent":
+        lease = env.jobs.begin_agent(env.vm, "modify")
+    else:
+        lease = env.jobs.begin(env.vm, "modify", agent="modify" if held == "both" else None)
+    with lease:
+        export(lease)
+        env.dom.fsFreeze()
+        env.dom.shutdown()
+        env.dom.create()
+    expected = {"modify": ["agent modify"] * 2, "agent": ["modify", "async start"], "both": []}
+    assert env.pop_begun_jobs()[1:] == expected[held]
+
+
+def test_job_that_ends_while_a_call_waits_for_another_slot_refuses_the_call(env, me, dom, export):
+    export(lease := env.jobs.begin(env.vm, "modify"))
+    with ThreadPoolExecutor() as pool, env.jobs.begin_agent(env.vm, "modify"), lease:
+        call = pool.submit(lambda: me.do(dom.shutdown()))
+        until(lambda: env.jobs.status(env.vm).waiters or call.done())
+    assert isinstance(call.exception(), LeaseLost)
+    assert env.raw.state()[0] == RUNNING
+
+
+@pytest.mark.parametrize("entry", ["block", "call"])
+def test_fence_of_the_job_is_presented_before_the_first_read(env, export, entry):
+    events, state = [], env.raw.state
+    env.raw.state = lambda: events.append("read") or state()
+    env.configure(guard=SimpleNamespace(admit=lambda _, fence: events.append(fence)))
+    with env.jobs.begin(env.vm, "modify") as lease:
+        export(lease)
+        with env.dom.job("modify") if entry == "block" else nullcontext():
+            env.dom.suspend()
+    assert events[:2] == [lease.fence, "read"]

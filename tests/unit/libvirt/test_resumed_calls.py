@@ -1,0 +1,286 @@
+"""The next owner of a job follows the work of the earlier owner, and repeats only what failed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, WrongHost
+from distjob.rules.labels import CALL_ID
+from support.libvirt_guest import (
+    GONE,
+    MIGRATED,
+    RUNNING,
+    SAVED,
+    STOPPED,
+    STRANDED,
+    TARGET_URI,
+    Stop,
+    crash_in_call,
+    evict,
+    interrupt,
+    job_state,
+    owning,
+    place,
+)
+from support.wait import until
+
+KIND = "migration out"
+
+
+@pytest.fixture
+def migration(env, guest):
+    """Leave the orphan of a peer-to-peer migration from host a, which libvirt continues."""
+    place(env, "a")
+    crash_in_call(env, guest, KIND, "migrateToURI", TARGET_URI)
+    guest.working = "migrateToURI"
+    place(env, "")
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+@pytest.mark.parametrize(("result", "calls"), [(MIGRATED, []), (RUNNING, ["migrateToURI"])])
+def test_running_migration_is_followed_and_repeated_only_if_it_fails(
+    env, me, dom, guest, migration, *, how, result, calls
+):
+    guest.when_polled(lambda: guest.finish(result))
+    with owning(env, me, dom, how, KIND):
+        assert me.do(dom.migrateToURI(TARGET_URI)) == 0
+        assert (guest.working, guest.calls) == ("", calls)
+    assert job_state(env) == "ended"
+
+
+def test_migration_to_another_target_is_not_taken_for_the_earlier_one(
+    env, me, dom, guest, migration
+):
+    guest.finish(MIGRATED)
+    place(env, "b")
+    with me.block(dom.adopt(KIND)), pytest.raises(WrongHost):
+        me.do(dom.migrateToURI("test:///third"))
+
+
+def test_migration_that_has_left_the_guest_paused_is_not_repeated(env, me, dom, guest, migration):
+    guest.finish(STRANDED)
+    with pytest.raises(guest.libvirt.libvirtError, match="paused"), me.block(dom.adopt(KIND)):
+        me.do(dom.migrateToURI(TARGET_URI))
+    assert (guest.calls, job_state(env)) == ([], "detached")
+
+
+def test_guest_that_has_vanished_has_arrived_only_with_a_claim(env, me, dom, guest, migration):
+    guest.finish(GONE)
+    with me.block(me.jobs.adopt(env.vm, KIND)) as lease:
+        with pytest.raises(WrongHost, match="may have arrived"), me.block(dom.job(lease)):
+            me.do(dom.migrateToURI(TARGET_URI))
+        place(env, "b")
+        with me.block(dom.job(lease)):
+            assert me.do(dom.migrateToURI(TARGET_URI)) == 0
+    assert guest.calls == []
+
+
+@pytest.mark.parametrize(
+    ("adopter", "source", "target", "is_repeated"),
+    [
+        ("source", MIGRATED, RUNNING, False),
+        ("source", STOPPED, RUNNING, False),
+        ("source", STOPPED, STOPPED, True),
+        ("source", RUNNING, RUNNING, True),
+        ("target", MIGRATED, RUNNING, False),
+    ],
+)
+def test_migration_over_two_connections_is_done_if_only_the_target_runs_the_guest(
+    env, me, guest, copy, *, adopter, source, target, is_repeated
+):
+    crash_in_call(env, guest, KIND, "migrate3", copy.conn)
+    guest.state, copy.state = source, target
+    dom = me.domains.domain(guest.raw if adopter == "source" else copy.raw)
+    with me.block(dom.adopt(KIND)):
+        result = me.do(dom.migrate3(copy.conn))
+    assert guest.calls + copy.calls == ["migrate3"] * is_repeated
+    assert is_repeated or result.raw is copy.raw
+    assert job_state(env) == "ended"
+
+
+@pytest.mark.parametrize("release", ["current", "0.4.0"])
+@pytest.mark.parametrize(
+    ("earlier", "call", "state", "is_made"),
+    [
+        ("managedSave", "managedSave", SAVED, False),
+        ("managedSave", "managedSave", STOPPED, True),
+        ("coreDump", "managedSave", SAVED, True),
+        ("coreDump", "coreDump", SAVED, True),
+    ],
+)
+def test_only_the_first_call_is_skipped_and_only_if_it_has_saved_the_guest(
+    env, guest, *, release, earlier, call, state, is_made
+):
+    crash_in_call(env, guest, "maintenance", earlier)
+    guest.state = state
+    with env.dom.adopt("maintenance") as held:
+        if release == "0.4.0":
+            labels = held.lease.labels
+            held.lease.set_labels({key: labels[key] for key in labels.keys() - {CALL_ID}})
+        for _ in range(2):
+            getattr(env.dom, call)()
+    assert guest.calls == [call] * (1 + is_made)
+
+
+def test_running_backup_is_not_begun_again_and_its_failure_is_reported(env, me, dom, guest):
+    crash_in_call(env, guest, "backup", "backupBegin")
+    with (  # noqa: PT012
+        pytest.raises(guest.libvirt.libvirtError, match="backup failed"),
+        owning(env, me, dom, "lease", "backup"),
+    ):
+        assert me.do(dom.backupBegin()) == 0
+        guest.succeeds = False
+        guest.finish()
+    assert (guest.calls, job_state(env)) == ([], "ended")
+
+
+def test_call_that_the_job_does_not_cover_is_refused_before_any_wait(env, guest, migration):
+    guest.when_polled(guest.finish)
+    with env.jobs.adopt(env.vm, KIND) as lease, env.dom.job(lease):
+        with pytest.raises(BadRequest, match="needs an async dump job"):
+            env.dom.coreDump()
+        with pytest.raises(BadRequest, match="cannot take limits="):
+            env.dom.migrateToURI(TARGET_URI, limits={"host/out": 1})
+        assert guest.working
+
+
+@pytest.mark.parametrize("moment", ["before the call", "during the wait"])
+def test_lost_lease_is_not_hidden_by_the_earlier_result(env, me, dom, guest, migration, *, moment):
+    def lose():
+        evict(env, held.lease)
+        guest.finish(STRANDED)
+
+    with pytest.raises(LeaseLost), owning(env, me, dom, "lease", KIND) as held:  # noqa: PT012
+        lose() if moment == "before the call" else guest.when_polled(lose)
+        me.do(dom.migrateToURI(TARGET_URI))
+
+
+def test_followed_migration_is_aborted_on_request_and_not_repeated(env, me, dom, guest, migration):
+    env.jobs.abort(env.vm)
+    with pytest.raises(JobEvicted), owning(env, me, dom, "lease", KIND):
+        me.do(dom.migrateToURI(TARGET_URI))
+    assert (guest.calls, job_state(env)) == (["abortJob"], "ended")
+
+
+def test_abort_on_the_target_ends_the_wait_and_keeps_the_job(env, me, guest, copy, migration):
+    copy.state, copy.working, dom = RUNNING, "migrateToURI", me.domains.domain(copy.raw)
+    env.jobs.abort(env.vm)
+    with (
+        pytest.raises(guest.libvirt.libvirtError, match="asked to stop"),
+        owning(env, me, dom, "lease", KIND),
+    ):
+        me.do(dom.migrateToURI(TARGET_URI))
+    assert (copy.calls, job_state(env)) == ([], "detached")
+
+
+@pytest.mark.parametrize("is_handled", [True, False])
+def test_interrupted_wait_aborts_the_migration_only_if_the_block_goes_on(
+    env, me, dom, guest, migration, *, is_handled
+):
+    with suppress(Stop), owning(env, me, dom, "lease", KIND), suppress(*[Stop] * is_handled):
+        interrupt(me, guest, lambda: dom.migrateToURI(TARGET_URI))
+    expected = (["abortJob"], "ended") if is_handled else ([], "detached")
+    assert (guest.calls, job_state(env)) == expected
+
+
+# -- a libvirt job that was begun without distjob -------------------------------------------------
+
+
+@pytest.mark.parametrize("has_earlier_call", [True, False])
+def test_other_libvirt_job_makes_the_call_time_out(env, me, dom, guest, *, has_earlier_call):
+    if has_earlier_call:
+        crash_in_call(env, guest, "dump", "coreDump")
+    else:
+        env.jobs.begin_async(env.vm, "dump").detach()
+    guest.working = "backupBegin" if has_earlier_call else "coreDump"
+    guest.when_polled(guest.finish)
+    with (
+        pytest.raises(JobTimeout, match="begun without distjob"),
+        me.block(me.jobs.adopt(env.vm, "dump")) as lease,
+        me.block(dom.job(lease, wait=0)),
+    ):
+        me.do(dom.coreDump())
+    assert (guest.calls, job_state(env)) == ([], "ended")
+
+
+def test_call_is_made_after_another_libvirt_job_has_ended(env, me, dom, guest):
+    guest.working = "backupBegin"
+    guest.when_polled(guest.finish, "jobInfo")
+    with owning(env, me, dom, "lease", "dump"):
+        me.do(dom.coreDump())
+        assert (guest.working, guest.calls) == ("", ["coreDump"])
+
+
+@pytest.mark.parametrize("error", [LeaseLost, JobEvicted])
+def test_loss_or_abort_ends_the_wait_for_another_libvirt_job(env, me, dom, guest, error):
+    def end_the_wait():
+        evict(env, held.lease) if error is LeaseLost else env.jobs.abort(env.vm)
+        until(lambda: held.lease.lost or held.lease.abort_requested)
+        guest.when_polled(guest.finish, "jobInfo")
+
+    guest.working = "backupBegin"
+    guest.when_polled(end_the_wait, "jobInfo")
+    with pytest.raises(error), owning(env, me, dom, "lease", "dump") as held:
+        me.do(dom.coreDump())
+    assert (guest.working, guest.calls) == ("backupBegin", [])
+
+
+# -- blocks without a long call -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+def test_exit_waits_for_the_earlier_owners_work(env, me, dom, guest, migration, *, how):
+    with owning(env, me, dom, how, KIND):
+        guest.when_polled(lambda: guest.finish(MIGRATED))
+    assert (guest.working, guest.calls, job_state(env)) == ("", [], "ended")
+
+
+def test_adoption_forwards_an_abort_request_during_its_block(env, me, dom, guest, migration):
+    with me.block(dom.adopt(KIND)):
+        env.jobs.abort(env.vm)
+        until(lambda: guest.calls == ["abortJob"])
+
+
+def test_adoption_reports_the_failure_of_the_earlier_owners_backup(env, me, dom, guest):
+    crash_in_call(env, guest, "backup", "backupBegin")
+    guest.succeeds = False
+    with pytest.raises(guest.libvirt.libvirtError, match="failed"), me.block(dom.adopt("backup")):
+        guest.finish()
+
+
+@pytest.mark.parametrize("kind", [KIND, "dump"])
+@pytest.mark.parametrize(("state", "job"), [(STOPPED, "detached"), (RUNNING, "ended")])
+def test_adopter_on_another_host_ends_the_job_only_if_it_has_the_guest(
+    env, me, guest, copy, *, kind, state, job
+):
+    crash_in_call(env, guest, kind, "coreDump" if kind == "dump" else "migrateToURI")
+    copy.state = state
+    with me.block(me.domains.domain(copy.raw).adopt(kind)):
+        pass
+    assert job_state(env) == job
+
+
+def test_block_of_a_lease_raises_if_the_work_may_continue(env, me, dom, guest, migration):
+    guest.finish(STRANDED)
+    with (
+        pytest.raises(guest.libvirt.libvirtError, match="may still be working"),
+        owning(env, me, dom, "lease", KIND),
+    ):
+        pass
+    assert job_state(env) == "detached"
+
+
+@pytest.mark.parametrize(("working", "job"), [("coreDump", "detached"), ("", "ended")])
+def test_exception_keeps_a_handed_over_job_only_while_libvirt_works(
+    env, me, dom, guest, *, working, job
+):
+    guest.working = working
+    with env.dom.job("dump") as held:
+        held.lease.detach()
+    with pytest.raises(KeyError), me.block(dom.adopt("dump")):
+        raise KeyError
+    guest.finish()
+    env.domains.reconcile(env.conn)
+    assert (guest.calls, job_state(env)) == ([], job)

@@ -1,0 +1,132 @@
+"""``sync`` makes a host's claims agree with libvirt, also while guests start and stop."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from types import SimpleNamespace
+
+import pytest
+
+from distjob.placement.host import Host
+from support.libvirt_guest import RUNNING, STOPPED, STRANDED, place
+from support.placement import corrupt
+
+
+@pytest.fixture
+def host(env):
+    return Host(env.jobs, "a", "system")
+
+
+@pytest.fixture
+def sync(env, guest, host, monkeypatch):
+    """Return a function that syncs host a, and returns the names of the report's findings.
+
+    Each of its arguments runs after one listing of the active domains, and ``in_delay`` in place
+    of the wait for another host's hook.
+    """
+    module = import_module("distjob.libvirt.placement")
+
+    def sync(*after_listing, in_delay=lambda: None):
+        steps = iter(after_listing)
+
+        def list_domains(flags):
+            domains = [guest.raw for _ in env.conn.listAllDomains(flags)]
+            if step := next(steps, None):
+                step()
+            return domains
+
+        monkeypatch.setattr(module, "time", SimpleNamespace(sleep=lambda _: in_delay()))
+        report = module.sync(host, SimpleNamespace(listAllDomains=list_domains))
+        return [name for name, found in vars(report).items() for _ in found]
+
+    return sync
+
+
+def hosts(env):
+    return "".join(env.jobs.placement(env.vm).hosts)
+
+
+def test_claim_follows_the_guest(env, sync):
+    assert (sync(), sync(), hosts(env)) == (["claimed"], [], "a")
+    env.raw.destroy()
+    assert (sync(), sync(), hosts(env)) == (["released"], [], "")
+
+
+def test_stale_claim_that_a_concurrent_start_renews_is_kept(env, host, sync):
+    host.start(env.vm, "test")
+    env.raw.destroy()
+    del env.raw.create  # use the test driver's method
+    assert (sync(lambda: env.raw.create() or host.start(env.vm, "test")), hosts(env)) == ([], "a")
+
+
+def test_release_is_repeated_after_a_concurrent_change(env, host, sync):
+    host.start(env.vm, "test")
+    env.raw.destroy()
+    assert (sync(lambda: place(env, "ab")), hosts(env)) == (["released"], "b")
+
+
+def test_guest_that_stops_before_its_claim_is_added_keeps_none(env, sync):
+    assert (sync(None, env.raw.destroy), hosts(env)) == (["claimed", "released"], "")
+
+
+def test_claim_is_not_added_after_the_guest_has_moved(env, sync):
+    assert (sync(None, lambda: env.raw.destroy() or place(env, "b")), hosts(env)) == ([], "b")
+
+
+def test_guest_that_another_host_claims_is_claimed_and_reported(env, sync):
+    place(env, "b")
+    assert (sync(), hosts(env)) == (["claimed", "duplicated"], "ba")
+
+
+def test_claim_of_another_daemon_is_reported_and_never_changed(env, sync):
+    Host(env.jobs, "a", "session").start(env.vm, "test")
+    before = env.jobs.placement(env.vm)
+    assert sync() == ["duplicated"]
+    env.raw.destroy()
+    assert (sync(), env.jobs.placement(env.vm)) == ([], before)
+
+
+@pytest.mark.parametrize(("daemon", "incoming"), [(None, False), ("system", True)])
+def test_claim_gets_its_daemon_and_loses_a_past_migration(env, sync, daemon, incoming):
+    Host(env.jobs, "a", daemon).start(env.vm, "test", incoming=incoming)
+    assert sync() == []
+    [claim] = env.jobs.placement(env.vm).claims
+    assert (claim.daemon, claim.migrating) == ("system", False)
+
+
+def test_unreadable_placement_is_reported(env, host, sync):
+    host.start(env.vm, "test")
+    corrupt(env.jobs, env.vm)
+    assert sync() == ["unreadable"]
+
+
+@pytest.fixture
+def migration(env, host):
+    host.start(env.vm, "test")
+    Host(env.jobs, "b").start(env.vm, "test", incoming=True)
+    return env.jobs.placement(env.vm)
+
+
+@pytest.mark.parametrize(
+    "sign",
+    [
+        {"working": "migrate3"},
+        {"connected": False},
+        *({"state": state} for state in (STRANDED, STOPPED, [3, 11], [3, 12], [3, 13])),
+    ],
+)
+def test_claims_of_a_possible_migration_are_unchanged(env, guest, sync, migration, sign):
+    vars(guest).update(sign)
+    assert (sync(), env.jobs.placement(env.vm)) == ([], migration)
+
+
+def test_migration_that_ends_between_two_queries_is_not_reported(env, guest, sync, migration):
+    env.raw.jobStats = lambda: guest.finish(STOPPED) or {}
+    assert (sync(), env.jobs.placement(env.vm)) == ([], migration)
+
+
+@pytest.mark.parametrize("state", [RUNNING, [3, 1]])
+def test_leftover_claim_is_reported_unless_its_host_releases_it(env, guest, sync, migration, state):
+    guest.state = state
+    assert (sync(), hosts(env)) == (["leftover"], "ab")
+    assert sync(in_delay=lambda: Host(env.jobs, "b").release(env.vm)) == []
