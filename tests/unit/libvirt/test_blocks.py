@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from distjob import AgentJob, AsyncJob, BadRequest, Job, LeaseLost
+from distjob.rules.jobs import PLAIN_JOBS
 from support.libvirt import DOMAIN, LibvirtEnv
 from support.wait import until
 
@@ -143,6 +144,25 @@ def test_invalid_block_arguments_are_refused(
 ) -> None:
     with pytest.raises(BadRequest, match=message):
         env.dom.job(**block)
+
+
+def test_long_call_is_refused_inside_a_step_of_its_job(env: LibvirtEnv) -> None:
+    with env.dom.job("save"), env.dom.job("modify"), pytest.raises(BadRequest, match="async save"):
+        env.dom.managedSave()
+
+
+@pytest.mark.parametrize(
+    "outer", [job for job in PLAIN_JOBS if job not in (Job.MODIFY, Job.DESTROY)]
+)
+def test_job_that_a_mask_may_allow_covers_only_itself_and_queries(
+    env: LibvirtEnv, outer: str
+) -> None:
+    covered = set()
+    with env.dom.job(outer, agent="modify"):
+        for job in PLAIN_JOBS:
+            with suppress(BadRequest), env.dom.job(job, agent="query"):
+                covered.add(job)
+    assert covered == {outer, Job.QUERY}
 
 
 # -- detach and adopt -----------------------------------------------------------------------------

@@ -247,6 +247,14 @@ def test_destroy_in_a_block_runs_under_the_blocks_job(env: LibvirtEnv) -> None:
     assert env.pop_begun_jobs() == ["modify"]
 
 
+@pytest.mark.parametrize("method", ["destroy", "isActive"])
+def test_destroy_reports_a_failure_of_libvirt(env: LibvirtEnv, guest: Any, method: str) -> None:
+    setattr(env.raw, method, guest.fail)
+    with pytest.raises(guest.libvirt.libvirtError, match="OPERATION_FAILED"):
+        env.dom.destroy()
+    assert env.pop_begun_jobs() == ([] if method == "destroy" else ["destroy"])
+
+
 # -- interrupted ----------------------------------------------------------------------------------
 
 

@@ -10,6 +10,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 
@@ -242,6 +243,44 @@ def test_definition_of_one_task_outdates_the_read_of_another(env, other):
 
     domains_class, turn = import_module("distjob.libvirt.aio").AsyncDomains, asyncio.Lock()
     assert sum(isinstance(result, StaleDefinition) for result in asyncio.run(main())) == 1
+
+
+def test_edit_of_the_live_xml_is_accepted(env):
+    env.domains.defineXML(env.conn, titled(env.dom.XMLDesc(0)))
+
+
+def test_change_that_was_read_after_a_refusal_can_be_undone_in_an_edit(env, other):
+    xml = env.dom.XMLDesc(INACTIVE)
+    describe(other, "theirs")
+    with pytest.raises(StaleDefinition):  # the program has not read this XML
+        env.domains.defineXML(env.conn, titled(other.XMLDesc(INACTIVE)))
+    env.dom.XMLDesc(INACTIVE)
+    env.domains.defineXML(env.conn, titled(xml))
+
+
+@pytest.mark.parametrize("call", ["resume", "create", "snapshotCreateXML", "migrateToURI"])
+def test_own_change_causes_no_refusal_in_another_thread(env, other, call):
+    xml = env.dom.XMLDesc(INACTIVE)
+    setattr(env.raw, call, lambda flags=0: describe(other, "own"))
+    getattr(env.dom, call)()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(env.domains.defineXML, env.conn, titled(xml)).result()
+
+
+def test_call_returns_although_the_definition_cannot_be_read_afterwards(env, guest):
+    env.dom.XMLDesc(INACTIVE)
+    guest.in_call = lambda: setattr(guest, "connected", False)
+    assert env.dom.create() == 0
+
+
+def test_read_that_is_dropped_during_the_wait_still_refuses_the_edit(env, other, monkeypatch):
+    monkeypatch.setattr("distjob.libvirt.definitions.MAX_DOMAINS", 1)
+    second = env.domains.defineXML(env.conn, DOMAIN % ("second", ""))
+    env.configure(guard=SimpleNamespace(admit=lambda *_: second.XMLDesc()))
+    xml = env.dom.XMLDesc(INACTIVE)
+    describe(other, "theirs")
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, titled(xml))
 
 
 def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch):

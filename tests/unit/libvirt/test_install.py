@@ -150,6 +150,17 @@ def test_call_that_has_succeeded_returns_although_its_job_was_lost(
     assert "has succeeded, but its job has failed" in caplog.text
 
 
+def test_call_that_has_succeeded_returns_although_the_end_of_its_job_is_unknown(
+    patched, monkeypatch
+):
+    def end_without_a_reply(lease, *_):
+        lease.end()
+        raise distjob.OutcomeUnknown("the store does not respond")
+
+    monkeypatch.setattr(distjob.Lease, "__exit__", end_without_a_reply)
+    assert patched.raw.suspend() == 0
+
+
 # -- settings -------------------------------------------------------------------------------------
 
 

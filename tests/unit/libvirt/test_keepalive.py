@@ -118,3 +118,11 @@ def test_call_waits_while_a_lease_is_about_to_expire(env, me, dom, monkeypatch, 
         monkeypatch.setattr(BaseLease, "remaining", property(shortened))
         me.do(dom.suspend())
     assert events == (["wait"] if outcome == "lost" else ["wait", "wait", "suspend"])
+
+
+def test_call_works_under_the_job_of_distjob_run(env, monkeypatch):
+    env.configure(keepalive=VALUES)
+    with env.jobs.begin(env.vm, "modify") as lease:
+        monkeypatch.setenv("DISTJOB_VM", env.vm)
+        monkeypatch.setenv("DISTJOB_FENCE", str(lease.fence))
+        assert env.dom.suspend() == 0

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import nullcontext, suppress
 
 import pytest
 
-from distjob import BackendUnavailable, JobEvicted, LeaseLost, OutcomeUnknown
+from distjob import AsyncJobLease, BackendUnavailable, Client, JobEvicted, LeaseLost, OutcomeUnknown
 from distjob.rules.labels import has_call
 from support.libvirt_guest import (
     STRANDED,
@@ -86,6 +87,24 @@ def test_successful_call_shows_that_an_earlier_call_is_over(env, me, dom, guest)
     assert job_state(env) == "ended"
 
 
+def test_job_records_the_migration_of_two_calls_that_may_continue(env, guest):
+    guest.in_call, env.conn.isAlive = guest.fail, lambda: False
+    with env.dom.job("maintenance"):
+        for call in (env.dom.coreDump, env.dom.migrateToURI):
+            with pytest.raises(guest.libvirt.libvirtError):
+                call(TARGET_URI)
+    assert env.jobs.status(env.vm).long.labels["call"] == "virDomainMigrateToURI"
+
+
+def test_job_records_a_call_that_may_continue_after_a_finished_migration(env, guest):
+    with env.dom.job("maintenance"):
+        env.dom.migrateToURI(TARGET_URI)
+        guest.in_call, env.conn.isAlive = guest.fail, lambda: False
+        with pytest.raises(guest.libvirt.libvirtError):
+            env.dom.coreDump()
+    assert env.jobs.status(env.vm).long.labels["call"] == "virDomainCoreDump"
+
+
 # -- backups --------------------------------------------------------------------------------------
 
 
@@ -124,6 +143,7 @@ def test_backup_keeps_its_job_after_the_connection_is_lost(env, me, dom, guest):
         ("release", Stop, False),
         ("release", BackendUnavailable, False),
         ("adopt", KeyError, True),
+        ("adopt", Stop, True),
         ("lease", KeyError, False),
         ("lease", Stop, True),
     ],
@@ -222,6 +242,94 @@ def test_block_that_handles_an_interruption_aborts_only_that_call(
     assert (guest.calls[:2], job_state(env)) == (["coreDump", "abortJob"], "ended")
 
 
+def test_abort_request_during_the_cleanup_of_an_interrupted_call_stays_in_force(
+    env, me, dom, guest
+):
+    guest.in_call = guest.work
+    with me.block(dom.job("dump")) as held:
+        with pytest.raises(Stop):
+            interrupt(me, guest, dom.coreDump)
+        env.jobs.abort(env.vm)
+        until(lambda: held.lease.abort_requested)
+        with pytest.raises(guest.libvirt.libvirtError, match="ABORTED"):
+            me.do(dom.coreDump())
+
+
+def test_aborted_migration_that_leaves_the_guest_paused_keeps_its_job(env, me, dom, guest):
+    guest.in_call = guest.work
+    env.raw.state = lambda: STRANDED
+    with me.block(dom.job("migration out")), pytest.raises(Stop):
+        interrupt(me, guest, lambda: dom.migrateToURI(TARGET_URI))
+    assert (guest.working, job_state(env)) == ("", "detached")
+
+
+def test_job_is_kept_if_the_check_after_a_failed_call_is_interrupted(env, guest):
+    def stop():
+        raise Stop
+
+    guest.in_call, env.conn.isAlive = guest.fail, stop
+    with pytest.raises(Stop):
+        env.dom.coreDump()
+    assert job_state(env) == "detached"
+
+
+def test_interrupted_exit_of_a_block_leaves_its_backup(env, me, dom, guest):
+    def blocking():
+        with dom.job("backup"):
+            dom.backupBegin()
+
+    async def in_task():
+        async with dom.job("backup"):
+            await dom.backupBegin()
+
+    with pytest.raises(Stop):
+        interrupt(me, guest, blocking if isinstance(me.jobs, Client) else in_task)
+    assert (guest.working, job_state(env)) == ("backupBegin", "detached")
+
+
+# -- outages --------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def outage(monkeypatch):
+    """Return a function that makes one method of all async jobs fail from then on."""
+
+    def fail(*_):
+        raise BackendUnavailable("the store does not respond")
+
+    return lambda name: monkeypatch.setattr(AsyncJobLease, name, fail)
+
+
+def test_call_that_cannot_be_recorded_is_not_made(env, guest, outage):
+    with env.dom.job("dump"):
+        outage("set_labels")
+        with pytest.raises(BackendUnavailable):
+            env.dom.coreDump()
+    assert guest.calls == []
+
+
+@pytest.mark.parametrize("method", ["set_progress", "set_labels"])
+def test_outage_during_a_call_does_not_disturb_it(env, guest, outage, method):
+    guest.in_call = lambda: outage(method) or guest.work()
+    guest.when_polled(guest.finish)
+    with env.dom.job("dump"):
+        assert env.dom.coreDump() == 0
+    assert guest.calls == ["coreDump"]
+
+
+def test_outage_does_not_replace_the_interruption_of_a_block(env, outage, monkeypatch):
+    def detach_without_a_reply(lease):
+        detach(lease)
+        raise OutcomeUnknown("the store does not respond")
+
+    detach = AsyncJobLease.detach
+    monkeypatch.setattr(AsyncJobLease, "detach", detach_without_a_reply)
+    outage("set_labels")
+    with pytest.raises(Stop), env.dom.job("dump"):
+        raise Stop
+    assert job_state(env) == "detached"
+
+
 # -- lost leases ----------------------------------------------------------------------------------
 
 
@@ -283,3 +391,36 @@ def test_call_that_outlasts_its_session_ends_only_its_own_finished_orphan(
     ):
         me.do(dom.backupBegin() if case == "backup" else dom.coreDump())
     assert job_state(env) == job
+
+
+def test_libvirt_is_not_polled_after_the_lease_is_lost(env, guest, monkeypatch):
+    async def wait(*_):
+        if guest.working and not held.lease.lost:
+            evict(env, held.lease)
+            env.raw.jobStats = lambda: guest.calls.append("jobStats") or {}
+        elif guest.working:
+            guest.finish()
+
+    guest.in_call = guest.work
+    monkeypatch.setattr("distjob.libvirt.blocking.Threads.wait", wait)
+    with pytest.raises(LeaseLost), env.dom.job("dump") as held:
+        env.dom.coreDump()
+    assert guest.calls == ["coreDump"]
+
+
+@pytest.mark.parametrize(("how", "call"), [("block", "coreDump"), ("lease", "migrate3")])
+def test_call_that_cannot_be_left_returns_its_result_after_the_lease_is_lost(
+    env, me, dom, guest, copy, monkeypatch, *, how, call
+):
+    async def wait(runtime, *args):
+        if held.lease.lost and next(waits):
+            guest.finish()
+        await original(runtime, *args)
+
+    runtime_class, waits, results = type(dom._settings.runtime), itertools.count(), []
+    original, guest.in_call = runtime_class.wait, guest.work
+    monkeypatch.setattr(runtime_class, "wait", wait)
+    guest.when_polled(lambda: evict(env, held.lease))
+    with pytest.raises(LeaseLost), owning(env, me, dom, how, "maintenance") as held:
+        results.append(me.do(getattr(dom, call)(copy.conn)))
+    assert results == [0]

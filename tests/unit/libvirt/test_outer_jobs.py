@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from distjob import BadRequest, Client, JobTimeout, LeaseLost
+from distjob import BadRequest, Client, JobTimeout, LeaseLost, StaleDefinition
 from distjob.cli.run.execute import _job_variables
 from distjob.testing.memory import MemoryStore
+from support.libvirt_guest import evict
 from support.wait import until
 
 RUNNING, PAUSED = 1, 3
@@ -153,3 +154,22 @@ def test_fence_of_the_job_is_presented_before_the_first_read(env, export, entry)
         with env.dom.job("modify") if entry == "block" else nullcontext():
             env.dom.suspend()
     assert events[:2] == [lease.fence, "read"]
+
+
+def test_outdated_definition_is_refused_under_the_job(env, export):
+    with env.jobs.begin_async(env.vm, "maintenance", mask=[]) as lease:
+        export(lease)
+        xml = env.dom.XMLDesc()
+        env.raw.setMetadata(0, "theirs", None, None, 2)
+        with pytest.raises(StaleDefinition):
+            env.domains.defineXML(env.conn, xml)
+        assert env.dom.managedSave() == 0
+
+
+def test_block_notices_the_loss_of_a_job_that_it_has_added(env, export):
+    with env.jobs.begin(env.vm, "modify") as lease:
+        export(lease)
+        with pytest.raises(LeaseLost), env.dom.job(agent="modify") as held:  # noqa: PT012
+            evict(env, held.newest)
+            env.dom.shutdown()
+    assert env.raw.state()[0] == RUNNING

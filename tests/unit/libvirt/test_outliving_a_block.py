@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from contextvars import copy_context
+from importlib import import_module
 
 import pytest
 
 from distjob import NotOwner
+from support.libvirt_guest import Stop, crash_in_call, job_state
 from support.wait import until
 
 
@@ -144,3 +147,52 @@ def test_cancelled_exit_of_an_inner_block_does_not_abort_the_outer_job(env):
 
     calls = []
     asyncio.run(main())
+
+
+def test_call_that_registers_just_after_the_blocks_end_takes_its_own_job(env, monkeypatch):
+    def end_after_the_lookup(*args):
+        monkeypatch.setattr(module, "_enclosing", enclosing)
+        found.extend(enclosing(*args))
+        owner.run(block.__exit__, None, None, None)
+        return tuple(found)
+
+    module, found = import_module("distjob.libvirt.blocks"), []
+    owner, block, enclosing = copy_context(), env.dom.job("modify"), module._enclosing
+    owner.run(block.__enter__)
+    monkeypatch.setattr(module, "_enclosing", end_after_the_lookup)
+    env.raw.suspend = lambda: len(found[0].callers)  # the calls that the block would wait for
+    assert owner.copy().run(env.dom.suspend) == 0
+    assert env.pop_begun_jobs() == ["modify", "suspend"]
+
+
+@pytest.mark.parametrize("awaited", ["its own work", "an earlier owner's", "another libvirt job"])
+def test_interrupted_block_leaves_the_work_that_another_thread_waits_for(env, guest, awaited):
+    if awaited == "an earlier owner's":
+        crash_in_call(env, guest, "dump", "coreDump")
+    else:
+        env.jobs.begin_async(env.vm, "dump").detach()
+    guest.working, guest.in_call = "" if awaited == "its own work" else "coreDump", guest.work
+    waiting = threading.Event()
+    guest.when_polled(waiting.set, "jobInfo" if guest.working else "jobStats")
+    with (  # noqa: PT012
+        ThreadPoolExecutor() as pool,
+        pytest.raises(Stop),
+        env.jobs.adopt(env.vm, "dump") as lease,
+        env.dom.job(lease),
+    ):
+        call = pool.submit(copy_context().run, env.dom.coreDump)
+        assert waiting.wait(30)
+        raise Stop
+    assert isinstance(call.exception(), NotOwner)
+    assert (guest.working, job_state(env)) == ("coreDump", "detached")
+
+
+def test_exception_in_an_adoption_waits_for_the_call_of_another_thread(env, guest):
+    env.jobs.begin_async(env.vm, "dump").detach()
+    guest.in_call = guest.work
+    with ThreadPoolExecutor() as pool, suppress(KeyError), env.dom.adopt("dump"):
+        call = pool.submit(copy_context().run, env.dom.coreDump)
+        until(lambda: guest.working)
+        guest.when_polled(guest.finish)
+        raise KeyError
+    assert (call.result(), job_state(env)) == (0, "ended")

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from distjob import BackendUnavailable, JobTimeout, LeaseLost, NotOwner
+from distjob import BackendUnavailable, Client, JobTimeout, LeaseLost, NotOwner
+from distjob.testing.memory import MemoryStore
 from support.libvirt_guest import (
     RUNNING,
     STOPPED,
@@ -20,7 +21,7 @@ from support.placement import corrupt
 
 def test_job_with_an_owner_is_not_examined(env, me, guest):
     guest.working = "coreDump"
-    with env.dom.job("save"):
+    with env.dom.job("save"), env.jobs.begin("another", "modify"):
         assert me.do(me.domains.reconcile(env.conn)) == []
 
 
@@ -109,6 +110,36 @@ def test_work_is_aborted_only_on_request_and_on_its_own_host(
     for _ in range(2):
         me.do(me.domains.reconcile(env.conn))
     assert (guest.calls, job_state(env)) == (["abortJob"], job)
+
+
+def test_orphan_that_the_wrapper_has_not_begun_is_kept_and_its_abort_is_forwarded(env, guest):
+    with Client(MemoryStore(env.server)) as jobs:
+        lease = jobs.begin_async(env.vm, "migration out", on_owner_loss="orphan")
+    place(env, "a")
+    for working in ("", "migrate3"):
+        guest.working = working
+        env.domains.reconcile(env.conn)
+        assert env.jobs.status(env.vm).long.ticket == lease.ticket
+    env.jobs.abort(env.vm)
+    for _ in range(2):
+        env.domains.reconcile(env.conn)
+    assert (guest.calls, job_state(env)) == (["abortJob"], "detached")
+
+
+def test_orphan_of_a_call_that_cannot_be_aborted_aborts_no_unknown_job(env, guest):
+    crash_in_call(env, guest, "start", "create")
+    guest.working, env.raw.jobStats = "migrate3", guest.fail
+    env.jobs.abort(env.vm)
+    env.domains.reconcile(env.conn)
+    assert guest.calls == []
+
+
+def test_callers_label_does_not_hide_the_work_of_an_orphan(env, guest):
+    crash_in_call(env, guest, "maintenance", "coreDump", labels={"call": "mine"})
+    guest.working = "coreDump"
+    env.jobs.abort(env.vm)
+    env.domains.reconcile(env.conn)
+    assert guest.calls == ["abortJob"]
 
 
 def test_abort_that_the_guard_refuses_is_not_forwarded(env, guest):

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, WrongHost
-from distjob.rules.labels import CALL_ID
+from distjob.rules.labels import CALL_ID, with_own_labels
 from support.libvirt_guest import (
     GONE,
     MIGRATED,
@@ -24,6 +24,7 @@ from support.libvirt_guest import (
     owning,
     place,
 )
+from support.placement import corrupt
 from support.wait import until
 
 KIND = "migration out"
@@ -134,6 +135,63 @@ def test_running_backup_is_not_begun_again_and_its_failure_is_reported(env, me, 
         guest.succeeds = False
         guest.finish()
     assert (guest.calls, job_state(env)) == ([], "ended")
+
+
+@pytest.mark.parametrize(("earlier", "working"), [("backupBegin", ""), ("coreDump", "coreDump")])
+def test_backup_is_begun_unless_the_earlier_owners_backup_runs(env, guest, earlier, working):
+    crash_in_call(env, guest, "maintenance", earlier)
+    guest.working = working
+    guest.when_polled(guest.finish)
+    with env.jobs.adopt(env.vm, "maintenance") as lease, env.dom.job(lease):
+        env.dom.backupBegin()
+        guest.finish()
+    assert guest.calls == ["backupBegin"]
+
+
+def test_backup_that_has_ended_before_the_adoption_is_begun_again(env, guest):
+    crash_in_call(env, guest, "backup", "backupBegin")
+    guest.finish()
+    with env.dom.adopt("backup"):
+        env.dom.backupBegin()
+        guest.finish()
+    assert guest.calls == ["backupBegin"]
+
+
+def test_only_the_first_migration_of_a_block_is_resumed(env, guest, migration):
+    guest.finish(MIGRATED)
+    with env.dom.adopt(KIND):
+        for calls in ([], ["migrateToURI"]):
+            env.dom.migrateToURI(TARGET_URI)
+            assert guest.calls == calls
+
+
+def test_job_that_was_asked_to_abort_can_still_start_the_guest(env, guest):
+    crash_in_call(env, guest, "maintenance", "coreDump")
+    env.jobs.abort(env.vm)
+    with env.dom.adopt("maintenance"):
+        assert env.dom.create() == 0
+
+
+@pytest.mark.parametrize(("target", "calls"), [("b", []), ("c", ["migrateToURI"])])
+def test_migration_of_0_4_0_is_recognized_by_its_target(env, guest, copy, target, calls):
+    crash_in_call(env, guest, KIND, "migrateToURI", "test:///?socket=b")
+    copy.state, dom = RUNNING, env.domains.domain(copy.raw)
+    with dom.adopt(KIND) as held:
+        labels = held.lease.labels
+        held.lease.set_labels({key: labels[key] for key in labels.keys() - {CALL_ID}})
+        dom.migrateToURI(f"test:///?socket={target}")
+    assert copy.calls == calls
+
+
+def test_failed_call_on_another_host_keeps_the_job_of_the_earlier_call(env, copy, migration):
+    copy.state, copy.in_call, dom = STOPPED, copy.fail, env.domains.domain(copy.raw)
+    place(env, "a")
+    with pytest.raises(copy.libvirt.libvirtError), dom.adopt(KIND):
+        dom.migrateToURI(TARGET_URI)
+    assert job_state(env) == "detached"
+    copy.state = RUNNING
+    place(env, "b")
+    assert [orphan.ended for orphan in env.domains.reconcile(copy.conn)] == [False]
 
 
 def test_call_that_the_job_does_not_cover_is_refused_before_any_wait(env, guest, migration):
@@ -284,3 +342,70 @@ def test_exception_keeps_a_handed_over_job_only_while_libvirt_works(
     guest.finish()
     env.domains.reconcile(env.conn)
     assert (guest.calls, job_state(env)) == ([], job)
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+@pytest.mark.parametrize("placement", ["two hosts", "unreadable"])
+def test_job_is_kept_while_its_placement_allows_two_copies(
+    env, me, dom, guest, migration, *, how, placement
+):
+    guest.finish(MIGRATED)
+    place(env, "ab")
+    if placement == "unreadable":
+        corrupt(env.jobs, env.vm)
+    with pytest.raises(KeyError), owning(env, me, dom, how, KIND):
+        raise KeyError
+    assert job_state(env) == "detached"
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+def test_interrupted_adopter_leaves_the_recorded_call_to_the_next_one(env, me, dom, guest, how):
+    crash_in_call(env, guest, "save", "managedSave")
+    guest.state = SAVED
+    with pytest.raises(Stop), owning(env, me, dom, how, "save"):
+        raise Stop
+    with env.dom.adopt("save"):
+        env.dom.managedSave()
+    assert guest.calls == []
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+def test_connection_that_is_lost_in_the_block_keeps_the_job(env, me, dom, guest, migration, *, how):
+    guest.finish()
+    with pytest.raises(KeyError), owning(env, me, dom, how, KIND):  # noqa: PT012
+        guest.connected = False
+        raise KeyError
+    assert job_state(env) == "detached"
+
+
+def test_block_of_a_lease_is_not_entered_without_a_connection(env, me, dom, guest):
+    guest.connected = False
+    with pytest.raises(guest.libvirt.libvirtError), owning(env, me, dom, "lease", "dump"):
+        pytest.fail("the block was entered")
+
+
+def test_exit_on_the_target_waits_for_the_migration(env, me, copy, migration):
+    copy.state, copy.working = RUNNING, "migrateToURI"
+    with me.block(me.domains.domain(copy.raw).adopt(KIND)):
+        copy.when_polled(copy.finish)
+    assert (copy.working, job_state(env)) == ("", "ended")
+
+
+@pytest.mark.parametrize(("has_call", "job"), [(True, "detached"), (False, "ended")])
+def test_migration_without_a_known_source_is_kept_only_with_a_call(env, guest, *, has_call, job):
+    labels = with_own_labels({}, {"call": "virsh"} if has_call else {})
+    lease = env.jobs.begin_async(env.vm, KIND)
+    lease.set_labels(labels)
+    lease.detach()
+    guest.state = STOPPED
+    with env.dom.adopt(KIND):
+        pass
+    assert job_state(env) == job
+
+
+def test_block_of_a_lease_records_that_the_earlier_call_is_over(env, guest):
+    crash_in_call(env, guest, "dump", "coreDump")
+    with env.jobs.adopt(env.vm, "dump") as lease:
+        with env.dom.job(lease):
+            pass
+        assert "call" not in lease.labels
