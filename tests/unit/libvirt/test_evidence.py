@@ -51,6 +51,7 @@ PLACED = {"_placed": "a"}
         (PEER_TO_PEER | {"_own": ""}, {"a": "stranded"}, "", False),
         ({"_source": "a"}, {"a": "stopped"}, "", True),
         ({"_source": "a"}, {"a": "busy"}, "a", False),
+        ({"_source": "a", "_own_target": "b"}, {"a": "stranded"}, "", False),
         ({"_source": "a"}, {"b": "active"}, "b", False),
     ],
 )

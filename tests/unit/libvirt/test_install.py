@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 
@@ -13,7 +14,7 @@ import pytest
 
 import distjob
 from distjob import BadRequest, ConfigError, JobTimeout, LeaseLost
-from distjob.testing.memory import MemoryStore
+from distjob.testing.memory import MemoryServer, MemoryStore
 from support.libvirt import DOMAIN
 from support.libvirt_guest import evict, job_state
 from support.libvirt_install import installed
@@ -312,6 +313,39 @@ def test_block_on_another_vm_does_not_cover_a_plain_call(impatient):
         env.raw.suspend()
         with pytest.raises(JobTimeout):
             other.suspend()
+
+
+def test_job_with_the_same_token_in_another_store_does_not_cover_a_plain_call(env):
+    server = MemoryServer()
+    server.open_session(60, "another")  # memory stores number their sessions, and so their tickets
+    with (
+        distjob.Client(MemoryStore(server), wait=0) as jobs,
+        installed(jobs),
+        jobs.begin(env.vm, "modify") as rival,
+        env.dom.job("modify") as held,
+    ):
+        assert rival.token == held.lease.token
+        with pytest.raises(JobTimeout):
+            env.raw.suspend()
+
+
+def test_asyncio_block_keeps_its_job_during_a_plain_call_in_a_thread(impatient, monkeypatch):
+    async def wait(*_):
+        exiting.set()
+        await asyncio.sleep(0)
+
+    async def scenario():
+        async with env.async_domain() as dom:
+            async with dom.job("modify"):
+                env.raw.state = lambda: started.set() or (exiting.wait(30) and [RUNNING, 1])
+                call = asyncio.create_task(asyncio.to_thread(env.raw.suspend))
+                assert await asyncio.to_thread(started.wait, 30)
+            exiting.set()
+            return await call
+
+    env, started, exiting = impatient, threading.Event(), threading.Event()
+    monkeypatch.setattr("distjob.libvirt.aio._Tasks.wait", wait)
+    assert asyncio.run(scenario()) == 0
 
 
 # -- backups --------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from contextlib import nullcontext
@@ -28,6 +29,37 @@ def test_call_whose_thread_starts_after_an_interruption_is_not_made(
             env.dom.coreDump()
         threads[0].run()
         assert (guest.calls, job_state(env)) == ([], job)
+
+
+@pytest.mark.parametrize("call", ["suspend", "destroy"])
+def test_cancelled_task_holds_its_job_until_a_short_call_returns(env, call):
+    def block_under_the_job():
+        if not env.jobs.status(env.vm).idle:  # the first kill of destroy has no job
+            started.set()
+            assert proceed.wait(TIMEOUT)
+
+    async def scenario():
+        async with env.async_domain() as dom:
+            task = asyncio.create_task(getattr(dom, call)())
+            assert await asyncio.to_thread(started.wait, TIMEOUT)
+            task.cancel()
+            await asyncio.sleep(0)
+            status = await dom._settings.jobs.status(env.vm)
+            proceed.set()
+            await asyncio.wait([task])
+            return len(status.holders), task.cancelled()
+
+    started, proceed = threading.Event(), threading.Event()
+    setattr(env.raw, call, block_under_the_job)
+    assert asyncio.run(scenario()) == (1, True)
+
+
+def test_call_that_is_abandoned_before_its_thread_starts_is_not_made(libvirt):
+    calls = []
+    worker = import_module("distjob.libvirt.runtime").Worker(lambda: calls.append("made"))
+    worker.abandon()
+    worker.run()
+    assert calls == []
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext
 from importlib import import_module
 from types import SimpleNamespace
@@ -126,3 +127,17 @@ def test_call_works_under_the_job_of_distjob_run(env, monkeypatch):
         monkeypatch.setenv("DISTJOB_VM", env.vm)
         monkeypatch.setenv("DISTJOB_FENCE", str(lease.fence))
         assert env.dom.suspend() == 0
+
+
+def test_plain_call_in_an_asyncio_block_waits_for_the_blocks_lease(env, monkeypatch):
+    async def scenario():
+        async with env.async_domain() as dom, dom.job("modify"):
+            await asyncio.to_thread(env.raw.suspend)
+
+    waits = []
+    monkeypatch.setattr("distjob.libvirt.keepalive.time", SimpleNamespace(sleep=waits.append))
+    monkeypatch.setattr(BaseLease, "remaining", property(lambda _: WINDOW if waits else 1))
+    with installed(env.jobs):
+        import_module("distjob.libvirt").install(env.jobs, keepalive=VALUES)
+        asyncio.run(scenario())
+    assert len(waits) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import threading
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -242,9 +243,7 @@ def test_block_that_handles_an_interruption_aborts_only_that_call(
     assert (guest.calls[:2], job_state(env)) == (["coreDump", "abortJob"], "ended")
 
 
-def test_abort_request_during_the_cleanup_of_an_interrupted_call_stays_in_force(
-    env, me, dom, guest
-):
+def test_abort_request_after_an_interrupted_call_also_aborts_the_next_call(env, me, dom, guest):
     guest.in_call = guest.work
     with me.block(dom.job("dump")) as held:
         with pytest.raises(Stop):
@@ -253,6 +252,39 @@ def test_abort_request_during_the_cleanup_of_an_interrupted_call_stays_in_force(
         until(lambda: held.lease.abort_requested)
         with pytest.raises(guest.libvirt.libvirtError, match="ABORTED"):
             me.do(dom.coreDump())
+
+
+def test_abort_request_that_arrives_while_an_interrupted_call_ends_stays_in_force(
+    env, me, dom, guest
+):
+    def request_and_abort():
+        env.jobs.abort(env.vm)
+        until(lambda: held.lease.abort_requested)
+        abort()
+
+    abort, env.raw.abortJob, guest.in_call = env.raw.abortJob, request_and_abort, guest.work
+    with me.block(dom.job("dump")) as held:
+        with pytest.raises(Stop):
+            interrupt(me, guest, dom.coreDump)
+        with pytest.raises(guest.libvirt.libvirtError, match="ABORTED"):
+            me.do(dom.coreDump())
+
+
+def test_exception_in_an_adoption_aborts_its_own_interrupted_call(env, guest):
+    def stop():
+        if threading.current_thread() is caller:
+            env.raw.jobStats = dict
+            until(lambda: guest.working)
+            raise Stop
+        return {}
+
+    env.jobs.begin_async(env.vm, "dump").detach()
+    caller, env.raw.jobStats, guest.in_call = threading.current_thread(), stop, guest.work
+    with suppress(KeyError), env.dom.adopt("dump"):
+        with pytest.raises(Stop):
+            env.dom.coreDump()
+        raise KeyError
+    assert (guest.calls, job_state(env)) == (["coreDump", "abortJob"], "ended")
 
 
 def test_aborted_migration_that_leaves_the_guest_paused_keeps_its_job(env, me, dom, guest):

@@ -12,7 +12,7 @@ from support.libvirt_guest import evict
 from support.wait import until
 
 
-@pytest.mark.parametrize("lost", ["long", "lease", "newest"])
+@pytest.mark.parametrize("lost", ["outer", "long", "lease", "newest"])
 def test_loss_of_one_job_fails_the_check_of_all(env, lost):
     with (
         suppress(LeaseLost),

@@ -14,6 +14,7 @@ from distjob import BadRequest, Client, JobTimeout, LeaseLost, StaleDefinition
 from distjob.cli.run.execute import _job_variables
 from distjob.testing.memory import MemoryStore
 from support.libvirt_guest import evict
+from support.libvirt_install import installed
 from support.wait import until
 
 RUNNING, PAUSED = 1, 3
@@ -173,3 +174,36 @@ def test_block_notices_the_loss_of_a_job_that_it_has_added(env, export):
             evict(env, held.newest)
             env.dom.shutdown()
     assert env.raw.state()[0] == RUNNING
+
+
+def test_weaker_job_covers_the_calls_of_its_type(env, export):
+    with env.jobs.begin(env.vm, "suspend") as lease:
+        export(lease)
+        env.dom.suspend()
+        env.dom.fsFreeze()
+    assert env.pop_begun_jobs() == ["suspend", "agent modify"]
+
+
+def test_block_under_an_agent_job_covers_only_the_calls_of_its_type(env, export):
+    with env.jobs.begin_agent(env.vm, "modify") as lease:
+        export(lease)
+        with env.dom.job("query"), pytest.raises(BadRequest, match="the block holds query"):
+            env.dom.suspend()
+
+
+def test_block_under_an_async_job_takes_the_sync_slot_once(env, export):
+    with env.jobs.begin_async(env.vm, "backup", mask=["query", "suspend"]) as lease:
+        export(lease)
+        with env.dom.job("modify"):
+            env.dom.suspend()
+    assert env.pop_begun_jobs() == ["async backup", "query"]
+
+
+def test_fence_for_two_slots_covers_nothing_if_only_one_is_held(env, export, monkeypatch):
+    with env.jobs.begin(env.vm, "modify") as lease, installed(env.jobs):
+        export(lease)
+        monkeypatch.setenv(
+            "DISTJOB_FENCE", f"sync+agent:sync={lease.token},agent={lease.token},async=1"
+        )
+        with pytest.raises(LeaseLost):
+            env.raw.suspend()

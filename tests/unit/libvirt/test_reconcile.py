@@ -127,7 +127,7 @@ def test_orphan_that_the_wrapper_has_not_begun_is_kept_and_its_abort_is_forwarde
 
 
 def test_orphan_of_a_call_that_cannot_be_aborted_aborts_no_unknown_job(env, guest):
-    crash_in_call(env, guest, "start", "create")
+    crash_in_call(env, guest, "maintenance", "create")
     guest.working, env.raw.jobStats = "migrate3", guest.fail
     env.jobs.abort(env.vm)
     env.domains.reconcile(env.conn)

@@ -263,6 +263,31 @@ def test_other_libvirt_job_makes_the_call_time_out(env, me, dom, guest, *, has_e
     assert (guest.calls, job_state(env)) == ([], "ended")
 
 
+@pytest.mark.parametrize(("kind", "call"), [("start", "create"), ("dump", "coreDump")])
+def test_call_after_the_earlier_owners_work_is_made_without_a_timeout(env, guest, kind, call):
+    crash_in_call(env, guest, kind, call)
+    guest.working = call
+    guest.when_polled(guest.finish)
+    with env.jobs.adopt(env.vm, kind) as lease, env.dom.job(lease, wait=0):
+        getattr(env.dom, call)()
+    assert (guest.working, guest.calls) == ("", [call])
+
+
+def test_adopter_does_not_follow_another_libvirt_job(env, guest):
+    crash_in_call(env, guest, "dump", "coreDump")
+    env.configure(wait=0)
+    with pytest.raises(JobTimeout, match="begun without distjob"), env.dom.adopt("dump"):  # noqa: PT012
+        guest.working = "backupBegin"
+        env.dom.coreDump()
+    assert guest.calls == []
+
+
+def test_short_call_does_not_wait_for_the_earlier_owners_work(env, guest, migration):
+    with env.dom.adopt(KIND):
+        env.dom.suspend()
+        guest.finish()
+
+
 def test_call_is_made_after_another_libvirt_job_has_ended(env, me, dom, guest):
     guest.working = "backupBegin"
     guest.when_polled(guest.finish, "jobInfo")

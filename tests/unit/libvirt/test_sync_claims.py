@@ -130,3 +130,10 @@ def test_leftover_claim_is_reported_unless_its_host_releases_it(env, guest, sync
     guest.state = state
     assert (sync(), hosts(env)) == (["leftover"], "ab")
     assert sync(in_delay=lambda: Host(env.jobs, "b").release(env.vm)) == []
+
+
+def test_index_of_the_hosts_claims_is_repaired(env, host, sync):
+    repaired = []
+    host.repair_index = repaired.extend
+    sync()
+    assert repaired == [env.jobs.placement(env.vm)]
