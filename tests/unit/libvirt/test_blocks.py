@@ -165,6 +165,13 @@ def test_job_that_a_mask_may_allow_covers_only_itself_and_queries(
     assert covered == {outer, Job.QUERY}
 
 
+def test_block_yields_the_lease_of_its_own_job(env: LibvirtEnv) -> None:
+    with env.dom.job(agent="query") as held:
+        assert held.lease.job == "agent query"
+    with env.dom.job("save"), env.dom.job("modify") as held:
+        assert held.lease.job == "nested step of save"
+
+
 # -- detach and adopt -----------------------------------------------------------------------------
 
 

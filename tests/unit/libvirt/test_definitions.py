@@ -283,6 +283,26 @@ def test_read_that_is_dropped_during_the_wait_still_refuses_the_edit(env, other,
         env.domains.defineXML(env.conn, titled(xml))
 
 
+def test_edit_of_a_transient_domain_is_refused_once_another_has_defined_it(env, other):
+    other.undefine()
+    xml = env.dom.XMLDesc(INACTIVE)
+    env.conn.defineXML(titled(xml, "theirs"))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(env.dom.XMLDesc, INACTIVE).result()
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, titled(xml))
+
+
+def test_read_of_a_recently_used_domain_is_not_dropped(env, other, monkeypatch):
+    monkeypatch.setattr("distjob.libvirt.definitions.MAX_DOMAINS", 2)
+    for name in ("second", "third"):
+        xml = env.dom.XMLDesc(INACTIVE)
+        env.domains.defineXML(env.conn, DOMAIN % (name, "")).XMLDesc()
+    describe(other, "theirs")
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, titled(xml))
+
+
 def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch):
     definitions = import_module("distjob.libvirt.definitions")
     monkeypatch.setattr(definitions, "MAX_DOMAINS", 3)

@@ -378,3 +378,10 @@ def test_exit_detaches_the_job_of_a_backup_that_may_continue(env, guest, backup,
         vars(guest).update(then)
     until(lambda: job_state(env) != "held")
     assert (guest.calls, job_state(env)) == (["backupBegin"], job)
+
+
+def test_block_reports_the_failure_of_a_plain_backup(env, guest, backup):
+    failure = pytest.raises(guest.libvirt.libvirtError, match="backup failed")
+    with installed(env.jobs), failure, env.dom.job("backup"):
+        backup()
+        guest.succeeds, guest.working = False, ""

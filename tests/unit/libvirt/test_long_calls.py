@@ -287,6 +287,35 @@ def test_exception_in_an_adoption_aborts_its_own_interrupted_call(env, guest):
     assert (guest.calls, job_state(env)) == (["coreDump", "abortJob"], "ended")
 
 
+def test_interrupted_call_is_aborted_at_once_if_its_job_cannot_be_detached(env, me, dom, guest):
+    guest.in_call = guest.work
+    with owning(env, me, dom, "release", "dump"):
+        with pytest.raises(Stop):
+            interrupt(me, guest, dom.coreDump)
+        assert guest.calls == ["coreDump", "abortJob"]
+
+
+def test_interrupted_call_is_aborted_if_a_request_arrives_before_the_exit(env, me, dom, guest):
+    guest.in_call = guest.work
+    with pytest.raises(Stop), me.block(dom.job("dump")) as held:  # noqa: PT012
+        try:
+            interrupt(me, guest, dom.coreDump)
+        finally:
+            env.jobs.abort(env.vm)
+            until(lambda: held.lease.abort_requested)
+    assert guest.calls == ["coreDump", "abortJob"]
+
+
+def test_interruption_without_a_call_ends_a_lease_that_cannot_orphan(env):
+    with (
+        pytest.raises(Stop),
+        env.jobs.begin_async(env.vm, "dump", on_owner_loss="release") as lease,
+        env.dom.job(lease),
+    ):
+        raise Stop
+    assert job_state(env) == "ended"
+
+
 def test_aborted_migration_that_leaves_the_guest_paused_keeps_its_job(env, me, dom, guest):
     guest.in_call = guest.work
     env.raw.state = lambda: STRANDED

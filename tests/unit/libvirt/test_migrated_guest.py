@@ -54,3 +54,11 @@ def test_job_records_the_hosts_of_its_latest_migration_only(env, me, dom, guest,
         guest.in_call = lambda: None
         me.do(dom.migrateToURI(TARGET_URI))
         assert not held.lease.labels.keys() & {PLACED, ARRIVING, TARGET_ID}
+
+
+def test_block_can_start_the_guest_that_it_has_migrated_once_no_host_claims_it(env, guest):
+    with env.dom.job("maintenance"):
+        env.dom.migrateToURI(TARGET_URI)
+        guest.state = MIGRATED
+        env.dom.suspend()
+        assert env.dom.create() == 0

@@ -76,6 +76,7 @@ def test_block_has_the_fence_of_the_job_and_notices_its_loss(env, export):
     lease = env.jobs.begin(env.vm, "modify")
     export(lease)
     with env.dom.job("modify") as held:
+        assert held.lease.ticket == lease.ticket
         assert (held.fence, held.state[0]) == (lease.fence, RUNNING)
         env.dom.suspend()
         lease.end()

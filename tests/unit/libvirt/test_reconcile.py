@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 
@@ -21,7 +22,7 @@ from support.placement import corrupt
 
 def test_job_with_an_owner_is_not_examined(env, me, guest):
     guest.working = "coreDump"
-    with env.dom.job("save"), env.jobs.begin("another", "modify"):
+    with env.dom.job("save"), env.jobs.begin(str(uuid4()), "modify"):
         assert me.do(me.domains.reconcile(env.conn)) == []
 
 

@@ -194,6 +194,28 @@ def test_failed_call_on_another_host_keeps_the_job_of_the_earlier_call(env, copy
     assert [orphan.ended for orphan in env.domains.reconcile(copy.conn)] == [False]
 
 
+def test_adoption_ends_its_job_once_its_failed_migration_is_resolved(env, me, dom, guest):
+    guest.in_call = lambda: guest.finish(STRANDED) or guest.fail()
+    with owning(env, me, dom, "adopt", KIND):
+        with pytest.raises(guest.libvirt.libvirtError):
+            me.do(dom.migrateToURI(TARGET_URI))
+        guest.state = RUNNING
+    assert job_state(env) == "ended"
+
+
+def test_start_is_not_made_beside_a_migration_that_only_the_source_can_abort(env, copy, guest):
+    crash_in_call(env, guest, "maintenance", "migrateToURI", TARGET_URI)
+    copy.state, copy.working, dom = RUNNING, "migrateToURI", env.domains.domain(copy.raw)
+    env.jobs.abort(env.vm)
+    with (
+        pytest.raises(guest.libvirt.libvirtError, match="asked to stop"),
+        env.jobs.adopt(env.vm, "maintenance") as lease,
+        dom.job(lease),
+    ):
+        dom.create()
+    assert copy.calls == []
+
+
 def test_call_that_the_job_does_not_cover_is_refused_before_any_wait(env, guest, migration):
     guest.when_polled(guest.finish)
     with env.jobs.adopt(env.vm, KIND) as lease, env.dom.job(lease):
