@@ -103,7 +103,18 @@ def test_program_under_the_command_does_not_wait_for_it(libvirt, tmp_path, monke
     subprocess.run([*run, sys.executable, "-c", PROGRAM], check=True, timeout=100)
 
 
-def test_job_whose_session_has_expired_covers_nothing(env, program, export):
+def test_job_whose_session_has_expired_covers_nothing(env, export, monkeypatch):
+    with env.jobs.begin(env.vm, "modify") as lease, installed(env.jobs):
+        export(lease)
+        with monkeypatch.context() as patch:  # the job is still in the record
+            patch.setattr(env.server, "remaining", lambda ids, **_: dict.fromkeys(ids, 0.0))
+            assert not env.jobs.status(env.vm).holders[0].alive
+            with pytest.raises(LeaseLost):
+                env.raw.suspend()
+    assert env.raw.state()[0] == RUNNING
+
+
+def test_orphaned_job_covers_nothing(env, program, export):
     with Client(MemoryStore(env.server)) as jobs:
         export(lease := jobs.begin_async(env.vm, "save", on_owner_loss="orphan"))
     assert env.jobs.status(env.vm).long.ticket == lease.ticket
