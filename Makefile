@@ -25,7 +25,7 @@ types:  ## run mypy --strict
 	$(BIN)/mypy
 
 fast:  ## run the short unit tests (a minute, no server)
-	$(BIN)/python -m pytest --tier all tests/unit --ignore tests/unit/project -m "not second_tier and not third_tier"
+	$(BIN)/python -m pytest tests/unit --ignore tests/unit/project -m "not second_tier and not third_tier"
 
 test:  ## run the first tier: unit tests, a short simulation, and the contract on each store
 	$(BIN)/python -m pytest
@@ -34,7 +34,7 @@ test-all:  ## run all three tiers, on a machine that `.ci/run full` has prepared
 	$(BIN)/python -m pytest --tier all
 
 paused:  ## run the unit and simulation tests, stopped for 0.6 s after every second
-	$(BIN)/python tests/scripts/paused.py --tier all -m "not third_tier" tests/unit tests/sim --ignore tests/unit/project
+	$(BIN)/python tests/scripts/paused.py -m "not third_tier" tests/unit tests/sim --ignore tests/unit/project
 
 docs:  ## build the docs in build/site; warnings are errors
 	$(BIN)/python -m sphinx -W --keep-going -n -q -b html docs build/site
@@ -96,7 +96,7 @@ matrix:  ## test the oldest and newest client libraries on the installed Pythons
 newest:  ## run the contract and fault tests on server images built from Debian testing
 	SUITE=testing TAG=testing deploy/build-images.sh
 	DISTJOB_REDIS_IMAGE=distjob-redis:testing DISTJOB_ETCD_IMAGE=distjob-etcd:testing \
-	DISTJOB_ZOOKEEPER_IMAGE=distjob-zookeeper:testing $(BIN)/python -m pytest --tier all tests/contract tests/fault
+	DISTJOB_ZOOKEEPER_IMAGE=distjob-zookeeper:testing $(BIN)/python -m pytest tests/contract tests/fault
 
 package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks the version
 	test -z "$(TAG)" || test "$(TAG)" = "v$$($(BIN)/python -m hatchling version)"

@@ -6,7 +6,7 @@
 
 A test has the tier of its file, unless it is marked ``second_tier`` or ``third_tier``. Its
 repetitions on further stores and on clusters come later; see `tier_of`. A run that names files or
-uses ``-k`` selects from all tiers.
+folders, or uses ``-k``, selects from all tiers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from support.fixtures.stores import KINDS_AND_APIS
-from support.plugins.xdist_groups import is_narrowed, names_used_by
+from support.plugins.xdist_groups import names_used_by
 from support.servers import FIXTURES
 
 TESTS = Path(__file__).parents[2]
@@ -82,13 +82,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
         choices=("1", "2", "3", "all"),
-        help="the tier of tests to run (default: 1, or all if files or -k are given)",
+        help="the tier of tests to run (default: 1, or all if paths or -k are given)",
     )
     parser.addoption("--part", action="append", choices=PARTS, help="run only these parts")
 
 
+@functools.cache
 def selected_tier(config: pytest.Config) -> str:
-    return config.getoption("tier") or ("all" if is_narrowed(config) else "1")
+    is_whole = all(TESTS.is_relative_to(config.invocation_params.dir / arg) for arg in config.args)
+    return config.getoption("tier") or ("1" if is_whole and not config.option.keyword else "all")
 
 
 @functools.cache
