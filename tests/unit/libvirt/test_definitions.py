@@ -293,6 +293,42 @@ def test_edit_of_a_transient_domain_is_refused_once_another_has_defined_it(env, 
         env.domains.defineXML(env.conn, titled(xml))
 
 
+def test_later_read_without_the_passwords_is_not_taken_for_a_change(env, other):
+    graphics = "<devices><graphics type='vnc' passwd='secret'/>"
+    env.conn.defineXML(other.XMLDesc(INACTIVE).replace("<devices>", graphics))
+    xml = env.dom.XMLDesc(INACTIVE | SECURE)
+    assert "secret" not in env.dom.XMLDesc(INACTIVE)
+    env.domains.defineXML(env.conn, titled(xml))
+    assert "secret" in other.XMLDesc(INACTIVE | SECURE)
+
+
+def test_edit_is_accepted_if_the_domain_was_transient_at_an_earlier_read(env, other):
+    env.dom.XMLDesc(INACTIVE)
+    other.undefine()
+    env.conn.defineXML(env.dom.XMLDesc(INACTIVE))
+    env.domains.defineXML(env.conn, titled(env.dom.XMLDesc(INACTIVE)))
+    assert "mine" in other.XMLDesc(INACTIVE)
+
+
+def test_domain_that_was_last_read_as_transient_accepts_an_older_xml(env, other):
+    xml = env.dom.XMLDesc(INACTIVE)
+    describe(other, "theirs")
+    env.dom.XMLDesc(INACTIVE)
+    other.undefine()
+    env.dom.XMLDesc(INACTIVE)
+    env.domains.defineXML(env.conn, titled(xml))
+    assert other.isPersistent()
+
+
+def test_read_of_another_thread_does_not_hide_that_the_domain_was_undefined(env, other):
+    xml = env.dom.XMLDesc(INACTIVE)
+    other.undefine()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(env.dom.XMLDesc, INACTIVE).result()
+    with pytest.raises(StaleDefinition, match="undefined"):
+        env.domains.defineXML(env.conn, titled(xml))
+
+
 def test_read_of_a_recently_used_domain_is_not_dropped(env, other, monkeypatch):
     monkeypatch.setattr("distjob.libvirt.definitions.MAX_DOMAINS", 2)
     for name in ("second", "third"):

@@ -136,6 +136,23 @@ def test_destroy_waits_for_its_job(patched):
     assert not patched.raw.isActive()
 
 
+def test_destroy_does_not_depend_on_a_read_of_the_state(patched):
+    patched.raw.state = lambda: pytest.fail("the state was read")
+    patched.raw.destroy()
+    assert not patched.raw.isActive()
+
+
+def test_long_call_ends_its_job_before_it_returns(patched, monkeypatch):
+    def end(lease, *args):
+        threads.append(threading.current_thread())
+        return original(lease, *args)
+
+    threads, original = [], distjob.AsyncJobLease.__exit__
+    monkeypatch.setattr(distjob.AsyncJobLease, "__exit__", end)
+    patched.raw.managedSave()
+    assert (threads, job_state(patched)) == ([threading.current_thread()], "ended")
+
+
 def test_call_that_has_succeeded_returns_although_its_job_was_lost(
     env, libvirt, monkeypatch, caplog
 ):
@@ -200,6 +217,24 @@ def test_first_change_connects_with_the_latest_settings(env, tmp_path, monkeypat
         assert not (tmp_path / "jobs.db").exists()
         env.raw.suspend()
         assert (tmp_path / "jobs.db").exists()
+
+
+def test_settings_file_can_be_named_after_install(env, tmp_path, monkeypatch):
+    (tmp_path / "distjob.yaml").write_text("sqlite: {path: jobs.db}")
+    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+    with installed():
+        monkeypatch.setenv("DISTJOB_CONFIG", str(tmp_path / "distjob.yaml"))
+        env.raw.suspend()
+    assert (tmp_path / "jobs.db").exists()
+
+
+@pytest.mark.parametrize("is_loaded", [True, False])
+def test_default_store_is_accepted_if_it_is_chosen(env, monkeypatch, is_loaded):
+    module, source = import_module("distjob.libvirt.installed"), {"backend": "sqlite"}
+    monkeypatch.setattr(module, "connect", lambda _: env.jobs)
+    with installed(module.load(source) if is_loaded else source):
+        env.raw.suspend()
+        assert env.pop_begun_jobs() == ["suspend"]
 
 
 FORKS = """
@@ -346,6 +381,37 @@ def test_asyncio_block_keeps_its_job_during_a_plain_call_in_a_thread(impatient, 
     env, started, exiting = impatient, threading.Event(), threading.Event()
     monkeypatch.setattr("distjob.libvirt.aio._Tasks.wait", wait)
     assert asyncio.run(scenario()) == 0
+
+
+def test_plain_call_in_a_thread_sets_no_event_of_the_loop(impatient, monkeypatch):
+    async def wait(_, event, __):
+        event.set = lambda: setters.append(threading.current_thread())
+        exiting.set()
+        await asyncio.sleep(0)
+
+    async def scenario():
+        async with env.async_domain() as dom:
+            async with dom.job("modify"):
+                env.raw.state = lambda: started.set() or (exiting.wait(30) and [RUNNING, 1])
+                call = asyncio.create_task(asyncio.to_thread(env.raw.suspend))
+                assert await asyncio.to_thread(started.wait, 30)
+            return await call
+
+    env, started, exiting, setters = impatient, threading.Event(), threading.Event(), []
+    monkeypatch.setattr("distjob.libvirt.aio._Tasks.wait", wait)
+    assert (asyncio.run(scenario()), setters) == (0, [])
+
+
+def test_own_block_covers_a_plain_call_after_the_job_of_distjob_run(patched, monkeypatch):
+    env = patched
+    with env.jobs.begin(env.vm, "modify") as outer:
+        monkeypatch.setenv("DISTJOB_VM", env.vm)
+        monkeypatch.setenv("DISTJOB_TICKET", outer.ticket)
+        monkeypatch.setenv("DISTJOB_FENCE", str(outer.fence))
+    with pytest.raises(LeaseLost):
+        env.raw.suspend()
+    with env.dom.job("modify"):
+        assert env.raw.suspend() == 0
 
 
 # -- backups --------------------------------------------------------------------------------------

@@ -196,3 +196,16 @@ def test_exception_in_an_adoption_waits_for_the_call_of_another_thread(env, gues
         guest.when_polled(guest.finish)
         raise KeyError
     assert (call.result(), job_state(env)) == (0, "ended")
+
+
+def test_block_does_not_wait_for_its_own_interrupted_call(env, monkeypatch):
+    def interrupt(*_, **__):
+        raise Stop
+
+    monkeypatch.setattr("distjob.libvirt.blocks._Block.leave", interrupt)
+    monkeypatch.setattr(
+        "distjob.libvirt.blocking.Threads.repeat_until", lambda *_: pytest.fail("the exit waits")
+    )
+    with pytest.raises(Stop), env.dom.job("modify"):
+        env.dom.suspend()
+    assert env.jobs.status(env.vm).idle
