@@ -85,3 +85,9 @@ def test_guest_has_arrived_only_with_evidence(
     evidence = import_module("distjob.libvirt.evidence")
     seen = evidence.State(state)
     assert evidence.has_arrived(PEER_TO_PEER | labels, host, seen, tuple(placed)) == arrived
+
+
+@pytest.mark.parametrize("label", ["target", "_own_target"])
+def test_job_with_either_target_label_counts_as_a_migration(libvirt: Any, label: str) -> None:
+    evidence = import_module("distjob.libvirt.evidence")
+    assert evidence.is_migration(AsyncJob.MAINTENANCE, {label: "b"})

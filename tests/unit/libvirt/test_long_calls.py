@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
 from contextlib import nullcontext, suppress
 
 import pytest
 
-from distjob import AsyncJobLease, BackendUnavailable, Client, JobEvicted, LeaseLost, OutcomeUnknown
+from distjob import (
+    AsyncJobLease,
+    BackendUnavailable,
+    Client,
+    JobEvicted,
+    LeaseLost,
+    NotOwner,
+    OutcomeUnknown,
+)
 from distjob.rules.labels import has_call
 from support.libvirt_guest import (
     STRANDED,
@@ -104,6 +113,13 @@ def test_job_records_a_call_that_may_continue_after_a_finished_migration(env, gu
         with pytest.raises(guest.libvirt.libvirtError):
             env.dom.coreDump()
     assert env.jobs.status(env.vm).long.labels["call"] == "virDomainCoreDump"
+
+
+def test_abort_request_does_not_replace_the_callers_exception(env, me, dom, guest):
+    with pytest.raises(KeyError), owning(env, me, dom, "lease", "dump") as held:  # noqa: PT012
+        env.jobs.abort(env.vm)
+        until(lambda: held.lease.abort_requested)
+        raise KeyError
 
 
 # -- backups --------------------------------------------------------------------------------------
@@ -346,6 +362,55 @@ def test_interrupted_exit_of_a_block_leaves_its_backup(env, me, dom, guest):
     with pytest.raises(Stop):
         interrupt(me, guest, blocking if isinstance(me.jobs, Client) else in_task)
     assert (guest.working, job_state(env)) == ("backupBegin", "detached")
+
+
+def test_interrupted_call_that_succeeds_shows_that_earlier_work_is_over(env, me, dom, guest):
+    guest.in_call, env.conn.isAlive = guest.fail, lambda: False
+    with me.block(dom.job("dump")):
+        with pytest.raises(guest.libvirt.libvirtError):
+            me.do(dom.coreDump())
+        guest.in_call, env.conn.isAlive = guest.work, lambda: True
+        env.raw.abortJob = guest.finish  # the abort comes too late
+        with pytest.raises(Stop):
+            interrupt(me, guest, dom.coreDump)
+    assert job_state(env) == "ended"
+
+
+@pytest.mark.parametrize("me", ["asyncio"], indirect=True)
+def test_cancelled_exit_leaves_the_call_of_another_task(env, me, dom, guest):
+    async def owner():
+        with suppress(asyncio.CancelledError):
+            async with dom.job("dump"):
+                call = asyncio.ensure_future(dom.coreDump())
+                await asyncio.to_thread(until, lambda: guest.working)
+                asyncio.current_task().cancel()
+        await call
+
+    guest.in_call = guest.work
+    with pytest.raises(NotOwner, match="continues"):
+        me.do(owner())
+    assert (guest.working, job_state(env)) == ("coreDump", "detached")
+
+
+@pytest.mark.parametrize("me", ["asyncio"], indirect=True)
+def test_interrupted_adoption_completes_the_requested_abort_of_another_tasks_call(
+    env, me, dom, guest
+):
+    async def owner():
+        with suppress(Stop):
+            async with dom.adopt("dump") as held:
+                call = asyncio.ensure_future(dom.coreDump())
+                await asyncio.to_thread(until, lambda: guest.working)
+                await asyncio.to_thread(env.jobs.abort, env.vm)
+                await asyncio.to_thread(until, lambda: held.lease.abort_requested)
+                guest.when_polled(abort, "abortJob")
+                raise Stop
+        await call
+
+    env.jobs.begin_async(env.vm, "dump", on_owner_loss="orphan").detach()
+    abort, env.raw.abortJob, guest.in_call = env.raw.abortJob, lambda: None, guest.work
+    with pytest.raises(guest.libvirt.libvirtError, match="ABORTED"):
+        me.do(owner())
 
 
 # -- outages --------------------------------------------------------------------------------------

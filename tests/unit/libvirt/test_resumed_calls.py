@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, WrongHost
-from distjob.rules.labels import CALL_ID, with_own_labels
+from distjob.rules.labels import CALL_ID, own_labels, with_own_labels
 from support.libvirt_guest import (
     GONE,
     MIGRATED,
@@ -183,6 +183,56 @@ def test_migration_of_0_4_0_is_recognized_by_its_target(env, guest, copy, target
     assert copy.calls == calls
 
 
+def test_migration_of_0_4_0_is_recognized_on_the_source_under_another_name(env, guest, migration):
+    guest.finish(MIGRATED)
+    with env.dom.adopt(KIND) as held:
+        own = own_labels(held.lease.labels) | {"target": "name-in-the-placement"}
+        del own[CALL_ID]
+        held.lease.set_labels(with_own_labels(held.lease.labels, own))
+        assert env.dom.migrateToURI(TARGET_URI) == 0
+    assert guest.calls == []
+
+
+def test_save_that_had_returned_does_not_replace_the_next_owners_save(env, guest):
+    with env.dom.job("save") as held:
+        env.dom.managedSave()
+        held.lease.detach()
+    guest.state = SAVED
+    with env.dom.adopt("save"):
+        env.dom.managedSave()
+    assert guest.calls == ["managedSave"] * 2
+
+
+def test_guest_that_is_being_started_does_not_count_as_saved(env, guest):
+    crash_in_call(env, guest, "save", "managedSave")
+    guest.state, guest.working = SAVED, "create"
+    with (
+        env.jobs.adopt(env.vm, "save") as lease,
+        env.dom.job(lease, wait=0),
+        pytest.raises(JobTimeout, match="begun without distjob"),
+    ):
+        env.dom.managedSave()
+
+
+def test_adopter_on_the_target_records_that_the_migration_is_over(env, copy, migration):
+    copy.state, dom = RUNNING, env.domains.domain(copy.raw)
+    with dom.adopt(KIND) as held:
+        assert dom.migrateToURI(TARGET_URI) == 0
+        assert "call" not in held.lease.labels
+
+
+def test_guest_that_another_host_lacks_is_not_said_to_have_left_the_source(env, copy, migration):
+    dom = env.domains.domain(copy.raw)
+    place(env, "a")
+    with (
+        pytest.raises(copy.libvirt.libvirtError, match="NO_DOMAIN"),
+        env.jobs.adopt(env.vm, KIND) as lease,
+        dom.job(lease),
+    ):
+        dom.migrateToURI(TARGET_URI)
+    assert job_state(env) == "detached"
+
+
 def test_failed_call_on_another_host_keeps_the_job_of_the_earlier_call(env, copy, migration):
     copy.state, copy.in_call, dom = STOPPED, copy.fail, env.domains.domain(copy.raw)
     place(env, "a")
@@ -293,6 +343,22 @@ def test_call_after_the_earlier_owners_work_is_made_without_a_timeout(env, guest
     with env.jobs.adopt(env.vm, kind) as lease, env.dom.job(lease, wait=0):
         getattr(env.dom, call)()
     assert (guest.working, guest.calls) == ("", [call])
+
+
+@pytest.mark.parametrize("call", ["backupBegin", "migrateToURI"])
+def test_work_that_outlasts_the_owners_call_is_not_taken_for_another_job(env, guest, call):
+    def begin():
+        guest.working = call
+        if call == "migrateToURI":
+            guest.fail()
+
+    guest.in_call = begin
+    with env.jobs.begin_async(env.vm, "maintenance") as lease, env.dom.job(lease, wait=0):
+        with suppress(guest.libvirt.libvirtError):
+            getattr(env.dom, call)(TARGET_URI)
+        guest.in_call = guest.finish
+        env.dom.coreDump()
+    assert guest.calls == [call, "coreDump"]
 
 
 def test_adopter_does_not_follow_another_libvirt_job(env, guest):
@@ -456,3 +522,78 @@ def test_block_of_a_lease_records_that_the_earlier_call_is_over(env, guest):
         with env.dom.job(lease):
             pass
         assert "call" not in lease.labels
+
+
+# -- the polls during the block of an adoption ----------------------------------------------------
+
+
+@pytest.fixture
+def polling(dom, monkeypatch):
+    """Return a list that gets "returned" or "raised" when the background polls end."""
+
+    def spawn(runtime, work):
+        async def recorded():
+            outcome = "raised"
+            try:
+                await work()
+                outcome = "returned"
+            finally:
+                outcomes.append(outcome)
+
+        return original(runtime, recorded)
+
+    runtime_class, outcomes = type(dom._settings.runtime), []
+    original = runtime_class.spawn
+    monkeypatch.setattr(runtime_class, "spawn", spawn)
+    return outcomes
+
+
+@pytest.mark.parametrize("event", ["end of the work", "long call", "lost connection"])
+def test_adoption_stops_polling_when_it_has_nothing_to_follow(
+    env, me, dom, guest, polling, *, event
+):
+    crash_in_call(env, guest, "backup", "backupBegin")
+    with me.block(dom.adopt("backup")):
+        if event == "end of the work":
+            guest.finish()
+        elif event == "long call":
+            me.do(dom.backupBegin())
+        else:
+            guest.connected = False
+        until(lambda: polling)
+        guest.connected = True
+        guest.finish()
+    assert polling == ["returned"]
+
+
+def test_adoption_keeps_its_job_until_its_polls_have_ended(env, me, dom, guest, monkeypatch):
+    def spawn_late(runtime, work):
+        async def recorded():
+            await work()
+            seen.append(held.lease.ended)
+
+        return lambda: original(runtime, recorded)()  # noqa: PLW0108
+
+    runtime_class, seen = type(dom._settings.runtime), []
+    original = runtime_class.spawn
+    monkeypatch.setattr(runtime_class, "spawn", spawn_late)
+    with owning(env, me, dom, "adopt", "dump") as held:
+        pass
+    assert seen == [False]
+
+
+def test_work_that_ends_between_two_polls_is_not_aborted(
+    env, me, dom, guest, *, migration, polling, monkeypatch
+):
+    async def wait(*args):
+        await original(*args)
+        if aborts:
+            guest.finish()
+
+    runtime_class, aborts = type(dom._settings.runtime), []
+    original, env.raw.abortJob = runtime_class.wait, lambda: aborts.append(guest.working)
+    monkeypatch.setattr(runtime_class, "wait", wait)
+    with me.block(dom.adopt(KIND)):
+        env.jobs.abort(env.vm)
+        until(lambda: polling)
+    assert aborts == ["migrateToURI"]
