@@ -115,10 +115,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(group))
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
     """Exclude the collected tests and modules from garbage collection, to make it faster."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
 
 
 def pytest_make_parametrize_id(val: object) -> str | None:
@@ -174,6 +180,10 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
             self.used_grpc_aio: set[WorkerController] = set()
 
         def _assign_work_unit(self, node: WorkerController) -> None:
+            # xdist scans all assigned units after each test, which takes quadratic time.
+            assigned = self.assigned_work.get(node, {})
+            for finished in [name for name, tests in assigned.items() if all(tests.values())]:
+                del assigned[finished]
             alone = len(self.nodes) == 1
             unit = next_unit(self.workqueue, used_grpc_aio=node in self.used_grpc_aio, alone=alone)
             if unit is None:
