@@ -24,8 +24,9 @@ lint:  ## run ruff and import-linter
 types:  ## run mypy --strict
 	$(BIN)/mypy
 
-fast:  ## run the short unit tests (a minute, no server)
-	$(BIN)/python -m pytest tests/unit --ignore tests/unit/project -m "not second_tier and not third_tier"
+fast:  ## run the library's short unit tests (a minute, no server)
+	$(BIN)/python -m pytest tests/unit -m "not second_tier and not third_tier" \
+	$(addprefix --ignore=tests/unit/,bench cli project support testing)
 
 test:  ## run the first tier: unit tests, a short simulation, and the contract on each store
 	$(BIN)/python -m pytest

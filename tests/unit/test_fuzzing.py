@@ -14,6 +14,7 @@ from support import fuzzing
 from support.fuzzing import TARGETS, VERSION, checksummed, history_value
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("name", TARGETS)
 def test_changed_input_raises_no_undocumented_error(name):
     target, rng = TARGETS[name], random.Random(1)

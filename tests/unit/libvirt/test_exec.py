@@ -15,6 +15,7 @@ from support.cli import process
 from support.servers import require_libvirt
 from support.wait import until
 
+pytestmark = pytest.mark.second_tier  # each test starts several processes
 VM = "6695eb01-f6a4-8304-79aa-97f2502e193f"
 SUSPEND = """
 import libvirt

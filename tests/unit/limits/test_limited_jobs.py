@@ -287,6 +287,7 @@ def test_first_waiter_frees_the_permit_of_a_dead_owner_without_a_poll(pool: Any)
             waiting.result().end()
 
 
+@pytest.mark.second_tier
 def test_permit_stays_taken_while_the_shard_of_its_job_is_unreachable(
     shards: Shards, pool: Any
 ) -> None:
@@ -307,6 +308,7 @@ def test_permit_stays_taken_while_the_shard_of_its_job_is_unreachable(
         waiting.result().end()
 
 
+@pytest.mark.second_tier
 def test_failure_to_bind_the_second_permit_leaves_nothing(
     jobs: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -426,6 +428,7 @@ def test_request_does_not_start_again_after_its_job_was_asked_to_abort(
         assert (operator.list(), operator.resources()) == ([], [])
 
 
+@pytest.mark.second_tier
 def test_request_that_is_called_off_while_its_resource_is_unreachable_never_begins(
     shards: Shards, pool: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

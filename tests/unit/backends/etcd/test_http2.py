@@ -281,6 +281,7 @@ class RandomPeer(Peer):
             self.responding.remove(stream_id)
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("seed", range(20))
 def test_concurrent_exchanges_are_intact_however_the_bytes_are_split(seed: int) -> None:
     rng = random.Random(seed)
