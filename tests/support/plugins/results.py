@@ -8,6 +8,7 @@ case is missing from the file, or if every case of a test function was skipped.
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from pathlib import Path
 
@@ -37,6 +38,11 @@ def without_group(nodeid: str) -> str:
     return nodeid.rpartition("@")[0] if nodeid.rfind("@") > nodeid.rfind("]") else nodeid
 
 
+def normalized(nodeid: str) -> str:
+    """Collapse backslashes: pytest escapes an inherited test's id again after the first class."""
+    return re.sub(r"\\+", r"\\", nodeid)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--check-results", metavar="FILE", help="list the tests that ran nowhere")
 
@@ -51,14 +57,15 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_finish(session: pytest.Session) -> None:
     if not (file := session.config.getoption("check_results")) or session.testsfailed:
         return
-    rows = [line.split("\t", 2) for line in Path(file).read_text().splitlines()]
+    rows = [normalized(line).split("\t", 2) for line in Path(file).read_text().splitlines()]
     selected = {nodeid for _, _, nodeid in rows}
     ran = {nodeid for _, outcome, nodeid in rows if outcome != "skipped" or REPORT in nodeid}
-    functions = {item.function for item in session.items if item.nodeid in ran}
+    cases = [(normalized(item.nodeid), item.function) for item in session.items]
+    functions = {function for nodeid, function in cases if nodeid in ran}
     missing = [
-        f"{'always skipped' if item.nodeid in selected else 'never selected'}: {item.nodeid}"
-        for item in session.items
-        if item.nodeid not in selected or item.function not in functions
+        f"{'always skipped' if nodeid in selected else 'never selected'}: {nodeid}"
+        for nodeid, function in cases
+        if nodeid not in selected or function not in functions
     ]
     skipped_files = session.config.pluginmanager.get_plugin("terminalreporter").stats.get("skipped")
     missing += [f"skipped at import: {report.nodeid}" for report in skipped_files or ()]
