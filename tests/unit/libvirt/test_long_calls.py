@@ -1,4 +1,4 @@
-"""What becomes of libvirt's work and of its job after an abort, a failure or an interruption."""
+"""Test the state of libvirt's work and its job after an abort, a failure or an interruption."""
 
 from __future__ import annotations
 
