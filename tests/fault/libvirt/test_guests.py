@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,23 +15,20 @@ import pytest
 import distjob
 from distjob.aio import AsyncClient
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from support.fixtures.hosts import guest_xml
+from support.libvirt_lab import DISK
 from support.servers import Libvirtd, require_libvirt
 from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(180)]
 Pair = tuple[Libvirtd, Libvirtd]
-GUEST = """<domain type='qemu'><name>guest</name><memory unit='MiB'>2048</memory><vcpu>1</vcpu>
-<os><type arch='x86_64' machine='pc'>hvm</type></os><devices>
-<disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='{disk}'/>
-<target dev='vda' bus='virtio'/></disk>
-<controller type='usb' model='none'/><memballoon model='none'/></devices></domain>"""
 PUSH_BACKUP = """<domainbackup mode='push'><disks><disk name='vda' type='file'>
 <driver type='raw'/><target file='{file}'/></disk></disks></domainbackup>"""
 PULL_BACKUP = """<domainbackup mode='pull'><server transport='unix' socket='{folder}/nbd'/>
 <disks><disk name='vda' type='file'><scratch file='{folder}/scratch'/></disk></disks>
 </domainbackup>"""
 SLOW, FAST = 1, 10_000
-"""Migration speeds in MiB/s. At SLOW, even a guest with empty memory takes many seconds."""
+"""Migration speeds in MiB/s. At SLOW, the guest takes two minutes."""
 MiB = 1 << 20
 
 
@@ -41,6 +38,11 @@ class Hosts(NamedTuple):
     source: Any
     target: Any
     guest: Any
+    migrating: Any
+    """The same guest on a connection of its own, for a migration in another thread or task.
+
+    On a shared connection, libvirt 9.0 can delay the test's calls until the memory is copied.
+    """
     folder: Path
     server: MemoryServer
 
@@ -69,23 +71,23 @@ class Hosts(NamedTuple):
         return idle and bool(self.guest.isActive()) and self.target.numOfDomains() == 0
 
 
-@pytest.fixture(scope="module")
-def running(libvirt_pair: Pair) -> Iterator[Hosts]:
+@pytest.fixture
+def hosts(libvirt_pair: Pair) -> Iterator[Hosts]:
     libvirt = require_libvirt()
     source, target = (libvirt.open(daemon.uri("qemu")) for daemon in libvirt_pair)
     folder = libvirt_pair[0].folder / "data"
-    disk = folder / "disk"
+    disk, ballast = folder / "disk", folder / "ballast"
     disk.write_bytes(b"\1" * MiB)
     disk.chmod(0o666)
-    guest = source.createXML(GUEST.format(disk=disk))
-    yield Hosts(source, target, guest, folder, MemoryServer())
-    source.close()
-    target.close()
-
-
-@pytest.fixture
-def hosts(running: Hosts) -> Hosts:
-    return running._replace(server=MemoryServer())
+    if not ballast.exists():
+        ballast.write_bytes(b"\1" * 120 * MiB)
+    guest = source.createXML(guest_xml("guest", devices=DISK.format(file=disk), ballast=ballast))
+    with closing(libvirt.open(libvirt_pair[0].uri("qemu"))) as second:
+        yield Hosts(source, target, guest, second.lookupByName("guest"), folder, MemoryServer())
+    for conn in (source, target):
+        for domain in conn.listAllDomains():
+            domain.destroy()
+        conn.close()
 
 
 @pytest.mark.second_tier
@@ -93,7 +95,7 @@ def test_migration_reports_progress_and_another_client_can_abort_it(hosts: Hosts
     libvirt = require_libvirt()
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
-        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
+        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.migrating)
         migration = pool.submit(dom.migrate3, *hosts.migration)
         until(lambda: (holders := other.status(dom.vm).holders) and holders[0].progress, 60)
         (job,) = other.status(dom.vm).holders
@@ -111,8 +113,8 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
     async def scenario() -> None:
         domains = import_module("distjob.libvirt.aio").AsyncDomains
         async with AsyncClient(AsyncMemoryStore(hosts.server)) as jobs:
-            dom = domains(jobs).domain(hosts.guest)
-            task = asyncio.create_task(dom.migrate3(*hosts.migration))
+            dom, migrating = map(domains(jobs).domain, (hosts.guest, hosts.migrating))
+            task = asyncio.create_task(migrating.migrate3(*hosts.migration))
             while not (await dom.jobStats()).get("operation"):
                 await asyncio.sleep(0.02)
             task.cancel()
@@ -127,12 +129,15 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
 def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Hosts) -> None:
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
-        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest)
+        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.migrating)
         migration = pool.submit(dom.migrate3, *hosts.migration)
-        until(lambda: hosts.guest.jobStats().get("operation"), 60)
+        until(lambda: hosts.guest.jobStats().get("data_processed"), 60)
         (job,) = other.status(dom.vm).holders
         other.evict(dom.vm, [job.ticket])
-        assert not wait([migration], timeout=1).done
+        # An aborted call needs seconds to return, so only the transfer shows that it continues.
+        later = hosts.guest.jobStats()["data_processed"] + 2 * MiB
+        until(lambda: hosts.guest.jobStats()["data_processed"] > later, 60)
+        assert not migration.done()
         import_module("distjob.libvirt").Domains(other).domain(hosts.guest).abortJob()
         with pytest.raises(require_libvirt().libvirtError, match="canceled by client"):
             migration.result(60)

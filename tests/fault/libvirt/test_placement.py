@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -219,8 +219,10 @@ def test_sync_during_a_migration_changes_and_reports_nothing(lab: Lab) -> None:
     guest, _ = lab.define(ballast=lab.a.ballast(200))
     guest.create()
     parameters = {"migrate_uri": lab.b.migration_uri(), "bandwidth": 1}  # MiB/s
-    with ThreadPoolExecutor() as pool:
-        migration = pool.submit(guest.migrate3, lab.b.conn, parameters, lab.live)
+    # On the migration's connection, libvirt 9.0 could delay the calls below until its end.
+    with closing(lab.libvirt.open(lab.a.uri)) as conn, ThreadPoolExecutor() as pool:
+        migrating = conn.lookupByName("web-1")
+        migration = pool.submit(migrating.migrate3, lab.b.conn, parameters, lab.live)
         try:
             until(lambda: migration.done() or guest.jobStats().get("data_processed"), 120)
             before = lab.client.placement(guest.UUIDString())
