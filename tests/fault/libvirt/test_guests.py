@@ -28,7 +28,7 @@ PULL_BACKUP = """<domainbackup mode='pull'><server transport='unix' socket='{fol
 <disks><disk name='vda' type='file'><scratch file='{folder}/scratch'/></disk></disks>
 </domainbackup>"""
 SLOW, FAST = 1, 10_000
-"""Migration speeds in MiB/s. At SLOW, the guest takes two minutes."""
+"""Migration speeds in MiB/s. At SLOW, a migration takes two minutes."""
 MiB = 1 << 20
 
 
@@ -38,8 +38,8 @@ class Hosts(NamedTuple):
     source: Any
     target: Any
     guest: Any
-    migrating: Any
-    """The same guest on a connection of its own, for a migration in another thread or task.
+    guest_to_migrate: Any
+    """A migration in another thread or task uses this handle, which has its own connection.
 
     On a shared connection, libvirt 9.0 can delay the test's calls until the memory is copied.
     """
@@ -54,6 +54,11 @@ class Hosts(NamedTuple):
 
     def controller(self) -> distjob.Client:
         return distjob.Client(MemoryStore(self.server), wait=60)
+
+    @property
+    def bytes_copied(self) -> int:
+        """How much the current migration has copied; 0 if there is none."""
+        return self.guest.jobStats().get("data_processed", 0)
 
     @property
     def libvirt_job_active(self) -> bool:
@@ -95,7 +100,7 @@ def test_migration_reports_progress_and_another_client_can_abort_it(hosts: Hosts
     libvirt = require_libvirt()
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
-        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.migrating)
+        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest_to_migrate)
         migration = pool.submit(dom.migrate3, *hosts.migration)
         until(lambda: (holders := other.status(dom.vm).holders) and holders[0].progress, 60)
         (job,) = other.status(dom.vm).holders
@@ -113,7 +118,7 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
     async def scenario() -> None:
         domains = import_module("distjob.libvirt.aio").AsyncDomains
         async with AsyncClient(AsyncMemoryStore(hosts.server)) as jobs:
-            dom, migrating = map(domains(jobs).domain, (hosts.guest, hosts.migrating))
+            dom, migrating = map(domains(jobs).domain, (hosts.guest, hosts.guest_to_migrate))
             task = asyncio.create_task(migrating.migrate3(*hosts.migration))
             while not (await dom.jobStats()).get("operation"):
                 await asyncio.sleep(0.02)
@@ -129,15 +134,16 @@ def test_a_cancelled_task_aborts_its_migration(hosts: Hosts) -> None:
 def test_an_owner_that_has_lost_its_lease_leaves_the_migration_alone(hosts: Hosts) -> None:
     hosts.guest.migrateSetMaxSpeed(SLOW)
     with hosts.controller() as jobs, hosts.controller() as other, ThreadPoolExecutor() as pool:
-        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.migrating)
+        dom = import_module("distjob.libvirt").Domains(jobs).domain(hosts.guest_to_migrate)
         migration = pool.submit(dom.migrate3, *hosts.migration)
-        until(lambda: hosts.guest.jobStats().get("data_processed"), 60)
+        until(lambda: migration.done() or hosts.bytes_copied, 60)
+        assert not migration.done(), migration.exception()
         (job,) = other.status(dom.vm).holders
         other.evict(dom.vm, [job.ticket])
-        # An aborted call needs seconds to return, so only the transfer shows that it continues.
-        later = hosts.guest.jobStats()["data_processed"] + 2 * MiB
-        until(lambda: hosts.guest.jobStats()["data_processed"] > later, 60)
-        assert not migration.done()
+        # An aborted migration takes seconds to return, so check that the copy makes progress.
+        before = hosts.bytes_copied
+        until(lambda: migration.done() or hosts.bytes_copied > before + 2 * MiB, 60)
+        assert not migration.done(), migration.exception()
         import_module("distjob.libvirt").Domains(other).domain(hosts.guest).abortJob()
         with pytest.raises(require_libvirt().libvirtError, match="canceled by client"):
             migration.result(60)
