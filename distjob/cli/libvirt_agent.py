@@ -41,7 +41,9 @@ hook_settings_option = click.option(
 def agent(path: Path, host: str | None, hook_settings: Path | None, source: Source) -> None:
     """Decide which guests may run, for libvirt's lock driver.
 
-    The driver asks before each resume. Of two copies of a guest, only the first to ask may run.
+    The driver asks before a start and a migration, and before the resume of a copy that may be
+    outdated. Running guests do not need the agent.
+
     "distjob libvirt setup --lock-driver" installs the driver, and this command as a service.
 
     Run it as the user of libvirt's daemon. It keeps its files in the folder PATH.state. The host's

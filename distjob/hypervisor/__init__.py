@@ -12,6 +12,7 @@ incoming.py     how the hook recognizes the target of a live migration
 agent.py        the service that answers the lock driver
 resumes.py      the agent's decisions, without I/O
 copies.py       what the agent knows about each QEMU process
+markers.py      what the lock driver knows about each QEMU process
 daemons.py      find and name the libvirt daemons of this machine
 setup.py        install a host, or remove the installation
 files.py        the installed files, and their replacement
