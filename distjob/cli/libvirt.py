@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -34,14 +34,16 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.client import connect
+from distjob.errors import DistjobError
 from distjob.hypervisor.daemons import name_of_uri
 from distjob.hypervisor.hook import main as run_hook
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
-from distjob.placement.conflicts import conflict_of
+from distjob.placement.conflicts import conflict_of, explain_stranded
 from distjob.placement.host import Host
 from distjob.store import Guarantees
 
 if TYPE_CHECKING:
+    from distjob.hypervisor.markers import Markers
     from distjob.libvirt.placement import SyncReport
 
 EX_DUPLICATED = 3
@@ -56,6 +58,10 @@ distjob_placement_leftover_claims {leftover}
 # TYPE distjob_placement_sync_timestamp_seconds gauge
 distjob_placement_sync_timestamp_seconds {now:.0f}
 """
+_STRANDED_METRIC = """\
+# HELP distjob_placement_stranded_guests Guests of this host that a migration has left paused.
+# TYPE distjob_placement_stranded_guests gauge
+distjob_placement_stranded_guests """
 
 
 @click.group()
@@ -108,13 +114,16 @@ def sync(
     Run it after installing the hook, at boot, and then periodically. It is safe beside starts and
     migrations, and never stops a guest.
 
+    With the lock driver, it resumes a stranded guest (one that a failed migration has left paused)
+    as soon as no other copy can have run, and reports the guest until then.
+
     Also ends the orphaned jobs whose work libvirt has finished, unless a worker will continue them.
     For the others, it updates the progress and forwards an abort request to libvirt.
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
-    Exit codes: 0 on success; 3 if another host also claims a guest of this host; 65 if the
-    placement of a guest is unreadable; 75 if the store or libvirt is unreachable.
+    Exit codes: 0 on success; 3 if a guest of this host is stranded, or another host also claims it;
+    65 if the placement of a guest is unreadable; 75 if the store or libvirt is unreachable.
     """
     if host is None and urlsplit(uri).hostname:
         raise click.UsageError("--connect names a remote host, so --host is needed")
@@ -123,23 +132,26 @@ def sync(
     settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
     host = settings.host_name() if host is None else host
     store = settings.store(source)
-    with exit_on_signals(), _open_libvirt(uri) as conn, connect(store) as client:
+    with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
         from distjob.libvirt import Domains, placement
 
-        _warn_about_store(client.guarantees)
-        if not settings.placement:  # no hook would release the claims
-            report = placement.SyncReport()
-        else:
-            report = placement.sync(Host(client, host, name_of_uri(conn.getURI())), conn)
-        _print_report(report)
+        with _open_markers(conn, metrics_file) as markers:
+            client = stack.enter_context(connect(store))
+            _warn_about_store(client.guarantees)
+            if not settings.placement:  # no hook would release the claims
+                report = placement.SyncReport()
+            else:
+                own = Host(client, host, name_of_uri(conn.getURI()))
+                report = placement.sync(own, conn, markers)
+        _print_report(report, host)
         if metrics_file is not None:
-            _write_metrics(metrics_file, report)
+            _write_metrics(metrics_file, len(report.stranded), report)
         for orphan in Domains(client).reconcile(conn):
             verb = "ended" if orphan.ended else "kept"
             name = orphan.job.labels.get("name") or guest_name(client, orphan.vm)
             text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"
             click.echo(printable(text))
-    has_conflict = report.duplicated or report.leftover
+    has_conflict = report.duplicated or report.leftover or report.stranded or report.errors
     sys.exit(EX_DUPLICATED if has_conflict else EX_DATAERR if report.unreadable else 0)
 
 
@@ -158,6 +170,34 @@ def _open_libvirt(uri: str) -> Iterator[Any]:
             yield conn
     except api.libvirtError as error:
         fail(f"libvirt failed: {error}", EX_TEMPFAIL)
+
+
+@contextmanager
+def _open_markers(conn: Any, metrics_file: Path | None) -> Iterator[Markers | None]:
+    """Yield the daemon's markers. If the store fails in the block, report the stranded guests."""
+    from distjob.hypervisor.driver_files import markers_of
+    from distjob.libvirt.stranded import MarkerSnapshot
+
+    try:
+        markers = markers_of(conn.getURI())
+        try:
+            yield markers
+        except DistjobError:
+            if markers is not None:
+                stranded = MarkerSnapshot(markers).stranded(conn.listAllDomains())
+                for vm, domain in stranded.items():
+                    print_message(
+                        f"guest {domain.name()!r} ({vm}) is stranded: a migration has left it"
+                        " paused, and its resume needs the store. Keep this copy, and make the"
+                        " store reachable"
+                    )
+                if metrics_file is not None:
+                    _write_metrics(metrics_file, len(stranded))
+            raise
+    except OSError as error:
+        if error.filename is None:
+            raise
+        fail(f"cannot read {error.filename}: {error.strerror}", EX_IOERR)
 
 
 def idle_host_of(vm: str) -> tuple[str, str] | None:
@@ -194,10 +234,19 @@ def _warn_about_store(guarantees: Guarantees) -> None:
         )
 
 
-def _print_report(report: SyncReport) -> None:
-    for verb, placements in (("claimed", report.claimed), ("released", report.released)):
+def _print_report(report: SyncReport, host: str) -> None:
+    for verb, placements in (
+        ("claimed", report.claimed),
+        ("released", report.released),
+        ("resumed", report.resumed),
+        ("removed the marker of", report.revoked),
+    ):
         for placement in placements:
             click.echo(printable(f"{verb} {placement.name!r} ({placement.vm})"))
+    for error in report.errors:
+        print_message(error)
+    for placement in report.stranded:
+        print_message(explain_stranded(placement, host))
     for placement in report.unreadable:
         print_message(placement.unreadable)
     for placement in report.duplicated:
@@ -216,12 +265,19 @@ def _print_report(report: SyncReport) -> None:
         print_message(conflict.message)
 
 
-def _write_metrics(file: Path, report: SyncReport) -> None:
-    """Replace ``file`` atomically, so that a scrape never reads a part of it."""
+def _write_metrics(file: Path, stranded: int, report: SyncReport | None = None) -> None:
+    """Replace ``file`` atomically, so that a scrape never reads a part of it.
+
+    Without a ``report``, the other metrics keep their values, so that the timestamp still ages.
+    """
     temporary = file.with_name(f"{file.name}.{os.getpid()}")
     try:
-        counts = {"duplicated": len(report.duplicated), "leftover": len(report.leftover)}
-        temporary.write_text(METRICS.format(**counts, now=clock.wall()))
+        if report is not None:
+            counts = {"duplicated": len(report.duplicated), "leftover": len(report.leftover)}
+            others = METRICS.format(**counts, now=clock.wall())
+        else:
+            others = file.read_text().partition(_STRANDED_METRIC)[0] if file.exists() else ""
+        temporary.write_text(f"{others}{_STRANDED_METRIC}{stranded}\n")
         temporary.replace(file)
     except OSError as error:
         fail(f"cannot write the metrics to {file}: {error.strerror}", EX_IOERR)

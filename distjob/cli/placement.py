@@ -23,7 +23,7 @@ from distjob.cli.output import (
 )
 from distjob.client import connect
 from distjob.config import load
-from distjob.placement.conflicts import conflict_of
+from distjob.placement.conflicts import explain_stranded, stranded_hosts
 from distjob.placement.host import format_time
 from distjob.placement.rules import Claim, Placement
 
@@ -51,9 +51,9 @@ def ls(host: str | None, json_: bool, source: Source) -> None:
 
     The column "vm" is the guest's UUID, and "name" is its name in libvirt. The state is "active",
     "migrating", "leftover" (the migration is over), "duplicated" (on several hosts outside a
-    migration), "outdated" (the lock driver does not let this copy run again), or "unreadable" (the
-    guest's record in the store cannot be decoded). If stdout is not a terminal, the output is
-    tab-separated.
+    migration), "stranded" (a migration has left this copy paused), "outdated" (the lock driver does
+    not let this copy run again), or "unreadable" (the guest's record in the store cannot be
+    decoded). If stdout is not a terminal, the output is tab-separated.
 
     Exit codes: 0 on success; 65 if a record is unreadable.
     """
@@ -141,6 +141,9 @@ def _print(placements: Sequence[Placement], if_empty: str, *, json_: bool) -> No
             click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
     else:
         click.echo("\n".join("\t".join(row) for row in (_COLUMNS, *rows)))
+    for one in placements:
+        for host in stranded_hosts(one):
+            print_message(explain_stranded(one, host))
     errors = [one.unreadable for one in placements if one.unreadable]
     for error in errors:
         print_message(error)
@@ -168,6 +171,9 @@ def _rows(one: Placement) -> list[tuple[str, ...]]:
 def _state(one: Placement, claim: Claim) -> str:
     if claim.host in one.outdated:
         return "outdated"
+    if claim.stranded:
+        return "stranded"
     if claim.migrating:
-        return "leftover" if conflict_of(one) else "migrating"
+        is_over = any(not (each.migrating or each.stranded) for each in one.claims)
+        return "leftover" if is_over else "migrating"
     return "duplicated" if one.duplicated else "active"

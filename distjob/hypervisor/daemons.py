@@ -46,18 +46,47 @@ def name_of_uri(uri: str) -> str:
         return ""
     if not (paths := parse_qs(parts.query).get("socket")):
         return _name(os.geteuid(), os.environ)
-    with suppress(OSError), socket.socket(socket.AF_UNIX) as peer:
-        peer.connect(paths[0])
-        credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        return name_of_process(*_CREDENTIALS.unpack(credentials)[:2])
+    with suppress(OSError):
+        return name_of_process(*_listener_of(paths[0]))
     return ""
+
+
+def settings_folder(uri: str, system: Path) -> Path | None:
+    """Return the folder with the qemu.conf of a daemon, or None if that is remote or unknown.
+
+    ``system`` is the folder of the system daemon. Raises OSError.
+    """
+    parts = urlsplit(uri)
+    if parts.scheme not in ("qemu", "qemu+unix") or parts.hostname:
+        return None
+    if (name := name_of_uri(uri)) in ("", SYSTEM):
+        return system if name else None
+    uid, environment = os.geteuid(), dict(os.environ)
+    if paths := parse_qs(parts.query).get("socket"):
+        pid, uid = _listener_of(paths[0])
+        environment = environment_of(pid)
+    return Path(
+        environment.get("XDG_CONFIG_HOME") or f"{_home(uid, environment)}/.config", "libvirt"
+    )
+
+
+def _listener_of(path: str) -> tuple[int, int]:
+    """Return the pid and the uid of the process that listens on a socket."""
+    with socket.socket(socket.AF_UNIX) as peer:
+        peer.connect(path)
+        credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return _CREDENTIALS.unpack(credentials)[:2]
+
+
+def _home(uid: int, environment: Mapping[str, str]) -> str:
+    return environment.get("HOME") or pwd.getpwuid(uid).pw_dir
 
 
 def _name(uid: int, environment: Mapping[str, str]) -> str:
     if uid == 0:
         return SYSTEM
     folder = environment.get("XDG_RUNTIME_DIR") or environment.get("XDG_CACHE_HOME")
-    folder = folder or f"{environment.get('HOME') or pwd.getpwuid(uid).pw_dir}/.cache"
+    folder = folder or f"{_home(uid, environment)}/.cache"
     return os.fsencode(Path(folder, "libvirt")).decode(errors="replace")
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from distjob.errors import ConfigError
 from distjob.hypervisor import daemons
 from distjob.hypervisor.files import AGENT, DATA, LIBVIRT, File, Tree, is_noexec
+from distjob.hypervisor.markers import Markers
 
 NAME = "distjob"
 QEMU_CONF = LIBVIRT / "qemu.conf"
@@ -30,15 +31,28 @@ def _setting(key: bytes) -> re.Pattern[bytes]:
 _LOCK_MANAGER, _SOCKET = _setting(b"lock_manager"), _setting(b"socket")
 
 
-def lock_manager(tree: Tree) -> str:
+def lock_manager(tree: Tree, file: Path = QEMU_CONF) -> str:
     """Return the lock manager that qemu.conf selects. libvirt uses the first of several lines."""
-    found = _LOCK_MANAGER.search(tree.read(QEMU_CONF) or b"")
+    found = _LOCK_MANAGER.search(tree.read(file) or b"")
     return os.fsdecode(found[1]) if found else "nop"
 
 
-def socket_path(tree: Tree) -> str:
+def socket_path(tree: Tree, file: Path = DRIVER_CONF) -> str:
     """Return the socket in the driver's settings, or "" if they name none. The last line counts."""
-    return os.fsdecode([b"", *_SOCKET.findall(tree.read(DRIVER_CONF) or b"")][-1])
+    return os.fsdecode([b"", *_SOCKET.findall(tree.read(file) or b"")][-1])
+
+
+def markers_of(uri: str) -> Markers | None:
+    """Return the markers of a local daemon that uses the driver, or else None. Raises OSError."""
+    tree, folder = Tree(Path("/")), daemons.settings_folder(uri, LIBVIRT)
+    if folder is None or not folder.is_absolute():
+        return None
+    try:
+        path = socket_path(tree, folder / DRIVER_CONF.name)
+        is_used = path and lock_manager(tree, folder / QEMU_CONF.name) == NAME
+    except PermissionError:  # a user who may only connect to the daemon still repairs its claims
+        return None
+    return Markers(Path(path)) if is_used else None
 
 
 def check_agent(tree: Tree) -> None:

@@ -16,9 +16,12 @@ from distjob.rules.labels import as_label
 
 LEFT_BY_MIGRATION = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED]
 """The state and reason of the definition that a migration leaves on its source."""
+PAUSED_API_ERROR = 14
+"""The reason after a resume within another call has failed. Older bindings lack its name."""
 _STATES = {
     (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION): State.STRANDED,
+    (libvirt.VIR_DOMAIN_PAUSED, PAUSED_API_ERROR): State.STRANDED,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_STARTING_UP): State.BUSY,
     # In post-copy, each host has a part of the memory, also while the migration is interrupted.
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY): State.BUSY,

@@ -1,8 +1,11 @@
-"""Find the guests with a second claim that no migration explains.
+"""Find the guests with a second claim that no migration explains, or without a copy that may run.
 
-Such a claim is *left over* if its host has died in a migration, or has failed to release it. It
+A second claim is *left over* if its host has died in a migration, or has failed to release it. It
 blocks every later migration of the guest. Only the host that still runs the guest can tell it from
 the claim of a migration in progress: its ``sync`` clears the ``migrating`` flag of its own claim.
+
+A copy is *stranded* if a migration has left it paused on its source. That host's ``sync`` sets the
+``stranded`` flag of its claim, and resumes the copy as soon as `may_resume` allows it.
 
 ``sync`` also enters the guest in the range ``conflicts``, so that a listing need not read all
 placements. An entry is a hint: readers check it against the placement, and each ``sync`` repairs
@@ -16,6 +19,7 @@ from shlex import quote
 
 import msgspec
 
+from distjob.placement import tokens
 from distjob.placement.protocol import read_many, scan
 from distjob.placement.rules import Placement
 from distjob.protocol import ranges
@@ -30,13 +34,13 @@ _RANGE = "conflicts"
 
 
 class Conflict(msgspec.Struct, frozen=True, kw_only=True):
-    """A guest that several hosts claim outside a migration."""
+    """A guest that several hosts claim outside a migration, or that a migration has left paused."""
 
     vm: str
     name: str
     hosts: tuple[str, ...]
     leftover: tuple[str, ...]
-    """The hosts whose claim a migration has left. Empty if the guest runs on several hosts."""
+    """The hosts whose claim a migration has left. Empty if the guest is duplicated or stranded."""
     message: str
     """The problem and its remedy."""
 
@@ -44,11 +48,15 @@ class Conflict(msgspec.Struct, frozen=True, kw_only=True):
 def conflict_of(placement: Placement) -> Conflict | None:
     """Return the conflict in ``placement``, if it has one."""
     running = [claim.host for claim in placement.claims if not claim.migrating]
-    if len(placement.claims) < 2 or not running:
-        return None
+    stranded = stranded_hosts(placement)
     guest = f"guest {placement.name!r} ({placement.vm})"
-    leftover = () if len(running) > 1 else tuple(one.host for one in placement.others(running[0]))
-    if leftover:
+    leftover: tuple[str, ...] = ()
+    if stranded and set(running) <= set(stranded):
+        message = explain_stranded(placement, stranded[0])
+    elif len(placement.claims) < 2 or not running:
+        return None
+    elif len(running) == 1:
+        leftover = tuple(one.host for one in placement.others(running[0]))
         message = (
             f"{guest} runs on host {running[0]!r}, but cannot migrate: host {leftover[0]!r} still"
             f" has the claim of an earlier migration. {remedy(placement.vm, leftover[0])}"
@@ -65,6 +73,45 @@ def conflict_of(placement: Placement) -> Conflict | None:
         leftover=leftover,
         message=message,
     )
+
+
+def stranded_hosts(placement: Placement) -> tuple[str, ...]:
+    """Return the hosts whose copy is stranded. If every copy is outdated, these are all hosts."""
+    if set(placement.hosts) <= set(placement.outdated):
+        return placement.hosts
+    return tuple(claim.host for claim in placement.claims if claim.stranded)
+
+
+def may_resume(placement: Placement, host: str) -> bool:
+    """Return whether the stranded copy on ``host`` is known to be the only one, and current."""
+    if placement.hosts != (host,) or not tokens.allows(placement, host, tokens.Role.PAUSED):
+        return False
+    # The release of the target's claim clears this flag. It is set in a claim that ``sync`` has
+    # added again, and a store that has lost one claim may have lost the target's too.
+    return placement.token is not None or not placement.claims[0].migrating
+
+
+def is_taken_over(placement: Placement, host: str) -> bool:
+    """Return whether another host has the guest, with or without the lock driver."""
+    if host not in placement.hosts and not all(claim.migrating for claim in placement.claims):
+        return True
+    return tokens.is_superseded(placement, host)
+
+
+def explain_stranded(placement: Placement, host: str) -> str:
+    """Say why the copy on ``host`` is still paused, and what to do."""
+    if not tokens.allows(placement, host, tokens.Role.PAUSED):
+        cause = tokens.explain(placement, host, placement.name)
+    elif others := placement.others(host):
+        cause = f"host {others[0].host!r} still has a claim. {remedy(placement.vm, others[0].host)}"
+    elif may_resume(placement, host):
+        cause = "its resume is pending. Check the agent there, and run distjob libvirt sync there"
+    else:
+        cause = (
+            "the store has no record of its migration. If the guest has not run on the target,"
+            f" run on the source: virsh resume {quote(placement.vm)}"
+        )
+    return f"guest {placement.name!r} ({placement.vm}) is stranded on host {host!r}: {cause}"
 
 
 def remedy(vm: str, host: str) -> str:

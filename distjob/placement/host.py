@@ -74,12 +74,20 @@ class Host:
         """Remove the claim on ``vm``, if there is one, after its process has ended."""
         self._update(vm, lambda old: rules.release(old, self.name, self.daemon))
 
-    def confirm_if_unchanged(self, seen: Placement, name: str, *, migrating: bool) -> bool:
+    def confirm_if_unchanged(
+        self, seen: Placement, name: str, *, migrating: bool, stranded: bool | None = None
+    ) -> bool:
         """Claim the VM unless its placement has changed since ``seen``. Return whether it did."""
         return self._update_if_unchanged(
             seen,
             rules.confirm(
-                seen, self.name, name, clock.wall(), migrating=migrating, daemon=self.daemon
+                seen,
+                self.name,
+                name,
+                clock.wall(),
+                migrating=migrating,
+                stranded=stranded,
+                daemon=self.daemon,
             ),
         )
 
