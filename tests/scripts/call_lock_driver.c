@@ -51,6 +51,12 @@ void virReportErrorHelper(int from, int code, const char *file, const char *func
 }
 #endif
 
+/* The driver then looks for status files in XDG_RUNTIME_DIR, even if root runs the tests. */
+unsigned geteuid(void)
+{
+    return 1;
+}
+
 int main(int argc, char **argv)
 {
     void *library = argc >= 8 ? dlopen(argv[1], RTLD_NOW | RTLD_LOCAL) : NULL;

@@ -157,33 +157,3 @@ def frozen(process: Any) -> Iterator[None]:
     finally:
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGCONT)
-
-
-class Caller:
-    """Makes libvirt's calls to a driver that is built with the sanitizers, each in a process.
-
-    ``defines`` are further arguments for the compiler.
-    """
-
-    def __init__(self, folder: Path, *defines: str) -> None:
-        self.socket, self.settings = folder / "agent", folder / "qemu-distjob.conf"
-        self._command = [folder / "call", folder / "distjob.so", self.settings]
-        flags = ("-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", *defines)
-        compile_c(*flags, "-shared", "-fPIC", "-o", folder / "distjob.so", SOURCE)
-        main = ROOT / "tests/scripts/call_lock_driver.c"
-        compile_c(*flags, "-rdynamic", "-o", folder / "call", main)
-        self.reset()
-
-    def reset(self) -> None:
-        self.settings.write_text(f'socket = "{self.socket}"\n')
-
-    def __call__(
-        self, call: str, vm: str, pid: int, *state: str, name: str = "web", version: int = 1_000_000
-    ) -> str:
-        """Return "+" and the state, or "-" and the error. Fail if a sanitizer reports anything."""
-        arguments = (version, call, uuid.UUID(vm).hex, pid, name, *state)
-        # The sanitizer of GCC 12 can crash at its start if the kernel randomizes many address bits.
-        command = ["setarch", "-R", *self._command, *map(str, arguments)]
-        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-        assert result.returncode in (0, 10), result.stderr
-        return f"-{result.stderr}" if result.returncode else f"+{result.stdout}{result.stderr}"

@@ -28,8 +28,9 @@ from distjob.placement import tokens
 from distjob.placement.host import Host
 from distjob.testing.tcp_proxy import Proxy
 from support.cli import process
+from support.driver_calls import Caller
 from support.fixtures.stores import settings_of
-from support.lock_driver import Caller, listens
+from support.lock_driver import listens
 from support.plugins.processes import started
 from support.wait import until
 
@@ -97,22 +98,21 @@ class Rig:
 @pytest.fixture
 def rig(call, redis_server, fresh_namespace) -> Iterator[Rig]:
     with ExitStack() as stack:
+        call.reset()
         rig = Rig(stack, call.socket, redis_server, fresh_namespace)
         stack.callback(rig.link.flow)
         rig.start_agent()
         yield rig
 
 
-def test_a_restarted_agent_knows_the_token_without_the_store(rig: Rig, call: Caller) -> None:
+def test_a_guest_with_the_token_resumes_without_the_agent(rig: Rig, call: Caller) -> None:
     pid = rig.qemu().pid
     assert call("acquire", VM, pid) == "+"
     placement = rig.client.placement(VM)
     assert (placement.hosts, placement.name) == (("b",), "web")
     assert [each.vm for each in rig.client.placements(host="b")] == [VM]
-    rig.link.refuse()
-    rig.start_agent()
-    assert call("release", VM, pid) == f"+{placement.token.id}"
-    assert call("acquire", VM, pid) == "+"
+    rig.stop_agent()
+    assert call("acquire", VM, pid, call("release", VM, pid)[1:]) == "+"
 
 
 @pytest.mark.parametrize("restart", [False, True])
@@ -123,7 +123,7 @@ def test_a_token_that_arrives_after_a_refusal_is_given_back(
     call("acquire", OTHER_VM, rig.qemu().pid)
     rig.variables["DISTJOB_HOOK_PATIENCE"] = "3"
     with monkeypatch.context() as patch:
-        patch.setattr(Agent, "_settle", lambda *_: None)
+        patch.setattr(Agent, "_settle", lambda *_, **__: True)
         patch.setattr(tokens, "take", lambda *a, **k: (rig.link.stall(), take(*a, **k))[1])
         assert "the store did not answer in 3 s" in call("acquire", VM, pid, "ta")
         rig.link.flow()
@@ -183,7 +183,7 @@ def test_an_unchecked_guest_gets_its_token_after_an_outage_of_several_attempts(
     rig, call, monkeypatch
 ) -> None:
     attempts, settle = [], Agent._settle
-    monkeypatch.setattr(Agent, "_settle", lambda *a: (attempts.append(a), settle(*a)))
+    monkeypatch.setattr(Agent, "_settle", lambda *a, **k: attempts.append(a) or settle(*a, **k))
     monkeypatch.setattr(agent_module, "SETTLE_PATIENCE", 0.0)
     rig.variables |= {"DISTJOB_HOOK_NO_STORE": "allow", "DISTJOB_HOOK_PATIENCE": "1"}
     rig.link.refuse()
@@ -212,10 +212,10 @@ def test_a_client_that_connects_after_the_agent_has_stopped_is_closed(rig, monke
 
 
 def test_allow_does_not_cover_a_copy_that_the_store_has_refused(rig: Rig, call: Caller) -> None:
-    """libvirt does not call the driver when it migrates a paused guest."""
+    """The old driver has paused it, with the token's id as its state."""
     pid = rig.qemu().pid
     assert call("acquire", VM, pid) == "+"
-    state = call("release", VM, pid)[1:]
+    state = rig.client.placement(VM).token.id
     take = partial(tokens.take, role=tokens.Role.RECEIVED, presented=state, new_id="ta")
     Host(rig.client, "a")._update(VM, lambda old: take(old, "a", "web", 0.0))
     assert "is outdated" in call("acquire", VM, pid, state)
@@ -259,7 +259,7 @@ def test_the_files_of_ended_processes_and_damaged_files_are_deleted(rig: Rig, ca
     "packet",
     [
         b"\xff",
-        b"distjob/2\0resume\0%s\x001\0\0web\0" % VM.encode(),
+        b"distjob/3\0resume\0%s\x001\0\0web\0" % VM.encode(),
         b"distjob/1\0resume\0../x\x001\0\0web\0",
     ],
 )

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import socket
 import tempfile
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from support.lock_driver import SOURCE, Caller, compile_c
+from support.driver_calls import Caller, scripted_agent
+from support.lock_driver import SOURCE, compile_c
 
 pytestmark = pytest.mark.xdist_group("lock_driver")
 
 VM = "00ff10e0-52d1-4c6b-9a57-0f2c7d1e8a33"
+PID = os.getpid()
 FAILING_CONNECT = """
 #include <errno.h>
 int __real_connect(int, const void *, unsigned), __wrap_connect(int, const void *, unsigned);
@@ -47,44 +48,16 @@ def call(built: Caller) -> Caller:
     return built
 
 
-@contextmanager
-def agent(call: Caller, *scripts: list[bytes]) -> Iterator[list[list[bytes]]]:
-    """Answer one connection with the packets of each script. Yield the fields of the requests."""
-    requests = []
-
-    def serve() -> None:
-        with suppress(OSError):  # the driver has not called
-            for script in scripts:
-                with listener.accept()[0] as connection:
-                    requests.append(connection.recv(1 << 17).split(b"\0"))
-                    for packet in script:
-                        connection.send(packet)
-
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind(str(call.socket))
-        listener.listen()
-        (thread := threading.Thread(target=serve)).start()
-        try:
-            yield requests
-        finally:
-            listener.shutdown(socket.SHUT_RDWR)
-            thread.join()
-            call.socket.unlink()
+def agent(call: Caller, *scripts: list[bytes]):
+    return scripted_agent(call.socket, scripts)
 
 
 @pytest.mark.parametrize("name", ["web", "", "a b %s%n <é>", "x" * 5000])
 def test_a_resume_is_forwarded_with_the_guest_and_its_state(call: Caller, name: str) -> None:
     with agent(call, [b".", b".", b"+token"]) as requests:
-        assert call("acquire", VM, 2**31 - 1, "old", name=name) == "+"
-    fields = ["distjob/1", "resume", VM.replace("-", ""), "2147483647", "old", name, ""]
+        assert call("acquire", VM, PID, "old", name=name) == "+"
+    fields = ["distjob/2", "resume", VM, str(PID), "old", name, ""]
     assert requests == [[field.encode() for field in fields]]
-
-
-@pytest.mark.parametrize(("which", "verb"), [("release", b"pause"), ("inquire", b"migrate")])
-def test_libvirt_gets_the_agents_state(call: Caller, which: str, verb: bytes) -> None:
-    with agent(call, [b"+token"]) as requests:
-        assert call(which, VM, 7) == "+token"
-    assert requests[0][1] == verb
 
 
 @pytest.mark.parametrize("which", ["acquire", "inquire"])
@@ -101,23 +74,23 @@ def test_libvirt_gets_the_agents_state(call: Caller, which: str, verb: bytes) ->
 )
 def test_every_reply_but_a_permission_is_an_error(call, which, reply, error) -> None:
     with agent(call, [reply]):
-        result = call(which, VM, 7)
+        result = call(which, VM, PID)
     assert result.startswith("-")
     assert error in result
 
 
 def test_a_call_is_repeated_if_the_agent_dies_before_its_reply(call: Caller) -> None:
     with agent(call, [], [b"."], [b"+token"]) as requests:
-        assert call("inquire", VM, 7) == "+token"
+        assert call("inquire", VM, PID) == "+token"
     assert requests == [requests[0]] * 3
 
 
 @pytest.mark.parametrize("which", ["acquire", "inquire"])
 def test_a_missing_or_silent_agent_is_an_error(impatient: Caller, which: str) -> None:
     error = f"-distjob: the agent does not answer at {impatient.socket}"
-    assert impatient(which, VM, 7).startswith(f"{error} (No such file or directory)")
+    assert impatient(which, VM, PID).startswith(f"{error} (No such file or directory)")
     with agent(impatient):
-        assert impatient(which, VM, 7).startswith(f"{error} (Connection timed out)")
+        assert impatient(which, VM, PID).startswith(f"{error} (Connection timed out)")
 
 
 def test_a_call_is_repeated_after_each_error_of_an_agent_that_restarts() -> None:
@@ -125,7 +98,7 @@ def test_a_call_is_repeated_after_each_error_of_an_agent_that_restarts() -> None
         (source := Path(folder, "connect.c")).write_text(FAILING_CONNECT)
         call = Caller(Path(folder), "-Wl,--wrap=connect", str(source))
         with agent(call, [b"+token"]):
-            assert call("inquire", VM, 7) == "+token"
+            assert call("inquire", VM, PID) == "+token"
 
 
 def test_an_agent_with_a_full_backlog_is_an_error(impatient: Caller) -> None:
@@ -136,7 +109,7 @@ def test_an_agent_with_a_full_backlog_is_an_error(impatient: Caller) -> None:
         listener.bind(str(impatient.socket))
         listener.listen(0)
         earlier_call.connect(str(impatient.socket))
-        result = impatient("acquire", VM, 7)
+        result = impatient("acquire", VM, PID)
     impatient.socket.unlink()
     assert "Connection timed out" in result
 
@@ -148,15 +121,10 @@ def test_the_driver_tells_libvirt_that_a_migration_needs_its_state(tmp_path: Pat
 
 
 def test_a_pause_always_gets_a_state(impatient: Caller) -> None:
-    assert impatient("release", VM, 7) == "+unknown"
-    for scripts in ([], [[]], [[b"-no"]], [[b"+"]]):
-        with agent(impatient, *scripts):
-            assert impatient("release", VM, 7) == "+unknown"
+    assert impatient("release", VM, PID) == "+unknown"
 
 
-@pytest.mark.parametrize(
-    ("which", "pid"), [("spawn", 7), ("detach", 7), ("inquire", 0), ("inquire", -1)]
-)
+@pytest.mark.parametrize(("which", "pid"), [("detach", 7), ("inquire", 0), ("inquire", -1)])
 def test_calls_that_let_nothing_run_need_no_agent(impatient: Caller, which: str, pid: int) -> None:
     assert impatient(which, VM, pid) == "+"
 
@@ -174,7 +142,7 @@ def test_calls_that_let_nothing_run_need_no_agent(impatient: Caller, which: str,
 def test_ordinary_spellings_of_the_setting_are_accepted(call: Caller, text: str) -> None:
     call.settings.write_bytes(text.format(call.socket).encode())
     with agent(call, [b"+"]):
-        assert call("acquire", VM, 7) == "+"
+        assert call("acquire", VM, PID) == "+"
 
 
 @pytest.mark.parametrize(
@@ -199,11 +167,11 @@ def test_wrong_settings_keep_the_driver_from_loading(call: Caller, text, error: 
     call.settings.unlink()
     if text is not None:
         call.settings.write_text(text)
-    result = call("spawn", VM, 7)
+    result = call("spawn", VM, PID)
     assert result.startswith("-")
     assert str(call.settings) in result
     assert error in result
 
 
 def test_another_version_of_the_interface_is_refused(call: Caller) -> None:
-    assert "has the version 2000000, not 1000000" in call("spawn", VM, 7, version=2_000_000)
+    assert "has the version 2000000, not 1000000" in call("spawn", VM, PID, version=2_000_000)

@@ -20,17 +20,19 @@ from distjob.hypervisor import agent as agent_module
 from distjob.hypervisor import outage, resumes
 from distjob.hypervisor.agent import Agent
 from distjob.hypervisor.copies import Copies
+from distjob.hypervisor.markers import Markers
 from distjob.hypervisor.outage import Outage
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement import tokens
 from distjob.placement.host import Host
-from distjob.placement.tokens import Role
+from distjob.placement.tokens import Marker, Role
 from support.store_requests import before_request, fail_once, raises
 
 VM = str(uuid.UUID(int=1))
 SOCKET = Path("agent")
 TOKEN_OF_A = resumes.state_of(resumes.Copy(VM, "web", incoming=False), "a") + "1"
 WAIT = 30
+NEW = "distjob/2"
 
 
 class Rig:
@@ -76,6 +78,24 @@ class Rig:
             self.agent._answer(connection)
             return driver.recv(4096).decode()
 
+    def mark(self, text):
+        key = Markers(SOCKET).key_of(VM, self.qemu.pid)
+        Path(f"{SOCKET}.state/{key}.marker").write_text(text)
+
+    def start(self, verb):
+        """Start a process as the driver with markers does."""
+        self.start_qemu("-incoming", "defer")
+        self.mark("new")
+        if (reply := self.call(verb, version=NEW))[0] == "+":
+            self.mark(reply[1:])
+        return reply
+
+    def receive_offer(self):
+        take = partial(tokens.take, role=Role.RUNNING, presented="", new_id="offer.1")
+        Host(self.jobs, "a")._update(VM, lambda old: take(old, "a", "web", 0.0))
+        Host(self.jobs, "b").start(VM, "web", incoming=True)
+        return self.start("receive")
+
     def resumes(self, state=""):
         return {"+": True, "-": False}[self.call("resume", state)[0]]
 
@@ -118,7 +138,96 @@ def rig(tmp_path, monkeypatch, connect):
         yield rig
 
 
-# -- tokens ------------------------------------------------------------------------------------
+# -- the driver with markers -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("marker", "holder"), [("offer.1", "a"), ("new", "a"), ("run", "b"), ("", "b")]
+)
+def test_token_returns_only_from_an_ended_target_that_has_never_run(rig, marker, holder):
+    assert rig.receive_offer() == "+offer.1"
+    rig.settle("up")
+    assert (rig.holder(), rig.jobs.placement(VM).outdated) == ("b", ())
+    rig.mark(marker)
+    rig.qemu.kill()
+    os.waitid(os.P_PID, rig.qemu.pid, os.WEXITED | os.WNOWAIT)
+    rig.restart()
+    rig.settle("up")
+    assert (rig.holder(), list(Path("agent.state").iterdir())) == (holder, [])
+
+
+def test_start_of_a_target_can_be_repeated_at_the_next_agent(rig):
+    rig.receive_offer()
+    rig.restart()
+    assert rig.call("receive", version=NEW) == "+offer.1"
+
+
+def test_run_of_a_target_is_recorded_once(rig, monkeypatch):
+    rig.receive_offer()
+    rig.mark("run")
+    rig.settle("down", "up")
+    assert rig.jobs.placement(VM).outdated == ("a",)
+    monkeypatch.setattr(agent_module, "ask", lambda *_: pytest.fail("a request"))
+    rig.settle("up")
+
+
+def test_end_of_an_earlier_target_does_not_return_the_token_of_the_next(rig):
+    rig.receive_offer()
+    rig.qemu.communicate()
+    assert rig.receive_offer() == "+offer.1"
+    rig.settle("up")
+    assert rig.holder() == "b"
+
+
+def test_older_guest_gets_a_token_with_its_first_marker(rig):
+    Host(rig.jobs, "b").confirm(VM, "web")
+    rig.mark("pause.1")
+    rig.settle("up")
+    assert rig.holder() == "b"
+
+
+def test_allow_covers_a_restore_but_not_the_start_of_a_target(rig):
+    rig.allow_outage()
+    assert "allow does not apply to a migration" in rig.receive_offer()
+    assert rig.start("start") == "+new"
+    assert rig.call("resume", "pause.1", version=NEW)[0] == "+"
+
+
+def test_source_waits_for_the_report_of_its_target(rig, monkeypatch):
+    target = Host(rig.jobs, "a")
+    rig.call("migrate", version=NEW)
+    target.start(VM, "web", incoming=True)
+    target._update(VM, lambda old: tokens.accept(old, "a", ""))
+    assert "may have run there" in rig.call("resume", "unknown", version=NEW)
+
+    def ask_and_report(*arguments):
+        try:
+            rig.ask(*arguments)
+        finally:
+            target._update(VM, lambda old: tokens.end(old, "a", Marker("new"), ""))
+
+    monkeypatch.setattr(agent_module, "ask", ask_and_report)
+    rig.variables["DISTJOB_HOOK_PATIENCE"] = "1h"
+    assert rig.call("resume", "unknown", version=NEW)[0] == "+"
+
+
+def test_call_of_the_old_driver_removes_the_marker(rig):
+    rig.mark("run")
+    rig.call("migrate")
+    assert Markers(SOCKET).keys() == []
+
+
+def test_state_that_cannot_be_saved_leaves_no_earlier_state(rig, monkeypatch):
+    assert rig.resumes()
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "write_bytes", raises(OSError(28, "No space left on device")))
+        rig.resume_on_a(rig.call("migrate")[1:])
+    assert "only in memory" in rig.log[0]
+    rig.restart()
+    assert "is outdated" in rig.call("resume")
+
+
+# -- the driver of 0.5.0 -----------------------------------------------------------------------
 
 
 def test_only_a_target_with_the_current_token_resumes(rig):
@@ -147,7 +256,7 @@ def test_state_names_its_host():
 
 @pytest.mark.parametrize("fields", [{}, {"token": "id", "has_run": True}])
 def test_copy_without_an_unanswered_change_needs_no_settling(fields):
-    assert resumes.Copy(VM, "web", incoming=False, **fields).is_settled
+    assert resumes.is_settled(resumes.Copy(VM, "web", incoming=False, **fields), Marker())
 
 
 def test_copy_that_has_run_is_no_longer_a_target(rig):
@@ -335,21 +444,21 @@ def test_agent_replaces_neither_a_running_agent_nor_a_file(rig, connect, path, e
 
 @pytest.mark.parametrize("field", ["boot", "start time"])
 def test_process_with_a_reused_pid_is_a_new_copy(tmp_path, monkeypatch, field):
-    with closing(Copies(tmp_path)) as copies:
+    with closing(Copies(Markers(tmp_path / "agent"), print)) as copies:
         key, _ = copies.find(VM, "web", os.getpid())
         copies.save(key, resumes.Copy(VM, "web", incoming=False, has_run=True))
     if field == "boot":
         monkeypatch.setattr(Path, "read_text", lambda _: "another")
-    with closing(Copies(tmp_path)) as copies:
+    with closing(Copies(markers := Markers(tmp_path / "agent"), print)) as copies:
         if field == "start time":
             monkeypatch.setattr(Path, "read_bytes", lambda _: b"1 (qemu)" + b" 1" * 50)
-        found = copies.is_alive(key), copies.find(VM, "web", os.getpid())[1].has_run
+        found = markers.is_alive(key), copies.find(VM, "web", os.getpid())[1].has_run
     monkeypatch.undo()
     assert found == (False, False)
 
 
 def test_copy_whose_process_cannot_be_read_is_not_forgotten(rig, monkeypatch):
     state = rig.call("resume")
-    fail_once(monkeypatch, Copies, "_key", OSError("too many open files"))
+    fail_once(monkeypatch, Markers, "key_of", OSError("too many open files"))
     rig.settle("up")
     assert rig.call("pause") == state

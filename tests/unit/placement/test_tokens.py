@@ -7,12 +7,12 @@ import pytest
 from distjob import Claim, Placement, WrongHost
 from distjob.placement import rules, tokens
 from distjob.placement.rules import Token
-from distjob.placement.tokens import Role
+from distjob.placement.tokens import Marker, Role
 
 
-def on(hosts: str, holder: str = "", outdated: str = "") -> Placement:
+def on(hosts: str, holder: str = "", outdated: str = "", token_id: str = "id") -> Placement:
     claims = tuple(Claim(host, 1.0) for host in hosts)
-    token = Token(holder, "id", tuple(outdated)) if holder else None
+    token = Token(holder, token_id, tuple(outdated)) if holder else None
     return Placement(vm="vm", name="web", claims=claims, token=token)
 
 
@@ -49,13 +49,13 @@ def test_only_the_holder_and_its_target_get_the_token(before, role, presented, a
     ("before", "after_exit", "after_power_off"),
     [
         (on("a", "a"), None, None),
-        (on("ab", "a"), None, None),
+        (on("ab", "a"), Token("a", "id"), None),
         (on("ab", "a", "b"), Token("a", "id", ("b",)), None),
         (on("ab", "b", "a"), Token("b", "id"), Token("b", "id")),
         (on("a", "b", "a"), None, None),
     ],
 )
-def test_a_token_outlives_its_process_only_for_an_outdated_copy(
+def test_a_token_outlives_its_process_while_another_copy_exists(
     before, after_exit, after_power_off
 ) -> None:
     assert rules.release(before, "a").token == after_exit
@@ -77,7 +77,7 @@ def test_the_stored_form_has_a_token_only_if_the_guest_has_one() -> None:
     [
         (on("a", "a"), Token("a", "id")),
         (on("ab", "a", "b"), Token("a", "id")),
-        (on("ab", "b"), None),
+        (on("ab", "b"), Token("b", "id")),
         (on("a", "c", "a"), Token("c", "id", ("a", "b"))),
     ],
 )
@@ -93,3 +93,65 @@ def test_only_the_stored_token_is_given_back() -> None:
     assert tokens.give_back(on("ab", "b", "a"), "id") == on("ab")
     assert tokens.give_back(on("ab", "b", "a"), "earlier") is None
     assert tokens.give_back(on("ab"), "id") is None
+
+
+ACCEPTED = on("ab", "b", token_id="accepted.1.a")
+
+
+def test_an_accepted_offer_stops_the_source_without_showing_it_as_outdated() -> None:
+    assert tokens.accept(on("ab", "a", token_id="offer.1"), "b", "") == ACCEPTED
+    assert not tokens.allows(ACCEPTED, "a", Role.PAUSED)
+    assert tokens.allows(ACCEPTED, "a", Role.RUNNING)
+
+
+def test_a_repeated_acceptance_is_written_again_for_the_replicas() -> None:
+    assert tokens.accept(ACCEPTED, "b", "") == ACCEPTED
+
+
+@pytest.mark.parametrize(("host", "inherited"), [("c", ""), ("b", "1")])
+def test_a_source_whose_last_target_may_have_run_is_not_copied(host, inherited) -> None:
+    with pytest.raises(tokens.Undecided, match="--host b --powered-off"):
+        tokens.accept(on(f"a{host}", "b", token_id="accepted.1.a"), host, inherited)
+
+
+def test_the_name_of_a_source_can_contain_dots() -> None:
+    assert rules.parse_id(Token("b", "accepted.1.a.example.org")).source == "a.example.org"
+
+
+def test_a_source_without_a_token_is_assumed_to_have_one_while_it_has_a_target() -> None:
+    assumed = tokens.accept(on("ab"), "b", "")
+    assert not tokens.allows(rules.release(assumed, "a"), "b", Role.RECEIVED, "pause.1")
+    assert tokens.allows(assumed, "b", Role.RECEIVED, "")
+    assert rules.release(assumed, "b") == on("a")
+    assert not tokens.allows(on("ab"), "b", Role.RECEIVED, "pause.1")
+
+
+@pytest.mark.parametrize(
+    ("before", "host", "marker", "after"),
+    [
+        (ACCEPTED, "b", "offer.1", Token("a", "1")),
+        (ACCEPTED, "b", "run", Token("b", "1", ("a",))),
+        (ACCEPTED, "b", "pause.2", Token("b", "pause.2", ("a", "b"))),
+        (ACCEPTED, "b", "", ACCEPTED.token),
+        (ACCEPTED, "a", "source.7", Token("b", "accepted.1")),
+        (ACCEPTED, "a", "pause.2", Token("a", "pause.2")),
+        (on("ab", "a"), "a", "pause.2", Token("a", "pause.2")),
+        (on("ab", "a"), "a", "source.7", None),
+        (on("ab", "a", "b"), "a", "source.7", Token("a", "id", ("b",))),
+        (on("ab", "a"), "b", "new", Token("a", "id")),
+        (on("a", "a"), "a", "run", None),
+    ],
+)
+def test_an_ended_copy_leaves_the_token_only_to_an_equal_one(before, host, marker, after) -> None:
+    assert (tokens.end(before, host, Marker(marker), "") or before).token == after
+    assert tokens.end(before, host, Marker(marker), tokens.left_by(before, host)) is None
+
+
+def test_releasing_a_powered_off_source_frees_the_target_of_a_leftover_offer() -> None:
+    assert not tokens.allows(ACCEPTED, "b", Role.RECEIVED, "pause.2")
+    assert tokens.allows(rules.release_powered_off(ACCEPTED, "a"), "b", Role.RECEIVED, "pause.2")
+
+
+@pytest.mark.parametrize("before", [on("a"), on("ab", "a"), on("b", "a", "b")])
+def test_a_marker_does_not_win_back_a_guest_that_another_host_has_taken(before) -> None:
+    assert tokens.record(before, "b", Marker("run"), "new", "") is None
