@@ -92,7 +92,7 @@ tests:
           - exp_labels: {severity: critical, instance: host-a}
             exp_annotations:
               summary: a guest of host-a is also on another host
-              what_to_do: Find it with distjob placement ls. Destroy all copies but one, and check its disks.
+              what_to_do: Find it with distjob placement ls. Destroy a copy only if another one runs and neither is in post-copy. Then check the disks.
       - {eval_time: 12m, alertname: DistjobSyncFails, exp_alerts: []}
       - eval_time: 14m
         alertname: DistjobSyncFails
@@ -101,6 +101,21 @@ tests:
             exp_annotations:
               summary: distjob libvirt sync has not finished on host-a for ten minutes
               what_to_do: Read the log with journalctl -u distjob-libvirt-sync on that host.
+  - name: the source of a failed migration stays paused for five minutes
+    interval: 1m
+    input_series:
+      - series: 'distjob_placement_stranded_guests{instance="host-a"}'
+        values: 0 1x5 0x5
+    alert_rule_test:
+      - {eval_time: 2m, alertname: DistjobGuestStranded, exp_alerts: []}
+      - eval_time: 4m
+        alertname: DistjobGuestStranded
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: host-a}
+            exp_annotations:
+              summary: a migration has left a guest of host-a paused
+              what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
+      - {eval_time: 8m, alertname: DistjobGuestStranded, exp_alerts: []}
   - name: the target of a migration dies, and its claim is released later
     interval: 1m
     input_series:

@@ -118,7 +118,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "a guest of {{ $labels.instance }} is also on another host"
-          what_to_do: Find it with distjob placement ls. Destroy all copies but one, and check its disks.
+          what_to_do: Find it with distjob placement ls. Destroy a copy only if another one runs and neither is in post-copy. Then check the disks.
+      - alert: DistjobGuestStranded
+        expr: distjob_placement_stranded_guests > 0
+        for: 2m  # the next sync may resume the guest
+        labels: {severity: critical}
+        annotations:
+          summary: "a migration has left a guest of {{ $labels.instance }} paused"
+          what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
       - alert: DistjobLeftoverClaim
         expr: distjob_placement_leftover_claims > 0
         for: 3m

@@ -38,7 +38,7 @@ from distjob.errors import DistjobError
 from distjob.hypervisor.daemons import name_of_uri
 from distjob.hypervisor.hook import main as run_hook
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
-from distjob.placement.conflicts import conflict_of, explain_stranded
+from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
 from distjob.store import Guarantees
 
@@ -184,10 +184,11 @@ def _open_markers(conn: Any, metrics_file: Path | None) -> Iterator[Markers | No
             yield markers
         except DistjobError:
             if markers is not None:
-                stranded = MarkerSnapshot(markers).stranded(conn.listAllDomains())
-                for vm, domain in stranded.items():
+                domains = {domain.UUIDString(): domain for domain in conn.listAllDomains()}
+                stranded = MarkerSnapshot(markers).stranded(domains.values())
+                for vm in sorted(stranded):
                     print_message(
-                        f"guest {domain.name()!r} ({vm}) is stranded: a migration has left it"
+                        f"guest {domains[vm].name()!r} ({vm}) is stranded: a migration has left it"
                         " paused, and its resume needs the store. Keep this copy, and make the"
                         " store reachable"
                     )
@@ -253,15 +254,10 @@ def _print_report(report: SyncReport, host: str) -> None:
         if not placement.duplicated:
             print_message(
                 f"guest {placement.name!r} ({placement.vm}) is also claimed by another libvirt"
-                " daemon of this host. Destroy one copy, or run distjob libvirt sync for it"
+                f" daemon of this host. Run distjob libvirt sync for it. {WHEN_TO_DESTROY}"
             )
-            continue
-        print_message(
-            f"guest {placement.name!r} ({placement.vm}) is on the hosts"
-            f" {' and '.join(map(repr, placement.hosts))}. Destroy all copies but one, or run"
-            " distjob libvirt sync on a host that no longer runs it"
-        )
-    for conflict in filter(None, map(conflict_of, report.leftover)):
+    duplicated = [placement for placement in report.duplicated if placement.duplicated]
+    for conflict in filter(None, map(conflict_of, (*duplicated, *report.leftover))):
         print_message(conflict.message)
 
 

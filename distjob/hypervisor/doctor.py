@@ -30,6 +30,7 @@ from distjob.hypervisor.setup import (
     systemctl,
     uses_store,
 )
+from distjob.placement.conflicts import WHEN_TO_DESTROY
 
 _SETUP = "run distjob libvirt setup"
 
@@ -98,7 +99,8 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
             yield danger(f"guest {guest!r} runs without a claim", "run distjob libvirt sync")
         elif placements[vm].duplicated:
             hosts = " and ".join(map(repr, placements[vm].hosts))
-            yield danger(f"guest {guest!r} is on the hosts {hosts}", "destroy all copies but one")
+            advice = f"run distjob libvirt sync on each. {WHEN_TO_DESTROY}"
+            yield danger(f"guest {guest!r} is on the hosts {hosts}", advice)
     claimed = len(guests.keys() & placements.keys())
     yield ok(f"host {name!r} has claims on {claimed} of its {len(guests)} running guests")
 

@@ -84,7 +84,7 @@ def _unfinished_migration(
 ) -> str:
     copies = [state for state in seen.values() if state in (State.ACTIVE, State.STRANDED)]
     if len(copies) > 1:
-        return "the guest has a process on several hosts; destroy all but one"
+        return "the guest has a process on several hosts; check its state on each"
     if placed and copies:
         return ""  # the guest has one process, and no job runs on it
     source = seen.get(labels.get(SOURCE_ID, "")) or labels.get(SOURCE_STATE)
@@ -102,7 +102,7 @@ def _unfinished_migration(
     if target in (State.STOPPED, State.MIGRATED):
         return ""
     if source == State.STRANDED:
-        return "the guest is paused on the source and may run on the target; destroy one of them"
+        return "the guest is paused on the source and may run on the target; check the target"
     if target == State.ACTIVE:
         return ""
     return f"only the target, host {labels.get(TARGET)}, knows whether it is over"

@@ -18,6 +18,8 @@ LEFT_BY_MIGRATION = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGR
 """The state and reason of the definition that a migration leaves on its source."""
 PAUSED_API_ERROR = 14
 """The reason after a resume within another call has failed. Older bindings lack its name."""
+RUNNING_POSTCOPY_FAILED = 11
+"""A reason since libvirt 8.5."""
 _STATES = {
     (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION): State.STRANDED,
@@ -27,7 +29,7 @@ _STATES = {
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY): State.BUSY,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED): State.BUSY,
     (libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_RUNNING_POSTCOPY): State.BUSY,
-    (libvirt.VIR_DOMAIN_RUNNING, 11): State.BUSY,  # RUNNING_POSTCOPY_FAILED, since libvirt 8.5
+    (libvirt.VIR_DOMAIN_RUNNING, RUNNING_POSTCOPY_FAILED): State.BUSY,
 }
 
 

@@ -114,7 +114,7 @@ async def _migration_result(
     if state is State.STRANDED:
         raise libvirt.libvirtError(
             f"VM {job.vm!r}: an interrupted migration has left the guest paused, and it may run on"
-            f" host {own.get(TARGET)}. Destroy one copy, and resume the other"
+            f" host {own.get(TARGET)}. Keep this copy, and check the guest on that host"
         )
     if proxy.is_connection(call.target):
         has_left = host != own.get(SOURCE_ID) or state in (State.MIGRATED, State.STOPPED)

@@ -47,12 +47,12 @@ class MarkerSnapshot:
             for key in filter(markers.is_alive, markers.keys()):
                 self._seen[key.partition("_")[0]] = key, markers.read(key)
 
-    def stranded(self, domains: Iterable[libvirt.virDomain]) -> dict[str, libvirt.virDomain]:
-        """Return the stranded ones of ``domains``, by UUID."""
+    def stranded(self, domains: Iterable[libvirt.virDomain]) -> set[str]:
+        """Return the UUIDs of the stranded ones of ``domains``."""
         # Only the marker tells a source from a guest that was restored paused, or from a target.
         sources = {vm for vm, (_, marker) in self._seen.items() if marker.kind == "source"}
         return {
-            vm: domain
+            vm
             for domain in domains
             if (vm := domain.UUIDString()) in sources
             and _is_left_paused(domain)

@@ -31,6 +31,11 @@ from distjob.ranges import Stage
 from distjob.rules.keys import RangeKey
 
 _RANGE = "conflicts"
+WHEN_TO_DESTROY = (
+    "Destroy a copy only if virsh domstate --reason shows another one running, and neither in"
+    " post-copy"
+)
+"""A claim may be stale, and in post-copy each host has a part of the guest's memory."""
 
 
 class Conflict(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,8 +68,8 @@ def conflict_of(placement: Placement) -> Conflict | None:
         )
     else:
         message = (
-            f"{guest} is on the hosts {' and '.join(map(repr, placement.hosts))}. Destroy all"
-            " copies but one, or run distjob libvirt sync on a host that no longer runs it"
+            f"{guest} is on the hosts {' and '.join(map(repr, placement.hosts))}. Run distjob"
+            f" libvirt sync on each. {WHEN_TO_DESTROY}"
         )
     return Conflict(
         vm=placement.vm,
@@ -102,6 +107,8 @@ def explain_stranded(placement: Placement, host: str) -> str:
     """Say why the copy on ``host`` is still paused, and what to do."""
     if not tokens.allows(placement, host, tokens.Role.PAUSED):
         cause = tokens.explain(placement, host, placement.name)
+        if host in placement.outdated and placement.others(host):
+            cause += f". {WHEN_TO_DESTROY}"
     elif others := placement.others(host):
         cause = f"host {others[0].host!r} still has a claim. {remedy(placement.vm, others[0].host)}"
     elif may_resume(placement, host):
@@ -117,7 +124,7 @@ def explain_stranded(placement: Placement, host: str) -> str:
 def remedy(vm: str, host: str) -> str:
     """Say how the leftover claim of ``host`` is removed."""
     return (
-        "If that host is up, run distjob libvirt sync there, and destroy a paused copy. If it is"
+        f"If that host is up, run distjob libvirt sync there. {WHEN_TO_DESTROY}. If that host is"
         f" powered off, run: distjob placement release {quote(vm)} --host {quote(host)}"
         " --powered-off"
     )

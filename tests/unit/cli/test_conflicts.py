@@ -10,7 +10,9 @@ from unittest.mock import Mock
 import pytest
 from starlette.requests import Request
 
+from distjob._internal import run_with_vms_of_shard
 from distjob.config import load
+from distjob.placement.conflicts import publish
 from distjob.placement.host import Host
 from distjob.serve.app import HistoryHandler
 from distjob.serve.poller import Poller
@@ -70,6 +72,16 @@ def test_leftover_claim_is_shown_until_its_remedy_is_applied(client, config, syn
     assert REMEDY not in invoke("ls").stderr
     assert not sync().leftover
     assert client._store.read_range("conflicts", UUID).value is None
+
+
+@pytest.mark.second_tier
+def test_page_shows_a_stranded_guest(client, config):
+    Host(client, "b").start(UUID, "web-1", incoming=True)
+    seen = client.placement(UUID)
+    Host(client, "a").confirm_if_unchanged(seen, "web-1", migrating=True, stranded=True)
+    run_with_vms_of_shard(client, [UUID], publish)
+    message = served(config, page_data)["conflicts"][0]["message"]
+    assert ("is stranded on host 'a'" in message, REMEDY in message) == (True, True)
 
 
 def test_job_without_a_name_shows_the_name_in_the_placement(client, config):

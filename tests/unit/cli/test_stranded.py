@@ -151,12 +151,15 @@ def test_source_beside_a_target_that_runs_the_guest_is_a_leftover(source, client
     Host(client, "b").confirm_if_unchanged(client.placement(VM), "web", migrating=False)
     assert (source.sync(), states()) == (["stranded"], ["outdated", "active"])
     assert "runs on host 'b'" in invoke("ls").stderr
+    for listing in invoke("ls"), invoke("placement", "ls"):
+        assert "only if virsh domstate --reason shows another one running" in listing.stderr
 
 
 def test_outdated_only_copy_is_reported_without_a_marker(source):
     source.add("a", TAKEN, marker="", state=BY_USER)
     assert source.sync() == ["stranded"]
-    assert REMEDY in invoke("ls").stderr
+    message = invoke("ls").stderr
+    assert (REMEDY in message, "destroy" in message.lower()) == (True, False)
 
 
 def test_source_whose_claim_the_store_has_lost_is_not_resumed(source):
@@ -173,6 +176,20 @@ def test_flag_is_cleared_by_a_resume_and_by_sync(source, client):
     assert (old.claims[0].stranded, new.claims[0].stranded) == (True, False)
     domain.state.return_value = RUNNING
     assert (source.sync(), states()) == (["leftover"], ["active", "leftover"])
+
+
+def test_sync_without_markers_keeps_the_flag_until_the_guest_runs(source):
+    domain = source.add("a", ACCEPTED)
+    source.sync()
+    invoke(*REMEDY.split()[1:])
+    source.markers = None
+    assert (source.sync(), states()) == ([], ["stranded"])
+    domain.state.return_value = RUNNING
+    assert (source.sync(), states()) == ([], ["active"])
+
+
+def test_reconcile_counts_a_refused_source_as_stranded(source):
+    assert import_module("distjob.libvirt.hosts").state_of(source.add(state=[3, 14])) == "stranded"
 
 
 def test_guest_that_an_operator_pauses_during_the_sync_stays_paused(source):

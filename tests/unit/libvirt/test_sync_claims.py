@@ -113,6 +113,7 @@ def migration(env, host):
         {"working": "migrate3"},
         {"connected": False},
         *({"state": state} for state in (STRANDED, STOPPED, [3, 11], [3, 12], [3, 13], [3, 14])),
+        *({"state": [1, reason]} for reason in (10, 11)),  # the target in post-copy
     ],
 )
 def test_claims_of_a_possible_migration_are_unchanged(env, guest, sync, migration, sign):
