@@ -117,6 +117,11 @@ def has_loaded(pid: int, library: Path) -> bool:
     return False
 
 
+def has_replaced(pid: int, library: Path) -> bool:
+    """Return whether the process has loaded a file that is no longer the one at ``library``."""
+    return has_loaded(pid, library.with_name(f"{library.name} (deleted)"))
+
+
 def _parent(pid: int) -> int:
     with suppress(OSError):
         return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from distjob.backend.findings import Finding, danger, ok, warning
@@ -33,6 +35,9 @@ from distjob.hypervisor.setup import (
 from distjob.placement.conflicts import WHEN_TO_DESTROY
 
 _SETUP = "run distjob libvirt setup"
+_STATUS_FOLDER = Path("/run/libvirt/qemu")
+_START_SECONDS = 1.0
+"""How long a guest that is starting or stopping gets to finish, before it is checked again."""
 
 
 def host_store(source: Source) -> tuple[HostSettings, Settings]:
@@ -76,6 +81,7 @@ def check_installation(settings: HostSettings) -> Iterator[Finding]:
     yield _check_timer()
     try:
         yield _check_driver(tree, pids)
+        yield from _check_library(tree, pids)
     except PermissionError as error:
         yield warning(f"cannot read {error.filename}", "run this command as root")
 
@@ -144,3 +150,53 @@ def _check_driver(tree: Tree, pids: dict[int, str]) -> Finding:
         state = "is not loaded yet" if is_selected else "is loaded, but no longer in qemu.conf"
         return warning(f"the lock driver {state}", "restart libvirtd or virtqemud")
     return ok("the lock driver is loaded, and its agent is listening")
+
+
+def _check_library(tree: Tree, pids: dict[int, str]) -> Iterator[Finding]:
+    path = driver_files.library(tree)
+    if driver_files.lock_manager(tree) != driver_files.NAME or not (path and tree.read(path)):
+        return
+    if any(map(driver_files.is_replaced, pids)):
+        yield warning(
+            "the daemon still uses a lock driver that has been replaced",
+            "restart libvirtd or virtqemud while no migration is in progress",
+        )
+    try:
+        knows = ctypes.CDLL(str(tree.locate(path)))[driver_files.STATUS_CHECK]
+    except OSError as error:
+        yield danger(f"the lock driver's library cannot be loaded: {error}", _SETUP)
+    except AttributeError:
+        yield warning(
+            "the lock driver is that of 0.5.0, with which an outage can pause or kill a guest",
+            f"{_SETUP}, and then restart libvirtd or virtqemud",
+        )
+    else:
+        knows.argtypes = ctypes.c_char_p, ctypes.c_char_p
+        yield from _check_status_files(tree.locate(_STATUS_FOLDER), knows)
+
+
+def _check_status_files(folder: Path, knows: Callable[[bytes, bytes], int]) -> Iterator[Finding]:
+    with probe.system_daemon() as conn:
+        names = [] if conn is None else sorted(probe.running_guests(conn).values())
+        if suspects := [name for name in names if _status_problem(folder, name, knows)]:
+            time.sleep(_START_SECONDS)
+            names = [*probe.running_guests(conn).values()]
+    for name in suspects:
+        if name in names and (problem := _status_problem(folder, name, knows)):
+            yield warning(
+                f"the lock driver cannot read the status of guest {name!r}: {problem}. Guests older"
+                " than the driver and sources of cancelled migrations then need the store to resume"
+                " or reboot, and DISTJOB_HOOK_NO_STORE=allow admits no start",
+                f"check the free space in {folder}; after an upgrade of libvirt, upgrade distjob",
+            )
+
+
+def _status_problem(folder: Path, name: str, knows: Callable[[bytes, bytes], int]) -> str:
+    """Return why the driver cannot use a guest's status file, or "". Raises PermissionError."""
+    file = folder / f"{name}.xml"
+    try:
+        file.open("rb").close()
+        pid = (folder / f"{name}.pid").read_bytes().strip()
+    except FileNotFoundError as error:
+        return f"{error.filename} is missing"
+    return "" if knows(bytes(file), pid) else f"{file} has an unknown form"

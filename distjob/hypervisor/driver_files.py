@@ -8,6 +8,7 @@ import shlex
 import socket
 import subprocess
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
 
 from distjob.errors import ConfigError
@@ -19,6 +20,8 @@ NAME = "distjob"
 QEMU_CONF = LIBVIRT / "qemu.conf"
 DRIVER_CONF = LIBVIRT / "qemu-distjob.conf"
 SOCKET = "/run/distjob-agent/socket"
+STATUS_CHECK = "distjob_knows_status"
+"""A function of the library. The driver of 0.5.0, which keeps no markers, lacks it."""
 _LIBRARY = Path("lock-driver/distjob.so")
 _LINE = f'lock_manager = "{NAME}"\n'.encode()
 _SOCKET_LINE = f'socket = "{SOCKET}"'
@@ -80,6 +83,27 @@ def library(tree: Tree) -> Path | None:
 def is_loaded(pid: int) -> bool:
     """Return whether the daemon with this pid has loaded the driver."""
     return daemons.has_loaded(pid, _LIBRARY)
+
+
+def is_replaced(pid: int) -> bool:
+    """Return whether the daemon with this pid still uses a driver that was replaced since."""
+    return daemons.has_replaced(pid, _LIBRARY)
+
+
+def keeps_markers(tree: Tree, pids: Collection[int]) -> bool:
+    """Return whether a driver may be keeping the markers current. ``pids`` are the daemons."""
+    if any(map(is_replaced, pids)):
+        return True
+    path = library(tree)
+    has_markers = STATUS_CHECK.encode() in ((tree.read(path) if path else None) or b"")
+    return has_markers and (lock_manager(tree) == NAME or any(map(is_loaded, pids)))
+
+
+def remove_markers(tree: Tree) -> None:
+    """Delete the markers, which are wrong after a time without the driver. Raises OSError."""
+    markers = Markers(tree.locate(Path("/", socket_path(tree) or SOCKET)))
+    for key in markers.keys():  # noqa: SIM118  not a mapping
+        markers.remove(key)
 
 
 def plan_library(tree: Tree) -> None:

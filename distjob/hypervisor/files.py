@@ -8,6 +8,7 @@ import re
 import shutil
 import stat
 import tempfile
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -33,6 +34,7 @@ _RELEASED = frozenset(
         "1cf0f6cad944af49",  # the launcher of 0.4.0
         "f4add4ac11ab2ed9",  # the service of 0.3.0 and 0.4.0
         "aa8ffd42102ea128",  # their timer
+        "64addc0e64dc4aea",  # the service of 0.5.0
     )
 )
 """The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""
@@ -109,10 +111,10 @@ class Tree:
         old = _state(real)
         self.put("/" / real.relative_to(self.root), File(content, old.mode if old else mode))
 
-    def apply(self) -> None:
-        """Make the planned changes. Raises OSError."""
-        for path, file in self.changes.items():
-            located = self.locate(path)
+    def apply(self, paths: Iterable[Path] | None = None) -> None:
+        """Make the planned changes, or only those of ``paths``. Raises OSError."""
+        for path in self.changes if paths is None else paths:
+            located, file = self.locate(path), self.changes[path]
             for folder in reversed(located.parents):
                 if not folder.exists():
                     folder.mkdir()

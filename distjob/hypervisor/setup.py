@@ -116,11 +116,8 @@ class Setup:
             self._say("would reload libvirt's daemon, start the units and run distjob libvirt sync")
         if store is not None:
             self._say(_keepalive_advice(store.session.ttl))
-        if lock_driver and not any(map(driver_files.is_loaded, self._daemons())):
-            self._say(
-                "the lock driver takes effect when you restart libvirtd or virtqemud. Do that while"
-                " no migration is in progress; the guests keep running"
-            )
+        if lock_driver:
+            self._advise_restart()
         return code
 
     def remove(self) -> bool:
@@ -139,13 +136,15 @@ class Setup:
                 if content and is_edited(path, content):
                     tree.put(SETTINGS_FILE.with_name(f"{path.name}.saved"), File(content, 0o600))
                 tree.put(path, None)
-            for other in *LINKS.values(), driver_files.DRIVER_CONF, driver_files.library(tree):
-                if other is not None:
-                    tree.put(other, None)
+            others = *LINKS.values(), driver_files.DRIVER_CONF, driver_files.library(tree)
+            for other in filter(None, others):
+                tree.put(other, None)
         if not self._dry_run:
             removed = [path.name for path in (TIMER, SERVICE, AGENT) if path in tree.changes]
             if removed:
                 self._systemctl("stop", *removed)
+            if is_possible:
+                driver_files.remove_markers(tree)
             try:
                 tree.apply()
             except BaseException:
@@ -162,6 +161,22 @@ class Setup:
                 " stopped or left, run: distjob placement release --host NAME --all --powered-off"
             )
         return is_possible
+
+    def _advise_restart(self) -> None:
+        """Say what the operator must restart, unless the daemon has the installed driver."""
+        pids, is_new = self._daemons(), driver_files.library(self._tree) in self._tree.changes
+        is_loaded = any(map(driver_files.is_loaded, pids))
+        if is_loaded and not is_new and not any(map(driver_files.is_replaced, pids)):
+            return
+        if not (self._is_live and has_systemd()) or self._is_masked(AGENT):
+            self._say(
+                "warning: start or restart distjob libvirt agent before libvirt's daemon, because"
+                " an agent of an earlier release refuses this lock driver"
+            )
+        self._say(
+            f"the {'new ' * is_loaded}lock driver takes effect when you restart libvirtd or"
+            " virtqemud. Do that while no migration is in progress; the guests keep running"
+        )
 
     def _plan_settings(self, source: Source) -> tuple[HostSettings, Settings | None]:
         """Plan distjob.conf, and check it and its store. A package's tree may have no store."""
@@ -248,14 +263,20 @@ class Setup:
 
     def _apply(self, conn: Any, *, is_tested: bool, units: list[Path]) -> None:
         """Write the files, test the hook and start the units. Restore the files if that fails."""
-        tree = self._tree
+        tree, library = self._tree, driver_files.library(self._tree)
+        # A daemon can restart at any time, and an earlier agent would refuse the new driver. So a
+        # library is replaced after the agent's restart. A first one must precede qemu.conf.
+        last = [path for path in tree.changes if path == library and tree.locate(path).exists()]
+        if AGENT in units and not driver_files.keeps_markers(tree, self._daemons()):
+            driver_files.remove_markers(tree)  # the driver was disabled or downgraded
         try:
-            tree.apply()
+            tree.apply(path for path in tree.changes if path not in last)
             # Under another root, the paths in the settings need not be valid yet.
             probe.run_hook(tree.locate(LAUNCHER), with_store=is_tested and self._is_live)
             if self._is_live:
                 self._activate(conn if is_tested else None)
                 self._start([unit for unit in units if unit in LINKS and not self._is_masked(unit)])
+            tree.apply(last)
         except BaseException as error:
             tree.undo()
             self._restore_units(units)

@@ -182,13 +182,21 @@ def test_the_lock_driver_is_loaded_and_removed_by_the_operators_restarts(host) -
     until(lambda: "listens on" in host.run("cat /run/agent.log", check=False).stdout, 60)
     host.restart_daemon()
     host.run("virsh suspend old; virsh resume old")
-    assert "the lock driver is loaded, and" in host.run("distjob doctor --host").stdout
+    findings = host.run("distjob doctor --host").stdout
+    assert "the lock driver is loaded, and" in findings
+    assert ("cannot read the status" in findings, "replaced" in findings) == (False, False)
+    assert "the new lock driver takes effect" in host.run(f"CC='cc -g' {SETUP}").stdout
+    host.run("rm /run/libvirt/qemu/old.xml")
+    findings = " ".join(host.run("distjob doctor --host").stdout.split())
+    assert ("old.xml is missing" in findings, "has been replaced" in findings) == (True, True)
+    host.run("virsh suspend old; virsh resume old; ls /run/distjob-agent/socket.state/*.marker")
 
     assert host.run("distjob libvirt setup --remove", check=False).returncode == 75
     host.run(f"test -x {HOOK}")
     host.restart_daemon()
     assert "distjob.so" in host.run("distjob libvirt setup --remove").stdout
     assert host.run("cat /etc/libvirt/qemu.conf").stdout == conf
+    assert ".marker" not in host.run("ls /run/distjob-agent/socket.state").stdout
 
 
 def test_sync_keeps_the_claims_of_the_hosts_other_daemons(host, url) -> None:

@@ -123,6 +123,7 @@ def test_sync_unit_uses_valid_options() -> None:
     command = re.search(r"^ExecStart=/usr/bin/distjob libvirt sync (.*)$", text, re.MULTILINE)
     assert command
     assert sync.make_context("sync", command[1].split()).params["metrics_file"]
+    assert "\nReadWritePaths=-/run/distjob-agent\n" in text
 
 
 def test_systemd_creates_the_user_and_directories(tmp_path: Path) -> None:
