@@ -57,11 +57,10 @@ distjob_placement_leftover_claims {leftover}
 # HELP distjob_placement_sync_timestamp_seconds When distjob libvirt sync last finished.
 # TYPE distjob_placement_sync_timestamp_seconds gauge
 distjob_placement_sync_timestamp_seconds {now:.0f}
-"""
-_STRANDED_METRIC = """\
 # HELP distjob_placement_stranded_guests Guests of this host that a migration has left paused.
 # TYPE distjob_placement_stranded_guests gauge
-distjob_placement_stranded_guests """
+distjob_placement_stranded_guests {stranded}
+"""
 
 
 @click.group()
@@ -268,12 +267,15 @@ def _write_metrics(file: Path, stranded: int, report: SyncReport | None = None) 
     """
     temporary = file.with_name(f"{file.name}.{os.getpid()}")
     try:
-        if report is not None:
-            counts = {"duplicated": len(report.duplicated), "leftover": len(report.leftover)}
-            others = METRICS.format(**counts, now=clock.wall())
-        else:
-            others = file.read_text().partition(_STRANDED_METRIC)[0] if file.exists() else ""
-        temporary.write_text(f"{others}{_STRANDED_METRIC}{stranded}\n")
+        duplicated, leftover = (len(report.duplicated), len(report.leftover)) if report else (0, 0)
+        text = METRICS.format(
+            duplicated=duplicated, leftover=leftover, stranded=stranded, now=clock.wall()
+        )
+        if report is None:
+            last = "# HELP distjob_placement_stranded_guests"
+            old = file.read_text() if file.exists() else ""
+            text = old.partition(last)[0] + text[text.index(last) :]
+        temporary.write_text(text)
         temporary.replace(file)
     except OSError as error:
         fail(f"cannot write the metrics to {file}: {error.strerror}", EX_IOERR)

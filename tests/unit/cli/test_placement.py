@@ -56,6 +56,7 @@ def test_json_has_every_field(client: Client) -> None:
                     "since": placement.claims[0].since,
                     "migrating": False,
                     "daemon": "",
+                    "stranded": False,
                 }
             ],
             "version": placement.version,

@@ -21,6 +21,8 @@ from distjob.placement.rules import Token
 from support.cli import invoke
 from support.servers import require_libvirt
 
+pytestmark = pytest.mark.second_tier
+
 VM, OTHER = (f"{digit * 8}-1111-1111-1111-111111111111" for digit in "12")
 REMEDY = f"distjob placement release {VM} --host b --powered-off"
 RUNNING, BY_USER, MIGRATION = [1, 1], [3, 1], [3, 2]
