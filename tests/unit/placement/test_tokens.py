@@ -110,7 +110,7 @@ def test_a_repeated_acceptance_is_written_again_for_the_replicas() -> None:
 
 @pytest.mark.parametrize(("host", "inherited"), [("c", ""), ("b", "1")])
 def test_a_source_whose_last_target_may_have_run_is_not_copied(host, inherited) -> None:
-    with pytest.raises(tokens.Undecided, match="--host b --powered-off"):
+    with pytest.raises(WrongHost, match="--host b --powered-off"):
         tokens.accept(on(f"a{host}", "b", token_id="accepted.1.a"), host, inherited)
 
 
