@@ -21,7 +21,7 @@ import msgspec
 
 from distjob.placement import tokens
 from distjob.placement.protocol import read_many, scan
-from distjob.placement.rules import Placement
+from distjob.placement.rules import Placement, parse_id
 from distjob.protocol import ranges
 from distjob.protocol.effects import Op
 from distjob.protocol.retry import with_retries, with_session
@@ -91,9 +91,9 @@ def may_resume(placement: Placement, host: str) -> bool:
     """Return whether the stranded copy on ``host`` is known to be the only one, and current."""
     if placement.hosts != (host,) or not tokens.allows(placement, host, tokens.Role.PAUSED):
         return False
-    # The release of the target's claim clears this flag. It is set in a claim that ``sync`` has
-    # added again, and a store that has lost one claim may have lost the target's too.
-    return placement.token is not None or not placement.claims[0].migrating
+    # Only a token that the target has returned proves that. A powered-off target, which leaves no
+    # token, may have run. So may one without the driver, which leaves the offer.
+    return placement.token is not None and not parse_id(placement.token).kind
 
 
 def is_taken_over(placement: Placement, host: str) -> bool:
@@ -115,8 +115,8 @@ def explain_stranded(placement: Placement, host: str) -> str:
         cause = "its resume is pending. Check the agent there, and run distjob libvirt sync there"
     else:
         cause = (
-            "the store has no record of its migration. If the guest has not run on the target,"
-            f" run on the source: virsh resume {quote(placement.vm)}"
+            "the store has no record of whether the target has run. If it has, its disks are newer"
+            f" than this copy. If not, run on the source: virsh resume {quote(placement.vm)}"
         )
     return f"guest {placement.name!r} ({placement.vm}) is stranded on host {host!r}: {cause}"
 

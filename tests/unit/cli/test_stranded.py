@@ -145,7 +145,13 @@ def test_stranded_guest_is_shown_until_its_remedy_is_applied(source, hosts, toke
     [conflict] = json.loads(invoke("ls", "--json").stdout)["conflicts"]
     assert ("stranded" in conflict["message"], REMEDY in conflict["message"]) == (True, True)
     invoke(*REMEDY.split()[1:])
-    assert source.sync() == ["resumed"]
+    assert source.sync() == ["resumed" if token == OWN else "stranded"]
+    assert token == OWN or f"virsh resume {VM}" in invoke("ls").stderr
+
+
+def test_source_whose_target_had_no_driver_is_not_resumed(source):
+    source.add("a", Token("a", "offer.1"))
+    assert source.sync() == ["stranded"]
 
 
 def test_source_beside_a_target_that_runs_the_guest_is_a_leftover(source, client):
@@ -167,7 +173,7 @@ def test_outdated_only_copy_is_reported_without_a_marker(source):
 def test_source_whose_claim_the_store_has_lost_is_not_resumed(source):
     source.add("", None)
     assert (source.sync(), source.sync()) == (["claimed", "stranded"], ["stranded"])
-    assert "no record of its migration" in invoke("ls").stderr
+    assert "no record of whether the target has run" in invoke("ls").stderr
 
 
 def test_flag_is_cleared_by_a_resume_and_by_sync(source, client):
