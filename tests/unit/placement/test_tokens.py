@@ -155,3 +155,12 @@ def test_releasing_a_powered_off_source_frees_the_target_of_a_leftover_offer() -
 @pytest.mark.parametrize("before", [on("a"), on("ab", "a"), on("b", "a", "b")])
 def test_a_marker_does_not_win_back_a_guest_that_another_host_has_taken(before) -> None:
     assert tokens.record(before, "b", Marker("run"), "new", "") is None
+
+
+@pytest.mark.parametrize(
+    ("token_id", "migrating", "outdated"),
+    [("id", True, "b"), ("offer.1", False, "b"), ("offer.1", True, ""), ("assumed.1", False, "")],
+)
+def test_a_claim_that_returns_after_a_takeover_is_outdated(token_id, migrating, outdated) -> None:
+    after = rules.confirm(on("a", "a", token_id=token_id), "b", "web", 1.0, migrating=migrating)
+    assert after.outdated == tuple(outdated)
