@@ -211,6 +211,25 @@ def test_source_waits_for_the_report_of_its_target(rig, monkeypatch):
     assert rig.call("resume", "unknown", version=NEW)[0] == "+"
 
 
+def test_source_that_has_kept_running_takes_the_token_back_from_a_dead_target(rig):
+    rig.mark("run")
+    rig.call("migrate", version=NEW)
+    (target := Host(rig.jobs, "a")).start(VM, "web", incoming=True)
+    target._update(VM, lambda old: tokens.accept(old, "a", ""))
+    for marker, holder in ("source.1", "a"), ("pause.1", "b"):
+        rig.mark(marker)
+        rig.settle("up", "up")
+        assert rig.holder() == holder
+
+
+def test_allow_does_not_cover_a_copy_whose_marker_was_removed(rig):
+    rig.start("start")
+    assert rig.call("resume", version=NEW)[0] == "+"
+    rig.mark("")
+    rig.allow_outage()
+    assert rig.call("resume", "pause.1", version=NEW)[0] == "-"
+
+
 def test_call_of_the_old_driver_removes_the_marker(rig):
     rig.mark("run")
     rig.call("migrate")

@@ -164,3 +164,11 @@ def test_a_marker_does_not_win_back_a_guest_that_another_host_has_taken(before) 
 def test_a_claim_that_returns_after_a_takeover_is_outdated(token_id, migrating, outdated) -> None:
     after = rules.confirm(on("a", "a", token_id=token_id), "b", "web", 1.0, migrating=migrating)
     assert after.outdated == tuple(outdated)
+
+
+def test_a_finished_migration_needs_no_report_from_its_source() -> None:
+    def record(old: Placement) -> Placement:
+        return tokens.record(old, "b", Marker("run"), "new", "")
+
+    for after in rules.release(record(ACCEPTED), "a"), record(rules.release(ACCEPTED, "a")):
+        assert after.token == Token("b", "accepted.1")
