@@ -61,6 +61,7 @@ RESUMES = {
     "boot": ("new", status("paused", "start"), "", "resume", "run"),
     "reboot of an older guest": ("", RUNNING, "", "", "run"),
     "reboot after a cancelled migration": ("source.1", RUNNING, "", "", "run"),
+    "reboot of an older guest by a new daemon": ("", status("shutdown"), "", "", "run"),
     "reboot without a status": ("run", "", "", "", "run"),
     "reboot by a new daemon": ("run", status("paused").replace("user", "shutdown"), "", "", "run"),
     "status that has missed the pause": ("", RUNNING, "unknown", "resume", "run"),
