@@ -87,7 +87,7 @@ def states():
     return [line.split()[-1] for line in invoke("placement", "ls").stdout.splitlines()[1:]]
 
 
-@pytest.mark.parametrize("reason", [0, 2, 14])
+@pytest.mark.parametrize("reason", [0, 2, 5, 14])
 def test_source_with_the_only_claim_and_the_token_is_resumed(source, reason):
     domain = source.add(state=[3, reason])
     assert (source.sync(), domain.resume.call_count) == (["resumed"], 1)
