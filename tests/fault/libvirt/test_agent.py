@@ -123,7 +123,7 @@ def test_a_token_that_arrives_after_a_refusal_is_given_back(
     call("acquire", OTHER_VM, rig.qemu().pid)
     rig.variables["DISTJOB_HOOK_PATIENCE"] = "3"
     with monkeypatch.context() as patch:
-        patch.setattr(Agent, "_settle", lambda *_, **__: True)
+        patch.setattr(Agent, "_settle", lambda *_: True)
         patch.setattr(tokens, "take", lambda *a, **k: (rig.link.stall(), take(*a, **k))[1])
         assert "the store did not answer in 3 s" in call("acquire", VM, pid, "ta")
         rig.link.flow()
@@ -183,7 +183,7 @@ def test_an_unchecked_guest_gets_its_token_after_an_outage_of_several_attempts(
     rig, call, monkeypatch
 ) -> None:
     attempts, settle = [], Agent._settle
-    monkeypatch.setattr(Agent, "_settle", lambda *a, **k: attempts.append(a) or settle(*a, **k))
+    monkeypatch.setattr(Agent, "_settle", lambda *a: attempts.append(a) or settle(*a))
     monkeypatch.setattr(agent_module, "SETTLE_PATIENCE", 0.0)
     rig.variables |= {"DISTJOB_HOOK_NO_STORE": "allow", "DISTJOB_HOOK_PATIENCE": "1"}
     rig.link.refuse()

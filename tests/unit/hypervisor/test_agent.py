@@ -131,6 +131,7 @@ class Rig:
 def rig(tmp_path, monkeypatch, connect):
     monkeypatch.chdir(tmp_path)  # the path of a socket must be short
     monkeypatch.setattr(agent_module, "SETTLE_PATIENCE", 0.0)
+    monkeypatch.setattr(agent_module, "SWEEP_INTERVAL", 0.0)
     monkeypatch.setattr(agent_module, "RETRY_DELAY", 0.0)
     with ExitStack() as stack:
         rig = Rig(stack, connect)
@@ -228,6 +229,13 @@ def test_allow_does_not_cover_a_copy_whose_marker_was_removed(rig):
     rig.mark("")
     rig.allow_outage()
     assert rig.call("resume", "pause.1", version=NEW)[0] == "-"
+
+
+def test_lasting_failure_to_settle_is_logged_once(rig, monkeypatch):
+    rig.mark("run")
+    monkeypatch.setattr(agent_module, "update", raises(DistjobError("corrupt")))
+    rig.settle("up", "up")
+    assert ["corrupt" in line for line in rig.log] == [True]
 
 
 def test_call_of_the_old_driver_removes_the_marker(rig):
