@@ -35,6 +35,7 @@ _RELEASED = frozenset(
         "f4add4ac11ab2ed9",  # the service of 0.3.0 and 0.4.0
         "aa8ffd42102ea128",  # their timer
         "64addc0e64dc4aea",  # the service of 0.5.0
+        "3d86e26c84cb2f8c",  # its agent
     )
 )
 """The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""
