@@ -6,6 +6,7 @@ import os
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -147,6 +148,19 @@ def test_target_that_dies_in_its_resume_counts_as_having_run(built: Caller) -> N
 )
 def test_start_gets_its_marker_from_the_agent(guest: Guest, text: str, verb: str) -> None:
     assert guest("spawn", "", text) == (verb, "offer.1")
+
+
+def test_start_waits_for_the_status_of_its_own_process(guest: Guest) -> None:
+    file = guest.call.status
+    guest.call.save_status(status("paused", "start"))
+    later = file.rename(file.with_suffix(".new"))
+    os.mkfifo(file)
+    with scripted_agent(guest.call.socket, [[b"+new"]]) as requests, ThreadPoolExecutor() as pool:
+        pool.submit(guest.call, "spawn", VM, PID)
+        with file.open("w") as first_read:
+            later.replace(file)
+            first_read.write(status_text(0, "paused", "start"))
+    assert requests[0][1] == b"start"
 
 
 def test_refused_start_has_never_run_and_refused_migration_keeps_the_marker(guest: Guest) -> None:
