@@ -21,7 +21,7 @@ import msgspec
 
 from distjob.placement import tokens
 from distjob.placement.protocol import read_many, scan
-from distjob.placement.rules import Placement, parse_id
+from distjob.placement.rules import PAUSE, Placement, parse_id
 from distjob.protocol import ranges
 from distjob.protocol.effects import Op
 from distjob.protocol.retry import with_retries, with_session
@@ -94,6 +94,12 @@ def may_resume(placement: Placement, host: str) -> bool:
     # Only a token that the target has returned proves that. A powered-off target, which leaves no
     # token, may have run. So may one without the driver, which leaves the offer.
     return placement.token is not None and not parse_id(placement.token).kind
+
+
+def has_token_of_ended_copy(placement: Placement, host: str) -> bool:
+    """Return whether a token restricts the only copy, on ``host``. That is useless once it runs."""
+    is_restricted = host in placement.outdated or parse_id(placement.token).kind == PAUSE
+    return is_restricted and placement.hosts == (host,)
 
 
 def is_taken_over(placement: Placement, host: str) -> bool:

@@ -10,6 +10,8 @@ from collections.abc import Collection
 from datetime import UTC, datetime
 from shlex import quote
 
+from msgspec.structs import replace
+
 from distjob._internal import run_on_shard_of, run_with_vms_of_shard
 from distjob._util import clock
 from distjob.client import Client
@@ -94,6 +96,10 @@ class Host:
     def release_if_unchanged(self, seen: Placement) -> bool:
         """Release the VM unless its placement has changed since ``seen``. Return whether it did."""
         return self._update_if_unchanged(seen, rules.release(seen, self.name, self.daemon))
+
+    def drop_token_if_unchanged(self, seen: Placement) -> bool:
+        """Drop the token unless the placement has changed since ``seen``. Return whether it did."""
+        return self._update_if_unchanged(seen, replace(seen, token=None))
 
     def rival(self, placement: Placement) -> Claim | None:
         """Return this host's claim if it belongs to another daemon of the host."""

@@ -170,6 +170,15 @@ def test_outdated_only_copy_is_reported_without_a_marker(source):
     assert (REMEDY in message, "destroy" in message.lower()) == (True, False)
 
 
+@pytest.mark.parametrize("token", [TAKEN, Token("b", "pause.1")])
+def test_only_copy_is_freed_from_the_token_of_an_ended_one_once_it_runs(source, client, token):
+    domain = source.add("a", token, marker="", state=BY_USER)
+    source.sync()
+    assert client.placement(VM).token == token
+    domain.state.return_value = RUNNING
+    assert (source.sync(), client.placement(VM).token) == ([], None)
+
+
 def test_source_whose_claim_the_store_has_lost_is_not_resumed(source):
     source.add("", None)
     assert (source.sync(), source.sync()) == (["claimed", "stranded"], ["stranded"])
