@@ -36,6 +36,7 @@ _FIRST_PORT = 49152 + 96 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").remo
 PORTS, MORE_PORTS, THIRD_PORTS = (range(_FIRST_PORT + n, _FIRST_PORT + n + 32) for n in (0, 32, 64))
 """Ports for incoming migrations. All daemons of all workers share one host, so each has its own."""
 OTHER_ROOT = os.environ.get("DISTJOB_TEST_LIBVIRT_ROOT", "")
+_KEEP_PTRACE = ("--inh-caps=+sys_ptrace", "--ambient-caps=+sys_ptrace")
 INSTALL_HINT = (
     """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
 )
@@ -100,9 +101,12 @@ class Libvirtd:
         assert self._process is not None
         self._process.send_signal(how)
 
-    def beside(self, command: Sequence[str]) -> list[str]:
-        """Return a command that runs ``command`` with the daemon's user and mounts."""
-        command = [*_as_nobody(), *command]
+    def beside(self, command: Sequence[str], *, post_copy: bool = False) -> list[str]:
+        """Return a command that runs ``command`` with the daemon's user and mounts.
+
+        With ``post_copy``, its children may use userfaultfd, as a post-copy target must.
+        """
+        command = [*_as_nobody(*_KEEP_PTRACE if post_copy else ()), *command]
         if not self._mounts:
             return command
         binds = [
@@ -119,7 +123,9 @@ class Libvirtd:
         variables = {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"} | self.environment
         if OTHER_ROOT:
             variables["LIBVIRT_STORAGE_FILE_DIR"] = f"{_other_libraries()}/libvirt/storage-file"
-        command = self.beside([*_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"])
+        command = [*_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"]
+        # Only a daemon with mounts is known to be started by a privileged root.
+        command = self.beside(command, post_copy=bool(self._mounts))
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 command, env=os.environ | xdg | variables, cwd=home, stdout=log, stderr=log
@@ -170,12 +176,13 @@ def _hand_to_nobody(folder: Path) -> None:
             os.chown(path, nobody.pw_uid, nobody.pw_gid, follow_symlinks=False)
 
 
-def _as_nobody() -> list[str]:
+def _as_nobody(*options: str) -> list[str]:
     """If running as root, return the prefix that runs a command as the user nobody."""
     if os.geteuid():
         return []
     nobody = pwd.getpwnam("nobody")
-    return ["setpriv", f"--reuid={nobody.pw_uid}", f"--regid={nobody.pw_gid}", "--clear-groups"]
+    user = (f"--reuid={nobody.pw_uid}", f"--regid={nobody.pw_gid}", "--clear-groups")
+    return ["setpriv", *user, *options]
 
 
 def qemu_driver() -> Path:
