@@ -10,9 +10,13 @@ import tempfile
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from compat.releases import RELEASES, Release
 from support.fixtures.hosts import GUEST, ROOT, HookedHost, started_hosts
 from support.libvirt_campaign.observer import Observer
 from support.plugins.processes import end
@@ -22,12 +26,53 @@ from support.servers.plan import skip_missing_libvirt
 SOURCE = ROOT / "distjob/hypervisor/data/lock_driver.c"
 WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Wpedantic", "-Wconversion", "-Wshadow", "-Werror")
 SETTING = 'lock_manager = "distjob"\n'
+PLUGINS = "LIBVIRT_LOCK_MANAGER_PLUGIN_DIR"
+PCI_ADDRESS, PCI_DATA, PM_PORTS = 0xCF8, 0xCFC, 0x600
+PM_BASE, PM_ENABLE = 0x40, 0x80
+"""The PIIX4's registers that map its power management ports. A reset clears them."""
 
 
 def compile_c(*arguments: object) -> None:
     """Run the C compiler, with warnings as errors."""
     compiler = shutil.which("cc") or skip_missing_libvirt("no cc: install Debian's gcc")
     subprocess.run([compiler, *WARNINGS, *map(str, arguments), "-ldl"], check=True)
+
+
+def released(version: str) -> Release:
+    """Return a release. Skip the test if git does not have it."""
+    [release] = (each for each in RELEASES if each.version == version)
+    if not release.is_in_clone():
+        pytest.skip("needs the git history")
+    return release
+
+
+def finish_reboot(domain: Any) -> None:
+    """Power a guest of `Fleet.define` off, as its kernel would after ``domain.reboot()``.
+
+    libvirt then resets the guest and resumes it in the background; see `has_rebooted`.
+    """
+    _select_power_register(domain, PM_BASE)
+    _monitor(domain, f"o /w {PCI_DATA} {PM_PORTS | 1}")
+    _select_power_register(domain, PM_ENABLE)
+    _monitor(domain, f"o /b {PCI_DATA} 1")
+    _monitor(domain, f"o /h {PM_PORTS + 4} {1 << 13}")  # SLP_EN in PM1_CNT, with type 0: soft off
+
+
+def has_rebooted(domain: Any) -> bool:
+    """Return whether the guest has been reset since `finish_reboot`, and runs."""
+    _select_power_register(domain, PM_ENABLE)
+    was_reset = _monitor(domain, f"i /b {PCI_DATA}").endswith("0x00")
+    return was_reset and _monitor(domain, "info status").endswith("running")
+
+
+def _select_power_register(domain: Any, register: int) -> None:
+    _monitor(domain, f"o /w {PCI_ADDRESS} {1 << 31 | 1 << 11 | 3 << 8 | register}")  # 00:01.3
+
+
+def _monitor(domain: Any, command: str) -> str:
+    qemu = import_module("libvirt_qemu")
+    flags = qemu.VIR_DOMAIN_QEMU_MONITOR_COMMAND_HMP
+    return qemu.qemuMonitorCommand(domain, command, flags).strip()
 
 
 def listens(path: Path) -> bool:
@@ -71,6 +116,11 @@ class Agent:
             end(self._process)
 
 
+def _build_driver(source: Path, folder: Path) -> None:
+    compile_c("-shared", "-fPIC", "-O2", "-o", folder / "distjob.so", source)
+    (folder / "distjob.so").chmod(0o755)
+
+
 class Fleet:
     """Hosts with the hook and an agent. Their daemons load the driver after `use_driver`."""
 
@@ -78,12 +128,11 @@ class Fleet:
         self.hosts = hosts
         self.folder = folder
         self.agents = {host: Agent(host) for host in hosts}
-        compile_c("-shared", "-fPIC", "-O2", "-o", folder / "distjob.so", SOURCE)
-        (folder / "distjob.so").chmod(0o755)
+        _build_driver(SOURCE, folder)
         (folder / "firmware").write_bytes(b"\xf4" * (64 << 10))  # HLT: a guest takes no CPU time
         (folder / "firmware").chmod(0o644)
         for host, agent in self.agents.items():
-            host.daemon.environment["LIBVIRT_LOCK_MANAGER_PLUGIN_DIR"] = str(folder)
+            host.daemon.environment[PLUGINS] = str(folder)
             settings = host.daemon.folder / "config/libvirt/qemu-distjob.conf"
             settings.write_text(f'socket = "{agent.socket}"\n')
             settings.chmod(0o644)
@@ -96,6 +145,38 @@ class Fleet:
             if (new := old.replace(SETTING, "") + SETTING * (host in hosts)) != old:
                 file.write_text(new)
                 host.restart()
+
+    @contextmanager
+    def driver_of(self, release: Release, host: HookedHost) -> Iterator[None]:
+        """Restart the daemon with the driver of ``release``, and afterwards with the current one.
+
+        `use_driver` still decides whether the daemon loads a driver.
+        """
+        if not (folder := self.folder / release.version).exists():
+            folder.mkdir(0o755)
+            command = ["git", "-C", ROOT, "show", f"{release.commit}:{SOURCE.relative_to(ROOT)}"]
+            (folder / SOURCE.name).write_bytes(subprocess.check_output(command))
+            _build_driver(folder / SOURCE.name, folder)
+        host.daemon.environment[PLUGINS] = str(folder)
+        try:
+            host.restart()
+            yield
+        finally:
+            host.daemon.environment[PLUGINS] = str(self.folder)
+            host.restart()
+
+    @contextmanager
+    def agent_of(self, release: Release, host: HookedHost) -> Iterator[None]:
+        """Run the agent and the hook of ``release`` in the block. Call `use_store` first.
+
+        Enter it after `driver_of`, because an old agent does not serve a new driver.
+        """
+        try:
+            with host.running(release):
+                self.agents[host].restart()
+                yield
+        finally:
+            self.agents[host].restart()
 
     def configure(self, store: Mapping[str, Any], **variables: str) -> None:
         """Configure the hooks, with enough time for a migration on a busy machine."""
@@ -128,7 +209,8 @@ class Fleet:
             file = self.hosts[0].ballast(ballast)
             values += ["-device", f"loader,file={file},addr=0x1000000,force-raw=on"]
         arguments = "".join(f"<qemu:arg value='{value}'/>" for value in values)
-        loader, vm = f"<qemu:commandline>{arguments}</qemu:commandline>", str(uuid.uuid4())
+        loader = f"<features><acpi/></features><qemu:commandline>{arguments}</qemu:commandline>"
+        vm = str(uuid.uuid4())
         xml = GUEST.format(name=name, uuid=vm, memory=16 + ballast, devices=devices, loader=loader)
         for host in self.hosts:
             host.conn.defineXML(xml)
