@@ -1,5 +1,7 @@
 """Random starts, stops, migrations and faults on real daemons never run a guest twice.
 
+With the lock driver, they also never harm a running guest.
+
 `make libvirt-campaign OPERATIONS=200 SEED=7` runs these tests for longer. It passes its options in
 the environment variable DISTJOB_LIBVIRT_CAMPAIGN.
 """
@@ -7,8 +9,9 @@ the environment variable DISTJOB_LIBVIRT_CAMPAIGN.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from itertools import product
 
 import pytest
@@ -16,9 +19,11 @@ import pytest
 from distjob.testing.campaign.target import Target
 from support.backends.campaigns import open_target
 from support.libvirt_campaign.operations import KINDS, TOOLS
-from support.libvirt_campaign.resumes import ResumeCampaign
+from support.libvirt_campaign.outages import NO_FAULT, Fault, faults_of, replicated_redis
+from support.libvirt_campaign.resumes import LOST, ResumeCampaign, settings_for
 from support.libvirt_campaign.run import Campaign
-from support.lock_driver import Fleet, started_fleet
+from support.libvirt_campaign.workload import Kind
+from support.lock_driver import Fleet, released, started_fleet
 
 OPTIONS = dict(pair.split("=") for pair in os.environ.get("DISTJOB_LIBVIRT_CAMPAIGN", "").split())
 OPERATIONS = int(OPTIONS.get("OPERATIONS", "20"))
@@ -32,6 +37,16 @@ pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(900 + 15 *
 def target(request, tmp_path, fresh_namespace) -> Iterator[Target]:
     with open_target(STORE, request, tmp_path, fresh_namespace) as opened:
         yield opened
+
+
+@pytest.fixture
+def store(request, tmp_path, fresh_namespace) -> Iterator[Target]:
+    """Provide the store of the lock driver's campaign, in which Redis has replicas."""
+    if STORE == "redis":
+        with replicated_redis(tmp_path, fresh_namespace) as started:
+            yield started
+    else:
+        yield request.getfixturevalue("target")
 
 
 @pytest.fixture(scope="module")
@@ -75,32 +90,63 @@ def test_without_placement_the_campaign_finds_a_second_copy(hooked_hosts, target
 
 
 def print_resume_report(campaign: ResumeCampaign) -> None:
-    outcomes = {f"{kind}, {outcome}": n for (kind, outcome), n in campaign.outcomes.items()}
-    print(f"\n{campaign.outcomes.total()} random operations on {STORE}, seed {SEED}")
-    for title, counts in (
-        ("operations", outcomes),
-        ("migrations that reached their moment", campaign.phases),
-        ("random resumes", campaign.resumes),
-        ("events", campaign.events),
-    ):
-        print(f"{title}:", *(f"{n:5} {name}" for name, n in sorted(counts.items())), sep="\n")
+    print(f"\n{campaign.operations} random operations on {STORE}, seed {SEED}")
+    for table, rows in sorted(campaign.counts.items()):
+        print(f"{table}:")
+        for row, counts in sorted(rows.items()):
+            print(f"  {row:48}", "; ".join(f"{name}: {n}" for name, n in sorted(counts.items())))
     print("QEMU processes observed:", len(campaign.observer.processes))
     print("second copies:", "; ".join(campaign.observer.second_copies()) or "none")
     print("outdated copies that ran:", "; ".join(campaign.observer.outdated_runs()) or "none")
+    print("harmed guests:", "; ".join(map(str, campaign.harms)) or "none")
 
 
-def test_with_the_lock_driver_no_guest_runs_twice_and_all_come_back(fleet, target) -> None:
-    with closing(ResumeCampaign(fleet, target, SEED, driver=True)) as campaign:
-        campaign.run(OPERATIONS)
-        wrong_placements = campaign.finish()
+def test_with_the_lock_driver_no_guest_runs_twice_or_is_harmed(fleet, store) -> None:
+    fleet.use_store(settings_for(store))
+    fleet.use_driver(*fleet.hosts)
+    with closing(ResumeCampaign(fleet, store, SEED)) as campaign:
+        campaign.run(OPERATIONS, faults_of(store), until=campaign.observer.second_copies)
         print_resume_report(campaign)
     assert campaign.observer.second_copies() == []
     assert campaign.observer.outdated_runs() == []
-    assert wrong_placements == []
+    assert campaign.harms == []
+    assert campaign.errors == []
+
+    assert campaign.counts["operations"].keys() == set(Kind)
+    assert campaign.counts["operations"][Kind.MIGRATION]["succeeded"]
+    events = Counter()
+    for fault in faults_of(store):
+        hits = campaign.counts["faults"][str(fault)]
+        assert hits["operations held for it"], fault
+        if fault.is_outage:
+            events += campaign.counts["QEMU's events during the faults"][str(fault)]
+            # A dead replica delays writes for one TTL, which a start on a busy machine can miss.
+            assert hits["probes refused"] == hits["times"] or fault == ("replica", "killed"), fault
+    assert events.keys() == {"RESUME", "RESET", "postcopy-active"}
 
 
-def test_without_the_lock_driver_the_campaign_finds_a_second_copy(fleet, target) -> None:
-    with closing(ResumeCampaign(fleet, target, SEED, driver=False)) as campaign:
-        campaign.run(max(OPERATIONS, 100))  # it stops at the first one
+def test_with_the_lock_driver_of_0_5_0_the_campaign_loses_a_guest(fleet, store) -> None:
+    def lost_a_guest() -> bool:
+        return any(harm.effect == LOST for harm in campaign.harms)
+
+    release = released("0.5.0")
+    fleet.use_store(settings_for(store))
+    fleet.use_driver(*fleet.hosts)
+    with ExitStack() as stack:
+        for host in fleet.hosts:
+            stack.enter_context(fleet.driver_of(release, host))
+            stack.enter_context(fleet.agent_of(release, host))
+        campaign = stack.enter_context(closing(ResumeCampaign(fleet, store, SEED)))
+        campaign.run(100, [Fault("store", "killed")], until=lost_a_guest)
+        print_resume_report(campaign)
+    assert lost_a_guest()
+    assert campaign.observer.second_copies() == []
+
+
+def test_without_the_lock_driver_the_campaign_finds_a_second_copy(fleet, store) -> None:
+    fleet.use_store(settings_for(store))
+    fleet.use_driver()
+    with closing(ResumeCampaign(fleet, store, SEED)) as campaign:
+        campaign.run(200, [NO_FAULT], until=campaign.observer.second_copies)
         print_resume_report(campaign)
     assert campaign.observer.second_copies()

@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import combinations, permutations
+from itertools import combinations, permutations, product
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -43,6 +43,8 @@ class Process:
     seen: float = field(default_factory=clock.wall)
     """When the observer first saw the process."""
     runs: list[Run] = field(default_factory=list)
+    events: list[tuple[float, str]] = field(default_factory=list)
+    """The time and name of each event. A MIGRATION event is named by its status."""
     running: bool = False
     alive: bool = True
     must_quit: bool = False
@@ -55,6 +57,7 @@ class Process:
         self.runs[-1].end = max(self.runs[-1].end, until)
 
     def note_event(self, event: str, time: float) -> None:
+        self.events.append((time, event))
         if event == "RESUME":
             self.note_running(time, time)
         elif event in ("STOP", "SHUTDOWN") and self.running:
@@ -81,16 +84,19 @@ class Observer:
         """Return the hosts on which ``guest`` runs. The answer may lag."""
         return sorted(each.host for each in self.processes if each.guest == guest and each.running)
 
+    def copies(self, guest: str) -> list[Process]:
+        """Return the processes of ``guest`` that exist. The answer may lag."""
+        return [each for each in self.processes if each.guest == guest and each.alive]
+
     def second_copies(self) -> list[str]:
         """Describe each period in which two processes of one guest have run."""
-        runs = [(process, run) for process in self.processes for run in process.runs]
         return [
             f"{one.guest} ran on {one.host} (pid {one.pid}) and on {other.host} (pid {other.pid})"
             f" for {seconds:.3f} s"
-            for (one, first), (other, second) in combinations(runs, 2)
+            for one, other in combinations(self.processes, 2)
             if one.guest == other.guest
-            and one is not other
-            and (seconds := min(first.end, second.end) - max(first.start, second.start)) > 0
+            for first, second in product(one.runs, other.runs)
+            if (seconds := min(first.end, second.end) - max(first.start, second.start)) > 0
         ]
 
     def outdated_runs(self) -> list[str]:
@@ -155,7 +161,9 @@ def _execute(process: Process, monitor: socket.socket, lines: BinaryIO, command:
     while (line := lines.readline()).endswith(b"\n"):
         message = json.loads(line)
         if stamp := message.get("timestamp"):
-            process.note_event(message["event"], stamp["seconds"] + stamp["microseconds"] / 1e6)
+            if (event := message["event"]) == "MIGRATION":
+                event = message["data"]["status"]
+            process.note_event(event, stamp["seconds"] + stamp["microseconds"] / 1e6)
         elif "QMP" not in message:
             return message["return"]
     raise EOFError

@@ -1,328 +1,403 @@
-"""The lock driver's campaign: interrupted migrations and careless resumes on three hosts.
+"""The lock driver's campaign, which checks two invariants on three hosts by QEMU's own events.
 
-In a round, each guest gets one operation, mostly a migration that is interrupted at one of its
-phases. At that moment of one migration, a daemon, an agent or the store is also killed or frozen.
-After each operation, paused copies are resumed at random and at the same time. Some rounds end
-with the documented repair; after the others, the next operation meets what is left.
+1. Two copies of a guest never run, and an outdated copy never runs.
+2. A running guest is never worse off than under plain libvirt.
+
+A round has one fault, and one operation for each guest. Most guests must run again while an outage
+lasts; the others afterwards, with no help but the timer's ``sync``. Only a guest that its owner
+has stopped or paused gets a command, because an outage may refuse that start or resume.
+
+When a guest runs, its other copies are resumed, which the driver must refuse, and then destroyed.
 """
 
 from __future__ import annotations
 
-import signal
+import re
+import subprocess
 import sys
 import threading
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import distjob
 from distjob._util import clock
 from distjob.testing.campaign.target import Target
 from support.fixtures.hosts import HookedHost
-from support.libvirt_campaign.migration import (
-    MOMENTS,
-    PEER_MOMENTS,
-    Interruption,
-    connected,
-    migrate,
+from support.libvirt_campaign.outages import DAEMON_KILLED, Fault, injected
+from support.libvirt_campaign.timer import SyncTimer
+from support.libvirt_campaign.workload import (
+    MAY_WAIT,
+    PAUSED_MIGRATIONS,
+    STARTS,
+    Guest,
+    Kind,
+    Operation,
+    Planner,
+    Timing,
+    shuffled_for_ever,
 )
-from support.lock_driver import Fleet, frozen
+from support.lock_driver import Fleet
 from support.servers import require_libvirt
 
 T = TypeVar("T")
 
-GUESTS = ("web-1", "web-2", "web-3", "web-4")
-BALLAST = 3
-"""MiB of data in each guest, and thus the seconds for which a throttled migration copies."""
-PATIENCE = 3
-"""Seconds after which hooks and agents give up on the store. Long faults last longer."""
-AGENT_SILENCE = 10
-"""Seconds after which the driver gives up on the agent."""
+GUESTS = 12
+WITH_DISK = 3
+"""An internal snapshot needs a disk. But QEMU locks it, which would hide a fault of the driver."""
+BALLAST = 16
+"""MiB of data in each guest, and thus the seconds for which a migration can be held in its copy."""
+PATIENCE, LONG_PATIENCE = 2, 20
+"""Seconds after which hooks and agents give up: from a fault on, and while operations begin."""
+TTL = 5
+GRACE, SYNCS = 30.0, 3
+"""The campaign gives up on a guest after these seconds and this many syncs on every host."""
 TIMEOUT = 300.0
-FAULTS = tuple(
-    f"{who} {how}" for who in ("daemon", "agent", "store") for how in ("killed", "frozen")
-)
-PHASES = (
-    *((moment, False) for moment in MOMENTS),
-    *((moment, True) for moment in PEER_MOMENTS),
-    *(("finish reply", peer_to_peer) for peer_to_peer in (False, True)),  # the hardest one, again
-)
-"""Where a migration is interrupted, and whether it is peer-to-peer."""
-MIGRATE = "migration"
-_WHILE_RUNNING = {MIGRATE: 12, "suspend": 3, "destroy": 1, "second start": 1}
-_WHILE_PAUSED = {MIGRATE: 1, "resume": 1}
-_OUTCOMES = {
-    "refused by the driver": ("is outdated", "is also on host"),
-    "refused by the hook": ("is on host",),
-    "store unreachable": ("cannot check guest", "cannot read the state"),
-    "agent unreachable": ("the agent does not answer",),
-    "libvirt error": ("",),
-}
-"""The outcomes of a failed call, with parts of libvirt's message. The first match counts."""
+DISK = """<disk type='file'><driver name='qemu' type='qcow2'/><source file='{}'/>
+<target dev='vda' bus='virtio'/></disk>"""
+LOST, WAITS, STUCK = "lost its memory", "did not run during the outage", "did not run afterwards"
 
 
-class Operation(NamedTuple):
-    kind: str
-    guest: str
-    source: HookedHost
-    target: HookedHost
-    moment: str
-    cut: bool
-    peer_to_peer: bool
-    stay_paused: bool
-    resumes: Sequence[HookedHost]
-    """The hosts on which a paused copy is resumed afterwards."""
+class Harm(NamedTuple):
+    """A violation of the second invariant."""
 
-    def __str__(self) -> str:
-        text = f"{self.kind} of {self.guest} on {self.source.name}"
-        return f"{text} to {self.target.name}, {self.phase}" if self.kind == MIGRATE else text
+    effect: str
+    fault: str
+    operation: str
 
-    @property
-    def phase(self) -> str:
-        how = "peer-to-peer" if self.peer_to_peer else "managed"
-        return f"{how}, cut at {self.moment}" if self.cut else f"{how}, not cut"
+
+@dataclass
+class _Round:
+    fault: Fault
+    victims: Sequence[HookedHost]
+    reached: dict[Timing, threading.Event] = field(
+        default_factory=lambda: {timing: threading.Event() for timing in Timing}
+    )
+    """Set when the operations of that timing may begin."""
+
+    def release_all(self) -> None:
+        for event in self.reached.values():
+            event.set()
+
+    def kills_daemon_of(self, operation: Operation) -> bool:
+        hosts = (operation.source, operation.target)
+        return self.fault == DAEMON_KILLED and any(host in self.victims for host in hosts)
 
 
 class ResumeCampaign:
-    """One campaign on the hosts of ``fleet``, with or without the driver. Call `close` at the end.
+    """One campaign on ``fleet``, whose agents use `settings_for` the store. Call `close` after it.
 
-    ``outcomes`` counts the operations by kind and outcome, ``resumes`` the random resumes by
-    outcome, ``phases`` the migrations by their interruption, and ``events`` the faults and repairs.
+    ``observer`` has the violations of the first invariant, and ``harms`` those of the second.
+    ``errors`` has wrong placements and crashes of sync. ``counts`` is indexed by table and row.
     """
 
-    def __init__(self, fleet: Fleet, target: Target, seed: int, *, driver: bool) -> None:
-        self.outcomes: Counter[tuple[str, str]] = Counter()
-        self.resumes: Counter[str] = Counter()
-        self.phases: Counter[str] = Counter()
-        self.events: Counter[str] = Counter()
-        self._fleet, self._hosts, self._target = fleet, fleet.hosts, target
-        self._rng = Random(seed)
-        self._phases = _shuffled_for_ever(Random(seed), PHASES)
+    def __init__(self, fleet: Fleet, store: Target, seed: int) -> None:
+        self.operations = 0
+        self.harms: list[Harm] = []
+        self.errors: list[str] = []
+        self.counts: dict[str, dict[str, Counter[str]]] = defaultdict(lambda: defaultdict(Counter))
+        self._fleet, self._store = fleet, store
+        self._hosts = {host.name: host for host in fleet.hosts}
+        self._rng, self._planner = Random(seed), Planner(fleet.hosts, Random(seed))
         self._libvirt = require_libvirt()
-        self._store = {**target.settings, "session": {"ttl": 30}}
         self._began, self._counting = clock.monotonic(), threading.Lock()
+        self._is_over: Callable[[], object] = bool
         with ExitStack() as stack:
-            self.client = stack.enter_context(distjob.connect(self._store))
-            fleet.use_store(self._store)
-            fleet.use_driver(*(self._hosts if driver else ()))
+            self._client = stack.enter_context(distjob.connect(settings_for(store)))
+            removal = stack.enter_context(ExitStack())
             self.observer = stack.enter_context(fleet.observed())
-            self._vms = {
-                each: fleet.define(each, self.observer, ballast=BALLAST) for each in GUESTS
-            }
-            self._pool = stack.enter_context(ThreadPoolExecutor(4 * len(GUESTS)))
+            for host in fleet.hosts:  # no Python need start to release the last claims
+                stack.callback(removal.enter_context, host.hook_file("#!/bin/sh\n"))
+            self._guests = [self._define(f"web-{n:02}", disk=n < WITH_DISK) for n in range(GUESTS)]
+            # One for each host, because a refused start can leave a claim.
+            self._probes = {h: self._define(f"probe-{h.name}", disk=False) for h in fleet.hosts}
+            self._timers = [
+                stack.enter_context(closing(SyncTimer(host, Random(seed + n), self._log)))
+                for n, host in enumerate(fleet.hosts)
+            ]
+            self._pool = stack.enter_context(ThreadPoolExecutor(5 * GUESTS))
             self.close = stack.pop_all().close
 
-    def run(self, operations: int) -> None:
-        """Run rounds until there were enough operations and each fault, or a guest ran twice."""
-        faults = _shuffled_for_ever(self._rng, (*FAULTS, ""))
-        self._bring_back(GUESTS)
-        while self.outcomes.total() < operations or not all(map(self.events.get, FAULTS)):
-            self._round(next(faults))
-            if self.observer.second_copies():
-                return
-            self._bring_back([guest for guest in GUESTS if self._rng.random() < 0.6])
+    def run(self, operations: int, faults: Sequence[Fault], until: Callable[[], object]) -> None:
+        """Run rounds until there were enough operations and each fault, or ``until()`` is true."""
+        self._is_over = until
+        self._for_each(self._boot, self._guests)
+        for number, fault in enumerate(shuffled_for_ever(self._rng, faults)):
+            if until() or (self.operations >= operations and number >= len(faults)):
+                break
+            self._round(fault)
+        self.errors += [crash for timer in self._timers for crash in timer.crashes]
 
-    def finish(self) -> list[str]:
-        """Bring back every guest and sync. Return the placements that disagree with libvirt."""
-        self._bring_back(GUESTS)
-        self._sync()
-        wrong = []
-        for guest, vm in self._vms.items():
-            placement, hosts = self.client.placement(vm), [one.name for one in self._copies(guest)]
-            holder = [placement.token.host] if placement.token else hosts
-            if not list(placement.hosts) == holder == hosts or placement.outdated:
-                wrong.append(f"{guest} is on {hosts}, but has {placement}")
-        return wrong
+    def _define(self, name: str, *, disk: bool) -> Guest:
+        file, devices = self._fleet.folder / uuid.uuid4().hex, ""
+        if disk:
+            subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", file, "1M"], check=True)
+            file.chmod(0o666)
+            devices = DISK.format(file)
+        vm = self._fleet.define(name, self.observer, ballast=BALLAST, devices=devices)
+        return Guest(name, vm, disk, file.with_suffix(".memory"))
 
     # -- a round -----------------------------------------------------------------------------------
 
-    def _round(self, fault: str) -> None:
-        rng = self._rng
-        operations = [self._plan(guest) for guest in GUESTS]
-        first = max(operations, key=lambda each: each.kind == MIGRATE)
-        victim = rng.choice((first.source, first.target))
-        is_long = rng.random() < 0.3
-        longest = AGENT_SILENCE if fault.startswith("agent") else PATIENCE
-        seconds = longest + 1 if is_long else rng.random()
-        due, struck = threading.Event(), threading.Event()
-
-        def strike() -> None:
-            due.set()
-            struck.wait(TIMEOUT)
-
-        self._configure(PATIENCE if fault.startswith("store") else 60)
-        running = [
-            self._pool.submit(self._perform, each, strike if each is first else lambda: None)
-            for each in operations
+    def _round(self, fault: Fault) -> None:
+        rng, hosts = self._rng, self._fleet.hosts
+        round_ = _Round(fault, rng.sample(hosts, rng.randint(1, 3) if fault.part == "agent" else 1))
+        operations = [
+            self._planner.plan(guest, self._host_of(guest), daemon_dies=fault == DAEMON_KILLED)
+            for guest in self._guests
         ]
-        assert due.wait(TIMEOUT), f"{first} hangs"
-        with ExitStack() as healing:
-            healing.callback(struck.set)
-            if fault:
-                self._log(f"{fault} for {seconds:.1f} s; the host is {victim.name}")
-                self.events[fault] += 1
-                healing.enter_context(self._injected(fault, victim))
-                struck.set()
-                _pause(seconds)
-        for each in running:
-            each.result(TIMEOUT)
-        self._configure(60)
+        ready = {each: threading.Event() for each in operations}
+        self._set_patience(LONG_PATIENCE)
+        calls = {op: self._pool.submit(self._perform, op, round_, ready[op]) for op in operations}
+        try:
+            round_.reached[Timing.HELD].set()
+            for each in operations:
+                assert each.timing is not Timing.HELD or ready[each].wait(TIMEOUT), f"{each} hangs"
+            self._set_patience(PATIENCE)
+            round_.reached[Timing.RACING].set()
+            _pause(1.5 * rng.random() ** 2)  # operations last from milliseconds to a second
+            with injected(fault, self._fleet, round_.victims, self._store, rng):
+                began = clock.wall()
+                self._log(f"== {fault}; hosts: {[host.name for host in round_.victims]}")
+                round_.reached[Timing.DURING].set()
+                if fault.is_outage:
+                    self._outlast_patience(round_)
+                    for each in filter(_needs_no_store, operations):
+                        calls[each].result(TIMEOUT)
+                _pause(rng.random())
+                self._count_hits(fault, began)
+                round_.reached[Timing.LATE].set()
+        finally:
+            round_.release_all()
+        self._log(f"== end of: {fault}")
+        for call in calls.values():
+            call.result(TIMEOUT)
+        if not self._is_over():
+            self._for_each(partial(self._settle, round_), operations)
+        self.operations += len(operations)
 
-    def _plan(self, guest: str) -> Operation:
-        rng, copies = self._rng, self._copies(guest)
-        source, kind = rng.choice(list(copies) or self._hosts), "start"
-        if copies:
-            weights = _WHILE_RUNNING if copies[source] else _WHILE_PAUSED
-            [kind] = rng.choices(list(weights), list(weights.values()))
-        target = rng.choice([host for host in self._hosts if host is not source])
-        if kind == "second start":
-            source, target = target, source
-        moment, peer_to_peer = next(self._phases) if kind == MIGRATE else ("", False)
-        cut, stay_paused = rng.random() < 0.75, rng.random() < 0.2
-        resumes = [host for host in self._hosts if rng.random() < 0.7]
-        return Operation(
-            kind, guest, source, target, moment, cut, peer_to_peer, stay_paused, resumes
-        )
+    def _perform(self, operation: Operation, round_: _Round, ready: threading.Event) -> None:
+        """Run the operation at its time. Set ``ready`` at its moment, or else at its end."""
 
-    def _perform(self, operation: Operation, strike: Callable[[], None]) -> None:
-        """Run the operation and its resumes. Call ``strike`` at its moment, or else at its end."""
-        kind, guest, source, target, moment, cut, peer_to_peer, stay_paused, resumes = operation
-        if kind == MIGRATE:
-            flags = self._libvirt.VIR_MIGRATE_PAUSED if stay_paused else 0
+        def at_moment() -> None:
+            if operation.cut:
+                self._count("cuts", operation.phase, "times")
+            if operation.timing is Timing.HELD:
+                self._count("faults", round_.fault, "operations held for it")
+                ready.set()
+                round_.reached[Timing.DURING].wait()
 
-            def reached() -> None:
-                self._count(self.phases, operation.phase)
-                strike()
-
-            options = {"peer_to_peer": peer_to_peer, "flags": flags}
-            interruption = Interruption(moment, cut, reached)
-            call = partial(migrate, self._vms[guest], source, target, interruption, **options)
-        else:
-            strike()
-            call = partial(self._call, source, guest, "create" if "start" in kind else kind)
-        self._count(self.outcomes, (kind, self._outcome(str(operation), call)))
-        strike()
-        for each in [self._pool.submit(self._resume_if_paused, host, guest) for host in resumes]:
-            each.result(TIMEOUT)
-
-    def _resume_if_paused(self, host: HookedHost, guest: str) -> None:
-        with suppress(self._libvirt.libvirtError):  # the daemon is down
-            if self._call(host, guest, "state")[0] == self._libvirt.VIR_DOMAIN_PAUSED:
-                call = partial(self._call, host, guest, "resume")
-                self._count(self.resumes, self._outcome(f"resume of {guest} on {host.name}", call))
-
-    @contextmanager
-    def _injected(self, fault: str, host: HookedHost) -> Iterator[None]:
-        who, how = fault.split()
-        process = self._fleet.agents[host] if who == "agent" else host.daemon
-        if who == "store":
-            word = "killed" if how == "killed" else "stopped"
-            injection = next(each for each in self._target.faults() if word in each.name)
-            with injection.strike(self._rng):
-                yield
-        elif how == "frozen":
-            with frozen(process):
-                yield
-        else:
-            process.send_signal(signal.SIGKILL)
-            try:
-                yield
-            finally:
-                (process if who == "agent" else host).restart()
-
-    # -- the operator ------------------------------------------------------------------------------
-
-    def _bring_back(self, guests: Sequence[str]) -> None:
-        for each in [self._pool.submit(self._repair, guest) for guest in guests]:
-            each.result(TIMEOUT)
-
-    def _repair(self, guest: str) -> None:
-        """Get one running copy, with the commands of docs/reference/lock-driver.md."""
-        for _ in range(12):
-            copies = self._copies(guest)
-            if list(copies.values()) == [True] or sum(copies.values()) > 1:
-                return
-            try:
-                outdated = self.client.placement(self._vms[guest]).outdated
-            except distjob.BackendUnavailable:  # this client has not reconnected yet
-                continue
-            paused = [host for host, runs in copies.items() if not runs]
-            paused.sort(key=lambda host: host.name not in outdated)
-            if len(copies) > 1:
-                step, host, method = "second copy destroyed", paused[0], "destroy"
-            elif not copies:
-                step, host, method = "guest started", Random(guest).choice(self._hosts), "create"
-            elif paused[0].name in outdated:
-                step, host, method = "only copy destroyed as outdated", paused[0], "destroy"
+        round_.reached[operation.timing].wait()
+        try:
+            succeeded = self._attempt(str(operation), partial(operation.perform, at_moment))
+        finally:
+            ready.set()
+        self._count("operations", operation.kind, "succeeded" if succeeded else "failed")
+        self._count("operations by failed part", operation.kind, round_.fault.part)
+        if operation.resumes_all:
+            self._resume_all(operation.guest, "resume of every copy, right after the operation")
+        if round_.fault.is_outage and _needs_no_store(operation):
+            round_.reached[Timing.DURING].wait()
+            since, guest = clock.wall(), operation.guest
+            self._await(lambda: self._runs(guest, since) or not self._copies(guest), sync=False)
+            if self._runs(guest, since):
+                self._count("faults", round_.fault, "guests that had to run, and did")
             else:
-                step, host, method = "only copy resumed", paused[0], "resume"
-            outcome = self._outcome(
-                f"repair of {guest}: {step} on {host.name}",
-                partial(self._call, host, guest, method),
-            )
-            if outcome == "ok":
-                self._count(self.events, step)
-            elif outcome.startswith("refused"):
-                self._sync()
-        raise AssertionError(f"cannot bring back {guest}")
+                self._record_harm(WAITS, operation, round_)
 
-    def _sync(self) -> None:
-        self._count(self.events, "sync on all hosts")
-        for host in self._hosts:
-            result = host.sync()
-            self._log(f"sync on {host.name}: {result.returncode} {result.stdout.splitlines()}")
-            assert result.returncode in (0, 3), result.stderr
+    def _outlast_patience(self, round_: _Round) -> None:
+        """Wait until a host gives up on a start, which also proves that the fault has hit."""
+        end, host = clock.monotonic() + PATIENCE + 1, round_.victims[0]
+        if self._command(self._probes[host], host, "create", "start during an outage"):
+            self._probes[host].call(host, "destroy")
+        else:
+            self._count("faults", round_.fault, "probes refused")
+        _pause(end - clock.monotonic())
 
-    # -- libvirt -----------------------------------------------------------------------------------
+    def _count_hits(self, fault: Fault, began: float) -> None:
+        self._count("faults", fault, "times")
+        for process in self.observer.processes:
+            for time, event in process.events:
+                if time > began and event in ("RESUME", "RESET", "postcopy-active"):
+                    self._count("QEMU's events during the faults", fault, event)
 
-    def _call(self, host: HookedHost, guest: str, method: str) -> Any:
-        with connected(host.uri) as conn:
-            return getattr(conn.lookupByName(guest), method)()
+    # -- after the fault ---------------------------------------------------------------------------
 
-    def _copies(self, guest: str) -> dict[HookedHost, bool]:
-        """Wait until the guest has no long job. Return whether each of its copies runs."""
-        libvirt, deadline = self._libvirt, clock.monotonic() + TIMEOUT
-        while True:
-            with suppress(libvirt.libvirtError):  # a migration's target, or a process just ended
-                domains = {host: host.conn.lookupByName(guest) for host in self._hosts}
-                active = {host: domain for host, domain in domains.items() if domain.isActive()}
-                if not any(domain.jobInfo()[0] for domain in active.values()):
-                    running = libvirt.VIR_DOMAIN_RUNNING
-                    return {host: each.state()[0] == running for host, each in active.items()}
-            assert clock.monotonic() < deadline, f"a job of {guest} does not end"
-            _pause(0.2)
+    def _settle(self, round_: _Round, operation: Operation) -> None:
+        """Check that the guest comes back, and prepare it for the next round."""
+        guest = operation.guest
+        if not self._comes_back(operation, round_):
+            # A daemon that restarts kills a target whose resume it had not yet recorded.
+            if round_.kills_daemon_of(operation) and self._lost_running_target(operation):
+                self._count("exceptions", "libvirt killed a target that had run", "times")
+            else:
+                self._record_harm(STUCK, operation, round_)
+            self._boot(guest)
+        self._resume_all(guest, "resume of a leftover copy")
+        if not self._await(partial(self._is_tidy, operation)) and not self._is_over():
+            self.errors.append(f"{operation}: wrong placement: {self._describe(guest)}")
 
-    def _outcome(self, description: str, call: Callable[[], object]) -> str:
-        outcome, message = "ok", ""
+    def _comes_back(self, operation: Operation, round_: _Round) -> bool:
+        kind, guest, since = operation.kind, operation.guest, clock.wall()
+        # Plain libvirt does not finish the work of a killed daemon either.
+        may_resume = kind in PAUSED_MIGRATIONS or round_.kills_daemon_of(operation)
+
+        def is_decided() -> bool:
+            if self.observer.running(guest.name):
+                return self._runs(guest, since)
+            if kind in STARTS:
+                self._destroy_paused(guest)
+                host = operation.source if kind is Kind.SAVE else operation.target
+                self._command(guest, host, "create", "start repeated by the owner")
+                return False
+            if may_resume:
+                self._resume_all(guest, "resume repeated by the owner")
+            return not self._copies(guest)
+
+        if not (kind in STARTS or may_resume or self.observer.running(guest.name)):
+            self._count("faults", round_.fault, "guests left to sync")
+        return self._await(is_decided) and self._runs(guest, since)
+
+    def _lost_running_target(self, operation: Operation) -> bool:
+        *_, last = (each for each in self.observer.processes if each.guest == operation.guest.name)
+        return last.host == operation.target.name and bool(last.runs) and not last.alive
+
+    def _is_tidy(self, operation: Operation) -> bool:
+        """Destroy leftover copies. Return whether the placement agrees with the processes."""
+        guest = operation.guest
+        if not operation.keeps_leftovers:
+            self._destroy_paused(guest)
+        try:
+            placement = self._client.placement(guest.vm)
+        except distjob.BackendUnavailable:  # this client has not reconnected yet
+            return False
+        running = set(self.observer.running(guest.name))
+        copies = {host.name for host in self._copies(guest)}
+        return set(placement.hosts) == copies and running.isdisjoint(placement.outdated)
+
+    def _boot(self, guest: Guest) -> None:
+        """Replace all copies of the guest with a new one."""
+        if self._is_over():
+            return
+        for host in self._copies(guest):
+            self._command(guest, host, "destroy", "destruction of a harmed guest")
+        host, since = self._fleet.hosts[self._guests.index(guest) % 3], clock.wall()
+        self._await(partial(self._command, guest, host, "create", "boot"))
+        assert self._await(partial(self._runs, guest, since)) or self._is_over(), guest
+
+    def _await(self, condition: Callable[[], bool], *, sync: bool = True) -> bool:
+        """Return whether ``condition`` becomes true. With ``sync``, the timers do not wait."""
+        began, before = clock.monotonic(), {timer: timer.completed for timer in self._timers}
+        while not condition():
+            waited = clock.monotonic() - began
+            synced = all(timer.completed > count + SYNCS for timer, count in before.items())
+            if self._is_over() or waited > (GRACE if synced or not sync else TIMEOUT):
+                return False
+            if sync and waited > 0.5:
+                for timer in self._timers:
+                    timer.hurry()
+            _pause(0.25 + waited / 10)
+        return True
+
+    # -- QEMU and libvirt --------------------------------------------------------------------------
+
+    def _runs(self, guest: Guest, since: float) -> bool:
+        """Return whether the guest runs, by a status that is newer than ``since``."""
+        copies = self.observer.copies(guest.name)
+        return any(each.running and each.runs[-1].end > since for each in copies)
+
+    def _copies(self, guest: Guest) -> list[HookedHost]:
+        return [self._hosts[each.host] for each in self.observer.copies(guest.name)]
+
+    def _host_of(self, guest: Guest) -> HookedHost:
+        hosts = self.observer.running(guest.name)
+        assert hosts, f"{guest.name} has stopped between two rounds: {self._describe(guest)}"
+        return self._hosts[hosts[0]]
+
+    def _states(self, guest: Guest) -> dict[str, list[int]]:
+        """Return libvirt's state and its reason for each copy, by the name of its host."""
+        states = {}
+        for host in self._copies(guest):
+            with suppress(self._libvirt.libvirtError):  # the daemon is down
+                states[host.name] = guest.call(host, "state")
+        return states
+
+    def _paused(self, guest: Guest) -> list[HookedHost]:
+        states, paused = self._states(guest), self._libvirt.VIR_DOMAIN_PAUSED
+        return [self._hosts[name] for name, (state, _) in states.items() if state == paused]
+
+    def _resume_all(self, guest: Guest, why: str) -> None:
+        self._for_each(lambda host: self._command(guest, host, "resume", why), self._paused(guest))
+
+    def _destroy_paused(self, guest: Guest) -> None:
+        for host in self._paused(guest):
+            self._command(guest, host, "destroy", "destruction of a leftover copy")
+
+    def _command(self, guest: Guest, host: HookedHost, method: str, why: str) -> bool:
+        call = partial(guest.call, host, method)
+        succeeded = self._attempt(f"{guest.name}: {why} on {host.name}", call)
+        self._count("other commands", why, "succeeded" if succeeded else "failed")
+        return succeeded
+
+    def _attempt(self, description: str, call: Callable[[], object]) -> bool:
         try:
             call()
         except self._libvirt.libvirtError as error:
-            message = " ".join(str(error).split())
-            outcome = next(
-                name for name, parts in _OUTCOMES.items() if any(p in message for p in parts)
-            )
-        self._log(f"{description}: {outcome} {message}")
-        return outcome
+            self._log(f"{description}: {re.sub('Hook script .* status 1', 'hook', str(error))}")
+            return False
+        self._log(f"{description}: ok")
+        return True
 
-    def _configure(self, patience: int) -> None:
-        self._fleet.configure(self._store, DISTJOB_HOOK_PATIENCE=str(patience))
+    def _for_each(self, function: Callable[[T], object], items: Iterable[T]) -> None:
+        list(self._pool.map(function, items))
 
-    def _count(self, counter: Counter[T], key: T) -> None:
+    def _set_patience(self, seconds: int) -> None:
+        self._fleet.configure(settings_for(self._store), DISTJOB_HOOK_PATIENCE=str(seconds))
+
+    # -- results -----------------------------------------------------------------------------------
+
+    def _record_harm(self, effect: str, operation: Operation, round_: _Round) -> None:
+        if self._is_over():  # the wait was cut short
+            return
+        guest = operation.guest
+        if not self._copies(guest) and operation.kind not in STARTS:
+            effect = LOST
+        self.harms.append(Harm(effect, str(round_.fault), str(operation)))
+        self._log(f"HARM {self.harms[-1]}: {self._describe(guest)}")
+        for host, agent in self._fleet.agents.items():
+            lines = agent.log.read_text().splitlines()
+            for line in [each for each in lines if guest.name in each or guest.vm in each][-5:]:
+                self._log(f"agent of {host.name}: {line}")
+
+    def _describe(self, guest: Guest) -> str:
+        try:
+            placement = self._client.placement(guest.vm)
+        except distjob.BackendUnavailable as error:
+            placement = error
+        return f"libvirt's states are {self._states(guest)}; {placement}"
+
+    def _count(self, table: str, row: object, column: str) -> None:
         with self._counting:
-            counter[key] += 1
+            self.counts[table][str(row)][column] += 1
 
     def _log(self, text: str) -> None:
-        sys.stderr.write(f"{clock.monotonic() - self._began:7.1f} s  {text}\n")
+        sys.stderr.write(f"{clock.monotonic() - self._began:7.1f} s  {' '.join(text.split())}\n")
 
 
-def _shuffled_for_ever(rng: Random, items: Sequence[T]) -> Iterator[T]:
-    """Yield all items in a random order, again and again."""
-    while True:
-        yield from rng.sample(items, len(items))
+def settings_for(store: Target) -> dict[str, object]:
+    """Return the settings of the campaign's hosts."""
+    return {**store.settings, "session": {"ttl": TTL}}
+
+
+def _needs_no_store(operation: Operation) -> bool:
+    """Return whether the guest must run again before an outage ends."""
+    return operation.kind not in MAY_WAIT and operation.timing is not Timing.LATE
 
 
 def _pause(seconds: float) -> None:
