@@ -37,6 +37,7 @@ PORTS, MORE_PORTS, THIRD_PORTS = (range(_FIRST_PORT + n, _FIRST_PORT + n + 32) f
 """Ports for incoming migrations. All daemons of all workers share one host, so each has its own."""
 OTHER_ROOT = os.environ.get("DISTJOB_TEST_LIBVIRT_ROOT", "")
 _KEEP_PTRACE = ("--inh-caps=+sys_ptrace", "--ambient-caps=+sys_ptrace")
+"""A post-copy target needs this for userfaultfd, and sync then to read the daemon's environment."""
 INSTALL_HINT = (
     """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
 )
@@ -101,14 +102,11 @@ class Libvirtd:
         assert self._process is not None
         self._process.send_signal(how)
 
-    def beside(self, command: Sequence[str], *, post_copy: bool = False) -> list[str]:
-        """Return a command that runs ``command`` with the daemon's user and mounts.
-
-        With ``post_copy``, its children may use userfaultfd, as a post-copy target must.
-        """
-        command = [*_as_nobody(*_KEEP_PTRACE if post_copy else ()), *command]
+    def beside(self, command: Sequence[str]) -> list[str]:
+        """Return a command that runs ``command`` with the daemon's user, rights and mounts."""
         if not self._mounts:
-            return command
+            return [*_as_nobody(), *command]
+        command = [*_as_nobody(*_KEEP_PTRACE), *command]
         binds = [
             shlex.join(("mount", "-o", "bind,ro", str(source), str(point)))
             for point, source in self._mounts.items()
@@ -123,9 +121,7 @@ class Libvirtd:
         variables = {"LIBVIRT_DRIVER_DIR": f"{home}/drivers"} | self.environment
         if OTHER_ROOT:
             variables["LIBVIRT_STORAGE_FILE_DIR"] = f"{_other_libraries()}/libvirt/storage-file"
-        command = [*_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"]
-        # Only a daemon with mounts is known to be started by a privileged root.
-        command = self.beside(command, post_copy=bool(self._mounts))
+        command = self.beside([*_daemon(), "-f", f"{home}/libvirtd.conf", "-p", f"{home}/pid"])
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 command, env=os.environ | xdg | variables, cwd=home, stdout=log, stderr=log
