@@ -53,8 +53,8 @@ WITH_DISK = 3
 """An internal snapshot needs a disk. But QEMU locks it, which would hide a fault of the driver."""
 BALLAST = 16
 """MiB of data in each guest, and thus the seconds for which a migration can be held in its copy."""
-PATIENCE, LONG_PATIENCE = 2, 20
-"""Seconds after which hooks and agents give up: from a fault on, and while operations begin."""
+PATIENCE, LONG_PATIENCE = 2, 8
+"""Seconds after which hooks and agents give up: in an outage of the store, and otherwise."""
 TTL = 5
 GRACE, SYNCS = 30.0, 3
 """The campaign gives up on a guest after these seconds and this many syncs on every host."""
@@ -114,9 +114,11 @@ class ResumeCampaign:
             self.observer = stack.enter_context(fleet.observed())
             for host in fleet.hosts:  # no Python need start to release the last claims
                 stack.callback(removal.enter_context, host.hook_file("#!/bin/sh\n"))
-            self._guests = [self._define(f"web-{n:02}", disk=n < WITH_DISK) for n in range(GUESTS)]
+            self._guests = [self._define(f"vm{n:02}", disk=n < WITH_DISK) for n in range(GUESTS)]
             # One for each host, because a refused start can leave a claim.
-            self._probes = {h: self._define(f"probe-{h.name}", disk=False) for h in fleet.hosts}
+            self._probes = {
+                host: self._define(f"p{n}", disk=False) for n, host in enumerate(fleet.hosts)
+            }
             self._timers = [
                 stack.enter_context(closing(SyncTimer(host, Random(seed + n), self._log)))
                 for n, host in enumerate(fleet.hosts)
@@ -127,7 +129,9 @@ class ResumeCampaign:
     def run(self, operations: int, faults: Sequence[Fault], until: Callable[[], object]) -> None:
         """Run rounds until there were enough operations and each fault, or ``until()`` is true."""
         self._is_over = until
-        self._for_each(self._boot, self._guests)
+        self._boot(self._guests[0])  # alone, so that only one hook compiles the modules
+        self._for_each(self._boot, self._guests[1:])
+        self._set_patience(LONG_PATIENCE)
         for number, fault in enumerate(shuffled_for_ever(self._rng, faults)):
             if until() or (self.operations >= operations and number >= len(faults)):
                 break
@@ -135,6 +139,7 @@ class ResumeCampaign:
         self.errors += [crash for timer in self._timers for crash in timer.crashes]
 
     def _define(self, name: str, *, disk: bool) -> Guest:
+        """Define a guest on all hosts. The name must be short: it is part of a socket's path."""
         file, devices = self._fleet.folder / uuid.uuid4().hex, ""
         if disk:
             subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", file, "1M"], check=True)
@@ -153,13 +158,13 @@ class ResumeCampaign:
             for guest in self._guests
         ]
         ready = {each: threading.Event() for each in operations}
-        self._set_patience(LONG_PATIENCE)
         calls = {op: self._pool.submit(self._perform, op, round_, ready[op]) for op in operations}
         try:
             round_.reached[Timing.HELD].set()
             for each in operations:
                 assert each.timing is not Timing.HELD or ready[each].wait(TIMEOUT), f"{each} hangs"
-            self._set_patience(PATIENCE)
+            if fault.part in ("store", "replica"):
+                self._set_patience(PATIENCE)
             round_.reached[Timing.RACING].set()
             _pause(1.5 * rng.random() ** 2)  # operations last from milliseconds to a second
             with injected(fault, self._fleet, round_.victims, self._store, rng):
@@ -172,6 +177,7 @@ class ResumeCampaign:
                         calls[each].result(TIMEOUT)
                 _pause(rng.random())
                 self._count_hits(fault, began)
+                self._set_patience(LONG_PATIENCE)
                 round_.reached[Timing.LATE].set()
         finally:
             round_.release_all()
@@ -214,10 +220,14 @@ class ResumeCampaign:
     def _outlast_patience(self, round_: _Round) -> None:
         """Wait until a host gives up on a start, which also proves that the fault has hit."""
         end, host = clock.monotonic() + PATIENCE + 1, round_.victims[0]
-        if self._command(self._probes[host], host, "create", "start during an outage"):
-            self._probes[host].call(host, "destroy")
+        try:
+            self._probes[host].call(host, "create")
+        except self._libvirt.libvirtError as error:
+            self._log(f"probe on {host.name}: {(message := _shorten(error))}")
+            if ("the agent" if round_.fault.part == "agent" else "the store") in message:
+                self._count("faults", round_.fault, "probes refused")
         else:
-            self._count("faults", round_.fault, "probes refused")
+            self._probes[host].call(host, "destroy")
         _pause(end - clock.monotonic())
 
     def _count_hits(self, fault: Fault, began: float) -> None:
@@ -349,7 +359,7 @@ class ResumeCampaign:
         try:
             call()
         except self._libvirt.libvirtError as error:
-            self._log(f"{description}: {re.sub('Hook script .* status 1', 'hook', str(error))}")
+            self._log(f"{description}: {_shorten(error)}")
             return False
         self._log(f"{description}: ok")
         return True
@@ -398,6 +408,11 @@ def settings_for(store: Target) -> dict[str, object]:
 def _needs_no_store(operation: Operation) -> bool:
     """Return whether the guest must run again before an outage ends."""
     return operation.kind not in MAY_WAIT and operation.timing is not Timing.LATE
+
+
+def _shorten(error: Exception) -> str:
+    """Return libvirt's message without the hook's command line."""
+    return re.sub(r"Hook script .* status 1", "hook", str(error))
 
 
 def _pause(seconds: float) -> None:
