@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import combinations, permutations, product
+from itertools import combinations, pairwise, permutations, product
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -87,6 +87,12 @@ class Observer:
     def copies(self, guest: str) -> list[Process]:
         """Return the processes of ``guest`` that exist. The answer may lag."""
         return [each for each in self.processes if each.guest == guest and each.alive]
+
+    def longest_pause(self, guest: str, since: float) -> float:
+        """Return the seconds of the longest gap between two runs of ``guest`` after ``since``."""
+        runs = [run for each in self.processes if each.guest == guest for run in each.runs]
+        pairs = pairwise(sorted(runs, key=lambda run: run.start))
+        return max([0.0, *(second.start - max(first.end, since) for first, second in pairs)])
 
     def second_copies(self) -> list[str]:
         """Describe each period in which two processes of one guest have run."""

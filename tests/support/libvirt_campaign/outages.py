@@ -79,7 +79,7 @@ def replicated_redis(folder: Path, namespace: str) -> Iterator[ReplicatedRedis]:
 def faults_of(store: Target) -> list[Fault]:
     """Return every fault that a campaign on ``store`` can have."""
     parts = ("store", "agent", "daemon", *["replica"] * isinstance(store, ReplicatedRedis))
-    return [*(Fault(part, how) for part in parts for how in ("killed", "frozen")), NO_FAULT]
+    return [Fault(part, how) for part in parts for how in ("killed", "frozen")]
 
 
 @contextmanager

@@ -175,6 +175,7 @@ class ResumeCampaign:
                     self._outlast_patience(round_)
                     for each in filter(_needs_no_store, operations):
                         calls[each].result(TIMEOUT)
+                        self._count_downtime(each, fault, began)
                 _pause(rng.random())
                 self._count_hits(fault, began)
                 self._set_patience(LONG_PATIENCE)
@@ -229,6 +230,14 @@ class ResumeCampaign:
         else:
             self._probes[host].call(host, "destroy")
         _pause(end - clock.monotonic())
+
+    def _count_downtime(self, operation: Operation, fault: Fault, began: float) -> None:
+        """Only report it, because it depends on the machine's load."""
+        seconds = self.observer.longest_pause(operation.guest.name, began)
+        length = "under 1 s" if seconds < 1 else "1 to 5 s" if seconds < 5 else "over 5 s"
+        self._count("pauses of guests that must run during the outage", fault, length)
+        if seconds >= 1:
+            self._log(f"{operation}: paused for {seconds:.1f} s")
 
     def _count_hits(self, fault: Fault, began: float) -> None:
         self._count("faults", fault, "times")
@@ -303,6 +312,8 @@ class ResumeCampaign:
 
     def _await(self, condition: Callable[[], bool], *, sync: bool = True) -> bool:
         """Return whether ``condition`` becomes true. With ``sync``, the timers do not wait."""
+        if condition():  # its commands may be slow, and an unneeded sync is costly
+            return True
         began, before = clock.monotonic(), {timer: timer.completed for timer in self._timers}
         while not condition():
             waited = clock.monotonic() - began

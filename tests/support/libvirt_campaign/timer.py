@@ -10,7 +10,7 @@ from random import Random
 from distjob.cli.output import EX_TEMPFAIL
 from support.fixtures.hosts import HookedHost
 
-SHORTEST, LONGEST = 1.0, 40.0
+SHORTEST, LONGEST = 1.0, 90.0
 """Seconds between two runs."""
 
 
