@@ -121,7 +121,8 @@ def test_with_the_lock_driver_no_guest_runs_twice_or_is_harmed(fleet, store) -> 
         if fault.is_outage:
             events += campaign.counts["QEMU's events during the faults"][str(fault)]
             # A dead replica delays writes for one TTL, which a start on a busy machine can miss.
-            assert hits["probes refused"] == hits["times"] or fault == ("replica", "killed"), fault
+            if fault != ("replica", "killed"):
+                assert hits["probes refused"] == hits["times"], fault
     assert events.keys() == {"RESUME", "RESET", "postcopy-active"}
 
 

@@ -51,8 +51,8 @@ T = TypeVar("T")
 GUESTS = 12
 WITH_DISK = 3
 """An internal snapshot needs a disk. But QEMU locks it, which would hide a fault of the driver."""
-BALLAST = 16
-"""MiB of data in each guest, and thus the seconds for which a migration can be held in its copy."""
+BALLAST = 6
+"""MiB of data in each guest, so that a migration has something to copy."""
 PATIENCE, LONG_PATIENCE = 2, 8
 """Seconds after which hooks and agents give up: in an outage of the store, and otherwise."""
 TTL = 5
@@ -221,14 +221,18 @@ class ResumeCampaign:
     def _outlast_patience(self, round_: _Round) -> None:
         """Wait until a host gives up on a start, which also proves that the fault has hit."""
         end, host = clock.monotonic() + PATIENCE + 1, round_.victims[0]
-        try:
-            self._probes[host].call(host, "create")
-        except self._libvirt.libvirtError as error:
-            self._log(f"probe on {host.name}: {(message := _shorten(error))}")
-            if ("the agent" if round_.fault.part == "agent" else "the store") in message:
+        cause = "the agent" if round_.fault.part == "agent" else "the store"
+        for _ in range(3):  # on a busy machine, the hook can time out for lack of CPU time
+            try:
+                self._probes[host].call(host, "create")
+            except self._libvirt.libvirtError as error:
+                self._log(f"probe on {host.name}: {_shorten(error)}")
+                if cause not in str(error):
+                    continue
                 self._count("faults", round_.fault, "probes refused")
-        else:
-            self._probes[host].call(host, "destroy")
+            else:
+                self._probes[host].call(host, "destroy")
+            break
         _pause(end - clock.monotonic())
 
     def _count_downtime(self, operation: Operation, fault: Fault, began: float) -> None:

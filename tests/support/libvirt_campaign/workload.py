@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
+from importlib import import_module
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -28,7 +29,9 @@ from support.servers import require_libvirt
 
 T = TypeVar("T")
 
-POST_COPY_SPEED = 8
+CRAWL = '{"execute": "migrate-set-parameters", "arguments": {"max-bandwidth": 10000}}'
+"""Holds a migration in its copy. At libvirt's lowest speed, it could end before the fault."""
+POST_COPY_SPEED = 4
 """MiB/s. The target runs for a second or two before it has all the memory."""
 
 
@@ -166,6 +169,8 @@ class Operation(NamedTuple):
         libvirt = require_libvirt()
 
         def interfere() -> None:
+            if self.moment == COPY:
+                import_module("libvirt_qemu").qemuMonitorCommand(domain, CRAWL, 0)
             at_moment()
             with suppress(libvirt.libvirtError):  # the migration or the daemon has ended
                 if self.kind is Kind.POST_COPY:
