@@ -110,15 +110,13 @@ class ResumeCampaign:
         self._is_over: Callable[[], object] = bool
         with ExitStack() as stack:
             self._client = stack.enter_context(distjob.connect(settings_for(store)))
-            removal = stack.enter_context(ExitStack())
             self.observer = stack.enter_context(fleet.observed())
-            for host in fleet.hosts:  # no Python need start to release the last claims
-                stack.callback(removal.enter_context, host.hook_file("#!/bin/sh\n"))
             self._guests = [self._define(f"vm{n:02}", disk=n < WITH_DISK) for n in range(GUESTS)]
             # One for each host, because a refused start can leave a claim.
             self._probes = {
                 host: self._define(f"p{n}", disk=False) for n, host in enumerate(fleet.hosts)
             }
+            stack.callback(self._stop_guests)
             self._timers = [
                 stack.enter_context(closing(SyncTimer(host, Random(seed + n), self._log)))
                 for n, host in enumerate(fleet.hosts)
@@ -147,6 +145,16 @@ class ResumeCampaign:
             devices = DISK.format(file)
         vm = self._fleet.define(name, self.observer, ballast=BALLAST, devices=devices)
         return Guest(name, vm, disk, file.with_suffix(".memory"))
+
+    def _stop_guests(self) -> None:
+        """Destroy all copies at once and without the hook, which saves seconds for each."""
+        with ExitStack() as stack:
+            for host in self._fleet.hosts:
+                stack.enter_context(host.hook_file("#!/bin/sh\n"))
+            pool = stack.enter_context(ThreadPoolExecutor(GUESTS))
+            for guest in self._guests:
+                for host in self._copies(guest):
+                    pool.submit(guest.call, host, "destroy")
 
     # -- a round -----------------------------------------------------------------------------------
 
