@@ -86,6 +86,8 @@ class Agent:
 
     def __init__(self, host: HookedHost) -> None:
         self.socket = host.daemon.folder / "agent"
+        self.state = host.daemon.folder / "agent.state"
+        """The folder with the agent's files and the driver's markers."""
         self.log = host.daemon.folder / "agent.log"
         self._host = host
         self._process: subprocess.Popen[bytes] | None = None
@@ -228,6 +230,18 @@ def started_fleet(count: int) -> Iterator[Fleet]:
         for agent in fleet.agents.values():
             stack.callback(agent.close)
         yield fleet
+
+
+@contextmanager
+def tmpfs(folder: Path, *options: str) -> Iterator[None]:
+    """Cover ``folder`` with a tmpfs. An agent or a daemon sees the change at its next start."""
+    owner = folder.stat()
+    text = ",".join((f"uid={owner.st_uid}", f"gid={owner.st_gid}", "mode=700", *options))
+    subprocess.run(["mount", "-t", "tmpfs", "-o", text, "tmpfs", folder], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 @contextmanager

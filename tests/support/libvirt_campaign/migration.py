@@ -21,6 +21,8 @@ COPY = "copy"
 MOMENTS = (*(f"{call} {half}" for call in CALLS.values() for half in ("call", "reply")), COPY)
 PEER_MOMENTS = tuple(each for each in MOMENTS if each.startswith(("prepare", "finish", COPY)))
 """In a peer-to-peer migration, only these calls use a connection."""
+FULL_SPEED = 10_000
+"""A bandwidth in MiB/s."""
 _HEADER = struct.Struct(">IIIiiII")  # length, program, version, procedure, type, serial, status
 _REMOTE_PROGRAM = 0x20008086
 
@@ -40,13 +42,19 @@ def migrate(
     interruption: Interruption | None = None,
     *,
     peer_to_peer: bool = True,
+    live: bool = True,
     flags: int = 0,
+    **overrides: object,
 ) -> None:
-    """Migrate the guest with new connections. Raises libvirtError."""
+    """Migrate the guest with new connections. Raises libvirtError.
+
+    ``overrides`` are libvirt's migration parameters.
+    """
     libvirt = require_libvirt()
     slow = interruption is not None and interruption.moment == COPY
-    parameters = {"migrate_uri": target.migration_uri(), "bandwidth": 1 if slow else 10_000}
-    flags |= libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_UNSAFE
+    parameters = {"migrate_uri": target.migration_uri(), "bandwidth": 1 if slow else FULL_SPEED}
+    parameters |= overrides
+    flags |= (libvirt.VIR_MIGRATE_LIVE if live else 0) | libvirt.VIR_MIGRATE_UNSAFE
     with ExitStack() as stack:
         proxies = stack.enter_context(closing(_Proxies(interruption)))
         near = source.uri if peer_to_peer else proxies.uri(source)
@@ -82,7 +90,7 @@ def _watching_copy(vm: str, source: HookedHost, proxies: _Proxies) -> Iterator[N
             while not done.wait(0.05):
                 if domain.jobInfo()[4]:  # the bytes that were sent
                     proxies.reach(COPY)
-                    domain.migrateSetMaxSpeed(10_000)
+                    domain.migrateSetMaxSpeed(FULL_SPEED)
                     return
 
     (thread := threading.Thread(target=watch)).start()
