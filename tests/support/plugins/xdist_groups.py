@@ -34,6 +34,7 @@ ORDER = (  # the longest group first
     LAST,
     "etcd_server",
     "zookeeper_server+asyncio",
+    "driver_failures",
     "drain",
     "programs",
     "redis_server",
