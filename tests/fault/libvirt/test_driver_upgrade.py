@@ -1,0 +1,133 @@
+"""Hosts are upgraded from 0.5.0, whose lock driver asks the agent at every resume."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from support.driver_lab import LOST_CALL, LOST_REPLY, OFF, PAUSED, RUNNING, WAIT, Lab, started_lab
+from support.fixtures.hosts import HookedHost
+from support.lock_driver import released
+from support.wait import until
+
+pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
+
+OLD = "0.5.0"
+Ends = tuple[HookedHost, HookedHost]
+
+
+@pytest.fixture(scope="module")
+def shared_lab(redis_server) -> Iterator[Lab]:
+    with started_lab(redis_server) as lab:
+        yield lab
+
+
+@pytest.fixture
+def lab(shared_lab: Lab) -> Iterator[Lab]:
+    with shared_lab.new_guest() as lab:
+        yield lab
+
+
+@pytest.fixture(scope="class", params=["old-host", "old-driver-with-new-agent"])
+def old(request, shared_lab: Lab) -> Iterator[HookedHost]:
+    """Provide host b before its upgrade, or in the middle of it."""
+    fleet, host = shared_lab.fleet, shared_lab.b
+    with ExitStack() as stack:
+        stack.enter_context(fleet.driver_of(released(OLD), host))
+        if request.param == "old-host":
+            stack.enter_context(fleet.agent_of(released(OLD), host))
+        yield host
+
+
+@pytest.fixture(params=["as-source", "as-target"])
+def ends(request, lab: Lab, old: HookedHost) -> Ends:
+    """Provide a source on which the guest runs, and a target."""
+    source, target = (old, lab.a) if request.param == "as-source" else (lab.a, old)
+    lab.on(source).create()
+    return source, target
+
+
+class TestMixedHosts:
+    def test_a_running_guest_survives_a_lost_call_and_migrates(self, lab: Lab, ends: Ends) -> None:
+        source, target = ends
+        with lab.refused():
+            lab.migrate(source, target, interruption=LOST_CALL)
+        until(lambda: lab.states(source, target) == (RUNNING, OFF), WAIT)
+        lab.migrate(source, target)
+        assert lab.states(source, target) == (OFF, RUNNING)
+        lab.on(target).suspend()
+        lab.on(target).resume()
+
+    def test_a_paused_guest_migrates_and_resumes(self, lab: Lab, ends: Ends) -> None:
+        source, target = ends
+        lab.on(source).suspend()
+        lab.migrate(source, target)
+        lab.on(target).resume()
+        assert lab.states(source, target) == (OFF, RUNNING)
+
+    def test_after_a_lost_reply_only_the_target_runs(self, lab: Lab, ends: Ends) -> None:
+        source, target = ends
+        with lab.refused():
+            lab.migrate(source, target, interruption=LOST_REPLY)
+        assert lab.states(source, target) == (PAUSED, RUNNING)
+        lab.check_cannot_resume(source)
+        lab.on(target).destroy()
+        lab.check_cannot_resume(source)
+
+    def test_only_one_of_two_paused_copies_runs(self, lab: Lab, ends: Ends) -> None:
+        lab.on(ends[0]).suspend()
+        with lab.refused():
+            lab.migrate(*ends, interruption=LOST_REPLY)
+        assert lab.states() == (PAUSED, PAUSED)
+        for host in reversed(ends):  # a new source would resume without asking
+            with lab.patience(3), suppress(lab.libvirt.libvirtError):
+                lab.on(host).resume()
+        assert sorted(lab.states()) == [PAUSED, RUNNING]
+        winner, loser = ends if lab.states(*ends) == (RUNNING, PAUSED) else ends[::-1]
+        lab.on(winner).destroy()
+        lab.check_cannot_resume(loser)
+
+
+def test_a_running_guest_needs_no_store_after_its_hosts_upgrade(lab: Lab) -> None:
+    with lab.fleet.driver_of(released(OLD), lab.a):
+        with lab.fleet.agent_of(released(OLD), lab.a):
+            lab.on(lab.a).create()
+        lab.on(lab.a).attachDevice(disk := lab.disk("sda"))
+        lab.on(lab.a).detachDevice(disk)
+        lab.on(lab.a).suspend()
+        lab.on(lab.a).resume()
+        lab.reboot()
+    with lab.without_store():
+        lab.reboot()
+        lab.on(lab.a).suspend()
+        lab.on(lab.a).resume()
+    lab.interrupt()
+    assert lab.states() == (PAUSED, RUNNING)
+
+
+@pytest.mark.parametrize("migrates", [False, True], ids=["in-place", "after-a-migration"])
+def test_a_paused_guest_resumes_after_its_hosts_upgrade(lab: Lab, migrates: bool) -> None:
+    with lab.fleet.driver_of(released(OLD), lab.a), lab.fleet.agent_of(released(OLD), lab.a):
+        lab.on(lab.a).create()
+        lab.on(lab.a).suspend()
+    lab.sync(lab.a)
+    assert lab.states() == (PAUSED, OFF)
+    if migrates:
+        lab.migrate(lab.a, lab.b)
+    guest = lab.on(lab.b if migrates else lab.a)
+    guest.resume()
+    with lab.without_store():
+        guest.suspend()
+        guest.resume()
+
+
+def test_an_outdated_copy_stays_outdated_during_its_hosts_upgrade(lab: Lab) -> None:
+    with lab.fleet.driver_of(released(OLD), lab.a):
+        with lab.fleet.agent_of(released(OLD), lab.a):
+            lab.on(lab.a).create()
+            lab.interrupt()
+        lab.check_cannot_resume(lab.a)
+    lab.check_cannot_resume(lab.a)
+    assert lab.states() == (PAUSED, RUNNING)
