@@ -74,12 +74,13 @@ libvirt-campaign:  ## run OPERATIONS starts, stops and migrations with faults on
 libvirt-newest:  ## run the lock driver's tests on the libvirt of Debian unstable (needs root)
 	root=$$(mktemp -d) && trap 'rm -rf "$$root"' EXIT && chmod 755 "$$root" && \
 	SUITE=unstable deploy/debian/unpack.sh "$$root" libvirt-daemon libvirt-daemon-driver-qemu && \
-	DISTJOB_TEST_LIBVIRT_ROOT=$$root $(BIN)/python -m pytest -n 0 -q tests/fault/libvirt/test_lock_driver.py
+	DISTJOB_TEST_LIBVIRT_ROOT=$$root $(BIN)/python -m pytest -n 2 -q \
+		$(addprefix tests/fault/libvirt/test_,lock_driver.py driver_failures.py driver_upgrade.py)
 
 host-install:  ## install the wheel on two containers with systemd and libvirt; SUITE=unstable for the newest
 	tests/scripts/install_hosts.sh $(BIN)/python
 
-resume-cost:  ## measure what the lock driver adds to a resume on STORE (needs root)
+resume-cost:  ## measure what the lock driver adds to a resume and to a migration's downtime on STORE (needs root)
 	DISTJOB_RESUME_COST=$(or $(STORE),redis) $(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_resume_cost.py
 
 stale-call-campaign:  ## stall controllers in 20 rounds with and without libvirt's keep-alive, and make calls of a minute
