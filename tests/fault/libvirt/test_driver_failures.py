@@ -29,6 +29,7 @@ from support.driver_lab import (
     Lab,
     started_lab,
 )
+from support.fixtures.hosts import ROOT
 from support.libvirt_campaign.migration import FULL_SPEED, Interruption
 from support.lock_driver import finish_reboot, has_rebooted, tmpfs
 from support.servers.node import wait_for_server
@@ -249,6 +250,19 @@ def test_a_start_is_refused_during_an_outage_and_works_afterwards(lab: Lab, outa
     assert lab.states() == (RUNNING, OFF)
 
 
+def test_a_revert_is_refused_during_an_outage_and_works_afterwards(lab: Lab) -> None:
+    guest = lab.on(lab.a)
+    guest.create()
+    guest.attachDevice(lab.disk("sda"))
+    snapshot = guest.snapshotCreateXML("<domainsnapshot/>")
+    with lab.without_store(), lab.refused("distjob"):
+        guest.revertToSnapshot(snapshot)
+    assert lab.states() == (OFF, OFF)
+    guest.revertToSnapshot(snapshot)
+    snapshot.delete()
+    assert lab.states() == (RUNNING, OFF)
+
+
 def test_a_migration_is_refused_during_an_outage_and_works_afterwards(
     lab: Lab, outage: Outage
 ) -> None:
@@ -452,3 +466,35 @@ def test_a_paused_target_never_runs_after_its_source_has_run_and_ended(
     lab.on(lab.a).destroy()
     lab.sync(lab.b)
     lab.check_cannot_resume(lab.b)
+
+
+# -- the manual ------------------------------------------------------------------------------------
+
+ROWS = {
+    "a pause and a resume": TestDuringAnOutage.test_a_paused_guest_resumes,
+    "a reboot": TestDuringAnOutage.test_a_guest_reboots,
+    "during a snapshot": TestDuringAnOutage.test_a_guest_runs_after_a_snapshot,
+    "a dump": TestDuringAnOutage.test_a_guest_runs_after_a_dump,
+    "a failed save": TestDuringAnOutage.test_a_guest_runs_after_a_failed_save,
+    "a disk is attached": TestDuringAnOutage.test_a_running_or_paused_guest_gets_a_disk,
+    "the beginning": test_a_migration_is_refused_during_an_outage_and_works_afterwards,
+    "is cancelled": test_the_source_runs_if_a_migration_is_cancelled_during_an_outage,
+    "outage at the switch-over": test_a_migration_switches_over_during_an_outage,
+    "post-copy": test_a_migration_switches_to_post_copy_during_an_outage,
+    "a revert": test_a_revert_is_refused_during_an_outage_and_works_afterwards,
+    "cannot start its CPUs": test_the_source_runs_again_if_the_target_cannot_start_its_cpus,
+    "switch-over fails": test_sync_resumes_the_source_of_a_switch_over_that_failed_during_an_outage,
+    "reply is lost": test_only_the_target_runs_if_its_reply_is_lost,
+    "host dies": test_the_source_is_stranded_until_a_dead_target_is_declared_powered_off,
+    "falsely declared": test_sync_outdates_the_paused_copy_of_a_host_falsely_declared_powered_off,
+    "is full": test_a_guest_keeps_running_if_the_folder_of_markers_is_full,
+    "is deleted": test_a_guest_keeps_running_if_the_folder_of_markers_is_deleted,
+}
+
+
+@pytest.mark.second_tier
+def test_each_row_of_the_table_of_failures_has_a_test() -> None:
+    lines = (ROOT / "docs/reference/lock-driver.md").read_text().splitlines()
+    failures = [line.split("|")[1] for line in lines if line.startswith("| ")][1:]
+    for phrase, failure in zip(ROWS, failures, strict=True):
+        assert phrase in failure
