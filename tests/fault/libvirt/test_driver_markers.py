@@ -105,7 +105,11 @@ def test_status_of_an_unknown_form_grants_nothing(guest: Guest, form: str) -> No
     assert guest("acquire", "source.1700", UNKNOWN_FORMS[form])[0] == "resume"
 
 
-@pytest.mark.parametrize(("marker", "text"), [("run", ""), ("", RUNNING), ("pause.1", RUNNING)])
+@pytest.mark.parametrize(
+    ("marker", "text"),
+    [("run", ""), ("", RUNNING), ("pause.1", RUNNING)],
+    ids=["plain", "older", "resumed by QEMU"],
+)
 def test_pause_gets_a_new_state_and_keeps_it_at_the_second_call(guest, marker, text) -> None:
     _, state = guest("release", marker, text)
     assert (state[:6], len(state), guest.result) == ("pause.", 22, f"+{state}")
