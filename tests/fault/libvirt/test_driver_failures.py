@@ -1,4 +1,4 @@
-"""What each failure does to a guest under the lock driver, on real daemons.
+"""Test the effect of each failure on a guest under the lock driver, on real daemons.
 
 Each row of the table of failures in docs/reference/lock-driver.md has a test. For each guest,
 QEMU's own events must show that no second copy and no outdated copy has run.

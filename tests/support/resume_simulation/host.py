@@ -72,7 +72,7 @@ class Host:
     """The driver's state, which libvirt keeps even after the process has ended."""
     busy: bool = False
     phase: str = ""
-    """That of libvirt's job: start, begin, copy or confirm, or on a target, prepare or finish."""
+    """The phase of libvirt's job: start, begin, copy, confirm, or a target's prepare or finish."""
     migrations: int = 0
     agent_is_down: bool = False
     deciding: bool = False
