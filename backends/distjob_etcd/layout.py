@@ -269,10 +269,6 @@ class Layout:
             ],
         )
 
-    def revision_request(self) -> rpc.RangeRequest:
-        """Build a cheap quorum read. The header of its response has the current revision."""
-        return rpc.RangeRequest(key=self.format_key, count_only=True)
-
     def session_request(self, session: str) -> rpc.RangeRequest:
         """Build a request that shows whether the session's key exists, and on which lease.
 

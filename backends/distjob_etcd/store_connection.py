@@ -45,6 +45,7 @@ from typing import cast
 
 from distjob._util.clock import wall
 from distjob._util.keys import describe_key
+from distjob._util.unwatched import Unwatched
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.migration import OldLayout, check_next_stage
@@ -94,6 +95,12 @@ from distjob_etcd.subscription import EtcdSubscription
 
 _RENEW_ATTEMPTS = 3
 """Attempts to renew a session while the leader changes."""
+_WATCH_TTLS = 1.5
+"""TTLs for which a session is watched after a query.
+
+A waiter queries once per TTL, so its watch has no gaps. Clients that take turns on a VM reuse their
+watches, which would otherwise cost two requests for each job.
+"""
 _PAGE_SIZE = 500
 """The most keys per request of a scan or a listing."""
 
@@ -122,11 +129,11 @@ class EtcdStoreConnection:
         self.guarantees = guarantees
         self._layout = layout
         self._client_id = secrets.token_hex(8)
-        self._subscription = EtcdSubscription(cluster, layout, self._client_id)
         self._settle_numbers = Numbers()
         self._page_size = _PAGE_SIZE
         self._own_sessions: set[str] = set()
         """Sessions that this client has opened."""
+        self._subscription = EtcdSubscription(cluster, layout, self._client_id, self._own_sessions)
         self._lost_sessions: set[str] = set()
         """The sessions of this client that were lost because etcd's revision went back."""
         self._outdated_base = 0
@@ -289,18 +296,16 @@ class EtcdStoreConnection:
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
         """Return each session's full TTL, or 0 if it has ended. Later ends arrive as events."""
-        # Watch first, so that a session that ends right after the read is still reported.
-        self._subscription.watch(sessions)
         remaining: dict[str, float] = {}
         unique = list(dict.fromkeys(sessions))
         for start in range(0, len(unique), MAX_SESSIONS_PER_READ):
             batch = unique[start : start + MAX_SESSIONS_PER_READ]
             responses = await self._read(*map(self._layout.session_request, batch))
             for session, response in zip(batch, responses, strict=True):
-                remaining[session] = seconds_left(session, response)
-        self._subscription.unwatch(
-            [session for session, seconds in remaining.items() if not seconds]
-        )
+                seconds = remaining[session] = seconds_left(session, response)
+                if seconds and not isinstance(sessions, Unwatched):
+                    duration = _WATCH_TTLS * max(seconds, self.ttl)
+                    self._subscription.watch(session, response.header.revision, duration)
         return remaining
 
     async def scan(self) -> AsyncIterator[Entry]:
@@ -382,7 +387,10 @@ class EtcdStoreConnection:
         response = await self.cluster.request(TXN, self._layout.read_with_identity(*ranges))
         with self._wrong_store_cancels_rebase():
             _check_identity(self.cluster, self._identity, response)
-        return [op.response_range for op in response.responses[1:]]
+        results = [op.response_range for op in response.responses[1:]]
+        for result in results:  # the header of a nested response may be empty
+            result.header.revision = response.header.revision
+        return results
 
     async def _read_page(self, layout: Layout, start: bytes, limit: int) -> rpc.RangeResponse:
         """Read at most ``limit`` keys from ``start``, or fewer if the response is too large."""

@@ -24,14 +24,17 @@ from distjob_etcd.watches import Requests, Watches, WatchRejected
 
 
 class EtcdSubscription(Subscription):
-    """Watches wake-ups and session ends, and resumes after a disconnect at the last event seen.
+    """Watches wake-ups and session ends, and reports what a disconnect may have hidden.
 
-    ``client`` is the prefix of this client's session ids.
+    ``client`` is the prefix of this client's session ids. ``own_sessions`` is the set in which the
+    store connection keeps its open sessions.
     """
 
-    def __init__(self, cluster: Cluster, layout: Layout, client: str) -> None:
+    def __init__(
+        self, cluster: Cluster, layout: Layout, client: str, own_sessions: set[str]
+    ) -> None:
+        self._own_sessions = own_sessions
         self._cluster = cluster
-        self._layout = layout
         self._runtime = cluster.runtime
         self._lock = threading.Lock()
         """Guards the attributes below. It is held briefly and never across an await."""
@@ -57,15 +60,15 @@ class EtcdSubscription(Subscription):
         if stream is not None:
             stream.cancel()
 
-    def watch(self, sessions: Collection[str]) -> None:
-        """Report an `Ended` event when one of ``sessions`` ends."""
-        with self._lock:
-            self._watches.watch(sessions)
-
-    def unwatch(self, sessions: Collection[str]) -> None:
-        """Stop reporting the end of ``sessions``."""
-        with self._lock:
-            self._watches.unwatch(sessions)
+    def watch(self, session: str, revision: int, seconds: float) -> None:
+        """Report `Ended` if ``session``, which was alive at ``revision``, ends in ``seconds``."""
+        until = self._runtime.monotonic() + seconds
+        try:
+            with self._lock:
+                self._send(self._watches.watch(session, revision, until))
+        except BaseException:  # a signal handler may have raised before the request was sent
+            self.restart()
+            raise
 
     def saw_end_of(self, session: str) -> bool:
         """Return whether the stream has shown that ``session``, one of this client's, has ended."""
@@ -76,30 +79,26 @@ class EtcdSubscription(Subscription):
     # --------------------------------------------
 
     async def open(self) -> bool:
-        """Open a stream and wait for etcd to confirm it. Return whether events were lost."""
+        """Open a stream and wait for etcd to confirm it. `take` reports any loss of events."""
         deadline = self._cluster.deadline()
-        stream, lost = await self._open_stream()
+        stream = await self._open_stream()
         while stream.end_reason is ROTATED and self._runtime.monotonic() < deadline:
-            stream, lost_again = await self._open_stream()
-            lost |= lost_again
+            stream = await self._open_stream()
         if stream.end_reason is not None:
             raise self._fault(stream, stream.end_reason)
-        return lost
+        return False
 
-    async def _open_stream(self) -> tuple[Stream, bool]:
-        """Return a new stream once it is confirmed or has ended, and whether events were lost."""
+    async def _open_stream(self) -> Stream:
+        """Return a new stream once it is confirmed or has ended."""
         with self._lock:
-            positions = self._watches.positions()
+            positions, own_sessions = self._watches.positions(), self._own_sessions.copy()
         # This read also refreshes the auth token. etcd rejects a stream with an expired token.
-        revision = (
-            await self._cluster.request(RANGE, self._layout.revision_request())
-        ).header.revision
+        own_keys = await self._cluster.request(RANGE, self._watches.own_keys_request())
         member, metadata = self._cluster.current()
         stream_class = TaskStream if self._runtime.kind == "tasks" else ThreadStream
         with self._lock:
             stream = self._stream = stream_class(member, metadata, self._on_response)
-            lost, requests = self._watches.begin(positions, revision)
-            self._send(requests)
+            self._send(self._watches.begin(positions, own_sessions, own_keys))
             self._received = False
         stream.start()
         deadline = self._cluster.deadline()
@@ -110,7 +109,7 @@ class EtcdSubscription(Subscription):
             # This may consume a signal meant for other callers. That is safe, because they check
             # for events before they wait.
             await self._runtime.wakeup.wait(remaining)
-        return stream, lost
+        return stream
 
     async def take(self) -> Sequence[tuple[str, Event]] | None:
         """Return the queued events, or None if no response has arrived since the last call.
@@ -118,6 +117,7 @@ class EtcdSubscription(Subscription):
         An empty result shows that the stream works. Raises `StoreError` after a disconnect.
         """
         with self._lock:
+            self._send(self._watches.expire(self._runtime.monotonic()))
             events = self._watches.take()
             received, self._received = self._received, False
             stream = self._stream

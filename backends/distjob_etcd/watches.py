@@ -1,13 +1,15 @@
 """The state of a store's etcd watches: decodes watch responses and builds watch requests.
 
-One stream carries two watches. The first reports wake-ups (notices that a VM's record has changed)
-for this client's sessions, whose keys share a prefix. The second reports the deletion of any
-session key in the namespace. So the number of watches does not grow when sessions are opened or
-queried.
+One stream carries all watches. The *own watch* covers this client's sessions, whose keys share a
+prefix. It reports their ends and their wake-ups (notices that a VM's record has changed). Each
+session for which the client waits has a further watch. That one starts at the revision of the read
+that found the session alive, so no end falls in between. It is cancelled when the session ends or
+is no longer queried.
 
-On a new stream, each watch resumes after the last revision that it saw, and no event is lost. If
-etcd has compacted that part of its history, this module queues a `Missed` event. If etcd has lost
-that history, as after a restore, `Watches.begin` tells its caller.
+On a new stream, a watch resumes after the last revision that it saw, if that is recent. To resume,
+etcd reads every later revision of every key and blocks writes meanwhile. So an older watch skips
+the gap, as it must if etcd has compacted or lost that history. The receiver is told what to check:
+it gets `Missed` if wake-ups may have been lost, and `Ended` for each session that may have ended.
 
 ``etcd grpc-proxy`` supports only a part of the watch protocol. Most releases ignore the ids that a
 client chooses, and none answers a progress request: those of 3.4 crash on it. So watches get the
@@ -20,6 +22,7 @@ requests.
 from __future__ import annotations
 
 import itertools
+import math
 import secrets
 from collections import deque
 from collections.abc import Collection, Sequence
@@ -35,6 +38,8 @@ from distjob_etcd.layout import Layout
 Requests: TypeAlias = list[rpc.WatchRequest]
 Positions: TypeAlias = "Sequence[tuple[_Watch, int]]"
 """Each watch with its next revision, captured before etcd is asked for its current revision."""
+MAX_REPLAY = 200
+"""The most revisions that a watch may be behind and still resume on a new stream."""
 _NO_WATCH = -1
 """The watch id in a response that refuses to create a watch."""
 
@@ -44,12 +49,13 @@ class _Watch(msgspec.Struct, eq=False):
 
     create: rpc.WatchCreateRequest
     next: int
-    confirmed: bool = False
-    """Whether etcd has responded to this watch on the current stream."""
+    session: str | None = None
+    """The session whose end is awaited; None for the own watch."""
+    expires_at: float = math.inf
 
 
 class Watches:
-    """The two watches of one store.
+    """The watches of one store.
 
     ``client`` is the prefix of the store's session ids. Events after ``revision`` are reported.
     """
@@ -62,30 +68,41 @@ class Watches:
         """The number of unanswered pings on the current stream."""
         # Request fragmented responses: a channel supplied by the user accepts only 4 MiB per
         # message.
-        create = rpc.WatchCreateRequest(fragment=True, filters=[rpc.WatchCreateRequest.NODELETE])
+        create = rpc.WatchCreateRequest(fragment=True)
         create.key, create.range_end = layout.client_sessions_range(client)
-        self._wakeups = _Watch(create, revision + 1)
-        create = rpc.WatchCreateRequest(fragment=True, filters=[rpc.WatchCreateRequest.NOPUT])
-        create.key, create.range_end = layout.sessions, layout.sessions_end
-        self._session_ends = _Watch(create, revision + 1)
-        self._watches = (self._session_ends, self._wakeups)
-        self._watched: set[str] = set()
+        self._own = _Watch(create, revision + 1)
+        self._watched: dict[str, _Watch] = {}
+        """The other watches, by session."""
+        self._by_id: dict[int, _Watch] = {}
+        self._next_expiry = math.inf
+        """No watch expires before this time."""
         self._events: list[tuple[str, Event]] = []
+        self.confirmed = False
+        """Whether etcd has responded to the own watch on the current stream."""
         self.own_ends: deque[str] = deque(maxlen=8)
         """The latest sessions of this client whose key was deleted. Unlike `Ended`, it is proof."""
 
     # -- Events ---------------------------------------------------------------------------------
 
-    def watch(self, sessions: Collection[str]) -> None:
-        """Queue `Ended` when one of ``sessions`` ends. Call this before checking their liveness.
+    def watch(self, session: str, revision: int, until: float) -> Requests:
+        """Queue `Ended` if ``session``, which was alive at ``revision``, ends before ``until``."""
+        self._next_expiry = min(self._next_expiry, until)
+        if (watch := self._watched.get(session)) is not None:
+            watch.next, watch.expires_at = max(watch.next, revision + 1), until
+            return []
+        key, filters = self._layout.session_key(session), [rpc.WatchCreateRequest.NOPUT]
+        create = rpc.WatchCreateRequest(key=key, range_end=key + b"\0", filters=filters)
+        watch = self._watched[session] = _Watch(create, revision + 1, session, until)
+        return [self._resume(watch)]
 
-        After a gap in etcd's history, `Ended` is also queued for those that are still alive.
-        """
-        self._watched.update(sessions)
-
-    def unwatch(self, sessions: Collection[str]) -> None:
-        """Stop watching ``sessions``, which are known to have ended."""
-        self._watched.difference_update(sessions)
+    def expire(self, now: float) -> Requests:
+        """Drop the watches whose time has passed, and return the requests that cancel them."""
+        if now < self._next_expiry:
+            return []
+        expired = [session for session, watch in self._watched.items() if watch.expires_at <= now]
+        requests = [self._cancel(session) for session in expired]
+        self._next_expiry = min(watch.expires_at for watch in self._all())
+        return requests
 
     def add_events(self, events: Collection[tuple[str, Event]]) -> None:
         """Queue locally generated (session, event) pairs."""
@@ -104,36 +121,42 @@ class Watches:
         Call this before reading etcd's revision. A position captured later could be ahead of that
         revision and would look like data loss.
         """
-        return [(watch, watch.next) for watch in self._watches]
+        return [(watch, watch.next) for watch in self._all()]
 
-    def begin(self, positions: Positions, latest: int) -> tuple[bool, Requests]:
-        """Prepare the watches for a new stream.
+    def own_keys_request(self) -> rpc.RangeRequest:
+        """Build a quorum read of the keys that the own watch covers, for `begin`."""
+        return rpc.RangeRequest(key=self._own.create.key, range_end=self._own.create.range_end)
+
+    def begin(
+        self, positions: Positions, own_sessions: Collection[str], own_keys: rpc.RangeResponse
+    ) -> Requests:
+        """Prepare the watches for a new stream, and return the first requests to send on it.
 
         Args:
             positions: The result of `positions`.
-            latest: etcd's current revision. After data loss etcd restarts its revisions, and a
-                watch that kept its position would receive nothing until etcd caught up.
-
-        Returns:
-            Whether events were lost, and the first requests to send on the stream.
+            own_sessions: The sessions that this client had open at that time.
+            own_keys: The response to `own_keys_request`, with etcd's current revision. After data
+                loss etcd restarts its revisions, and a watch that kept its position would receive
+                nothing until etcd caught up.
         """
-        ahead = [watch for watch, next_revision in positions if next_revision > latest + 1]
-        for watch in ahead:
+        latest = own_keys.header.revision
+        ahead = {watch for watch, next_revision in positions if next_revision > latest + 1}
+        for watch in self._all():
+            if watch not in ahead and watch.next > latest - MAX_REPLAY:
+                continue
+            if watch.session is not None:
+                self._report_ended(watch.session)
+                continue
+            # The keys show what happened in the gap, so an idle client has nothing to check.
+            woken = any(kv.value and kv.mod_revision >= watch.next for kv in own_keys.kvs)
+            if woken or watch in ahead:
+                self._events.append((EVERYBODY, Missed()))
+            ended = set(own_sessions).difference(map(self._session_of, own_keys.kvs))
+            self._events += [(session, Ended(session)) for session in ended]
             watch.next = latest + 1
-        if self._session_ends in ahead:
-            self._report_all_ended()
-        self._watch_ids, self._pings = itertools.count(), 0
-        # Start at the last revision seen, not the next one. Older releases silently drop a deletion
-        # if a watch starts at the revision of a compaction (etcd issue 18089).
-        requests = [self._create(watch, watch.next - 1) for watch in self._watches]
-        for watch in self._watches:
-            watch.confirmed = False
-        return bool(ahead), requests
-
-    @property
-    def confirmed(self) -> bool:
-        """Whether etcd has responded to both watches on the current stream."""
-        return all(watch.confirmed for watch in self._watches)
+        self._watch_ids, self._by_id = itertools.count(), {}
+        self._pings, self.confirmed = 0, False
+        return [self._resume(watch) for watch in self._all()]
 
     def ping(self) -> rpc.WatchRequest:
         """Return a request to watch an empty range. Its rejection shows that the stream works."""
@@ -149,7 +172,7 @@ class Watches:
             WatchRejected: etcd cancelled a watch for a reason other than compaction.
         """
         watch_id = response.watch_id
-        watch = next((watch for watch in self._watches if watch.create.watch_id == watch_id), None)
+        watch = self._by_id.get(watch_id)
         if response.canceled and response.compact_revision and watch is not None:
             return [self._skip_compacted(watch, response.compact_revision)]
         if response.canceled and watch_id == _NO_WATCH and self._pings:
@@ -160,53 +183,71 @@ class Watches:
             raise WatchRejected(response.cancel_reason or "a watch was refused")
         if watch is None:
             return []
-        watch.confirmed = True
+        self.confirmed |= watch is self._own
+        requests: Requests = []
         for event in response.events:
             if event.kv.mod_revision >= watch.next:  # a lagging member may repeat events
-                self._queue_event(watch, event)
+                requests += self._queue_event(event)
         if response.events:
             last = response.events[-1].kv.mod_revision
             # After a fragment, more events of the same revision may follow.
             watch.next = max(watch.next, last if response.fragment else last + 1)
-        return []
+        return requests
 
-    def _queue_event(self, watch: _Watch, event: rpc.Event) -> None:
-        """Convert an etcd event to a wake-up or a session end, and queue it with its recipient.
+    def _all(self) -> list[_Watch]:
+        return [self._own, *self._watched.values()]
 
-        The recipient `EVERYBODY` stands for all sessions of this client.
-        """
-        session = event.kv.key[len(self._layout.sessions) :].decode(errors="surrogatepass")
-        if watch is self._wakeups:
+    def _session_of(self, kv: rpc.KeyValue) -> str:
+        return kv.key[len(self._layout.sessions) :].decode(errors="surrogatepass")
+
+    def _queue_event(self, event: rpc.Event) -> Requests:
+        """Convert an etcd event to a wake-up or a session end, and queue it with its recipient."""
+        session = self._session_of(event.kv)
+        if event.type == rpc.Event.PUT:
             if (woken := self._layout.decode_wakeup(event.kv)) is not None:
                 self._events.append((session, woken))
-            return
-        if session.startswith(self._client):
+            return []
+        # Two watches report the end of an own session for which the client also waits.
+        if session.startswith(self._client) and session not in self.own_ends:
             self.own_ends.append(session)
-        if session in self._watched:
-            self._watched.discard(session)
-            self._events.append((EVERYBODY, Ended(session)))
-        elif session.startswith(self._client):
-            self._events.append((session, Ended(session)))
+            if session not in self._watched:
+                self._events.append((session, Ended(session)))
+        return [self._report_ended(session)] if session in self._watched else []
 
     def _skip_compacted(self, watch: _Watch, compacted: int) -> rpc.WatchRequest:
-        """Report `Missed` after a compaction, and return a request that resumes after the gap."""
+        """Report what a compaction may have hidden, and return the next request for ``watch``."""
+        if watch.session is not None:
+            return self._report_ended(watch.session)
+        del self._by_id[watch.create.watch_id]
         watch.next = max(watch.next, compacted)
         self._events.append((EVERYBODY, Missed()))
-        if watch is self._session_ends:
-            self._report_all_ended()
         return self._create(watch, watch.next)
 
-    def _report_all_ended(self) -> None:
-        """Report all watched sessions as ended, because deletions may have been missed.
+    def _report_ended(self, session: str) -> rpc.WatchRequest:
+        """Queue `Ended` for all sessions of this client, and `_cancel` the watch.
 
-        Some may still be alive. `Ended` is only a hint: the receiver checks each session again.
+        After a gap, ``session`` may still be alive. `Ended` is only a hint: the receiver queries
+        the session again, which creates a new watch.
         """
-        self._events += [(EVERYBODY, Ended(session)) for session in sorted(self._watched)]
-        self._watched.clear()
+        self._events.append((EVERYBODY, Ended(session)))
+        return self._cancel(session)
+
+    def _cancel(self, session: str) -> rpc.WatchRequest:
+        """Drop the watch of ``session``, and return the request that cancels it."""
+        watch_id = self._watched.pop(session).create.watch_id
+        self._by_id.pop(watch_id, None)
+        return rpc.WatchRequest(cancel_request=rpc.WatchCancelRequest(watch_id=watch_id))
+
+    def _resume(self, watch: _Watch) -> rpc.WatchRequest:
+        """Build the request that creates ``watch`` at its position."""
+        # Start at the last revision seen, not the next one. Older releases silently drop a deletion
+        # if a watch starts at the revision of a compaction (etcd issue 18089).
+        return self._create(watch, watch.next - 1)
 
     def _create(self, watch: _Watch, start: int) -> rpc.WatchRequest:
         """Build the request that creates ``watch``, with the stream's next id, counted from 0."""
         watch.create.watch_id, watch.create.start_revision = next(self._watch_ids), max(start, 1)
+        self._by_id[watch.create.watch_id] = watch
         request = rpc.WatchRequest(create_request=watch.create)
         # The proxy merges watches of equal ranges, even into one that a compaction has ended, and
         # they then get no events. This suffix makes the range unique and adds no key to it.

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from math import inf
 
+from distjob._util.unwatched import Unwatched
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
 from distjob.protocol.coalesce import CoalesceTimeout, coalesce
 from distjob.protocol.commit import LONG_QUEUE
@@ -236,11 +237,16 @@ def _advance_queue(
 # -- liveness of other sessions ----------------------------------------------------------------
 
 
-def probe(state: ClientState, sessions: frozenset[str]) -> Op[tuple[frozenset[str], float]]:
-    """Return which ``sessions`` have ended, and the seconds until one of the rest could expire."""
+def probe(
+    state: ClientState, sessions: frozenset[str], *, watch: bool = False
+) -> Op[tuple[frozenset[str], float]]:
+    """Return which ``sessions`` have ended, and the seconds until one of the rest could expire.
+
+    With ``watch``, a store that reports ends also reports those that occur within that time.
+    """
     if not sessions:
         return NO_SESSIONS, state.ttl
-    remaining = yield from perform(Remaining(sessions))
+    remaining = yield from perform(Remaining(sessions if watch else Unwatched(sessions)))
     ended = frozenset(session for session in sessions if remaining.get(session, 0.0) <= 0)
     return ended, min((remaining[session] for session in sessions - ended), default=0.0)
 
@@ -267,7 +273,7 @@ def _probe_watched(
 
     def fresh_probe() -> Op[tuple[frozenset[str], float]]:
         state.liveness.start_probe(sessions)
-        ended, alive_for = yield from probe(state, sessions)
+        ended, alive_for = yield from probe(state, sessions, watch=True)
         state.liveness.mark_alive(sessions - ended, alive_for)
         return ended, alive_for
 

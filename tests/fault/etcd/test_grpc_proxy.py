@@ -30,6 +30,7 @@ from distjob.testing.sync_adapter import ProxyClient
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.layout import lease_of
 from support.backends.etcd import (
+    check_end_is_reported,
     check_ranges_and_stages,
     commit_waking,
     open_etcd,
@@ -250,6 +251,18 @@ def test_delayed_response_to_an_earlier_keep_alive_is_not_a_renewal(
         assert seconds_left() + 1 + clock.monotonic() >= started + TTL
 
 
+@both_releases
+def test_ends_are_reported_after_pings_and_cancelled_watches(
+    connect: Callable[..., Store], front: EtcdNode
+) -> None:
+    """The proxy assigns the watch ids itself, and the client must predict them."""
+    store, direct = connect(front.address, ttl=TTL, timeout=20.0), connect(ttl=TTL, timeout=20.0)
+    session = store.open_session(TTL, "me")
+    for _ in range(3):
+        check_end_is_reported(store, session, direct)
+        ping(subscription_of(store))
+
+
 def test_login_is_checked_and_renewed_through_the_proxy(
     open_store: Open, start_proxy: StartProxy, spawn_etcd: Callable[..., EtcdNode]
 ) -> None:
@@ -267,6 +280,10 @@ def test_login_is_checked_and_renewed_through_the_proxy(
         node.cli("auth", "enable")
         assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
         assert renew(store, session) is True
+        with contextlib.closing(
+            open_store(section(password="secret", endpoints=(node.address,)), "ns", TTL)
+        ) as direct:
+            check_end_is_reported(store, session, direct)
 
 
 @both_releases

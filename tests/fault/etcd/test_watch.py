@@ -172,9 +172,7 @@ def test_ended_sessions_are_no_longer_watched(connect: Connect) -> None:
         other.close_session(other_session)
         assert list(store.receive(session, 5.0)) == [Ended(other_session)]
     watches = subscription_of(store)._watches
-    assert watches._watched == set()
-    # The two permanent watches: one for wake-ups, and one for the end of any session.
-    assert len(watches._watches) == 2
+    assert list(watches._by_id.values()) == watches._all() == [watches._own]
 
 
 def test_watch_restarts_after_the_server_loses_its_data(

@@ -12,7 +12,7 @@ from distjob.backend.wrappers import Blocking
 from distjob.config import backends
 from distjob.errors import BackendUnavailable
 from distjob.ranges import Stage
-from distjob.store import AsyncStore, Committed, Event, Store
+from distjob.store import AsyncStore, Committed, Ended, Event, Store
 from distjob.testing.contract.ranges import list_all, put, with_ranges
 from distjob_etcd import EtcdSettings
 from distjob_etcd.store_connection import EtcdStoreConnection
@@ -74,6 +74,14 @@ def check_ranges_and_stages(store: Store) -> None:
     for stage in (Stage.MOVING, Stage.RANGES):
         assert not ranged.advance_stage(stage)
         assert ranged.read_stage() is stage
+
+
+def check_end_is_reported(store: Store, session: str, other: Store) -> None:
+    """Check that ``session`` of ``store`` learns of the end of a new session of ``other``."""
+    awaited = other.open_session(60.0, "other")
+    assert store.remaining([awaited])[awaited] > 0
+    other.close_session(awaited)
+    received(store, session, Ended(awaited))
 
 
 def received(store: Store, session: str, last: Event, timeout: float = 20.0) -> list[Event]:

@@ -35,6 +35,7 @@ TYPES = {
 
 NEWER_FIELDS = {
     "Member isLearner",
+    "StatusResponse dbSizeInUse",
     "StatusResponse dbSizeQuota",
     "StatusResponse errors",
     "StatusResponse isLearner",

@@ -1,8 +1,8 @@
 """How `Watches` decodes watch responses and builds the next requests, tested without a server.
 
-Each session has a key in etcd. One watch reports the deletion of any session's key, which means
-that the session has ended. The other reports writes to the keys of this client's sessions. Such a
-write is a *wake-up*: a notice that a VM's record has changed.
+Each session has a key in etcd, whose deletion means that the session has ended. A write to the key
+is a *wake-up*: a notice that a VM's record has changed. One watch covers the keys of this client's
+sessions, and each awaited session has another.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from distjob.backend.connection import EVERYBODY
 from distjob.store import Ended, Event, Missed, Woken
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.layout import Layout
-from distjob_etcd.watches import Watches, WatchRejected
+from distjob_etcd.watches import MAX_REPLAY, Watches, WatchRejected
 
 LAYOUT = Layout("ns")
-# The session id prefix that each watch covers ("" is all), and a session of the client "me".
-DELETIONS, WAKEUPS, SESSION = "", "me.", "me.1"
+# The prefix that the own watch covers, and a session of the client "me".
+WAKEUPS, SESSION = "me.", "me.1"
 
 
 class Stream:
@@ -29,19 +29,24 @@ class Stream:
         self.watches = Watches(LAYOUT, "me", revision)
         self.starts: dict[int, int] = {}
         self.watch_ids: dict[str, int] = {}
+        self.cancelled: list[int] = []
 
     def record_requests(self, requests: Sequence[rpc.WatchRequest]) -> None:
         for request in requests:
+            if request.HasField("cancel_request"):
+                self.cancelled.append(request.cancel_request.watch_id)
+                continue
             create = request.create_request
             watched = create.key[len(LAYOUT.sessions) :].decode()
             self.watch_ids[watched] = create.watch_id
             self.starts[create.watch_id] = create.start_revision
 
-    def open(self, latest: int) -> bool:
-        """Open a new stream with etcd at revision ``latest``. Return whether events were lost."""
-        lost, requests = self.watches.begin(self.watches.positions(), latest)
-        self.record_requests(requests)
-        return lost
+    def open(self, latest: int) -> None:
+        """Open a new stream with etcd at revision ``latest``."""
+        self.record_requests(self.watches.begin(self.watches.positions(), (), no_keys(latest)))
+
+    def watch(self, session: str, revision: int = 100, until: float = 10.0) -> None:
+        self.record_requests(self.watches.watch(session, revision, until))
 
     def respond(self, watched: str, *events: rpc.Event, **fields: object) -> None:
         response = rpc.WatchResponse(watch_id=self.watch_ids[watched], events=events, **fields)  # type: ignore[arg-type]
@@ -52,6 +57,10 @@ class Stream:
 
     def take(self) -> Sequence[tuple[str, Event]]:
         return self.watches.take()
+
+
+def no_keys(revision: int) -> rpc.RangeResponse:
+    return rpc.RangeResponse(header=rpc.ResponseHeader(revision=revision))
 
 
 def for_session(*events: Event) -> list[tuple[str, Event]]:
@@ -75,7 +84,7 @@ def deletion(session: str, revision: int) -> rpc.Event:
 
 def opened_stream(latest: int = 100) -> Stream:
     stream = Stream()
-    assert not stream.open(latest)
+    stream.open(latest)
     return stream
 
 
@@ -83,13 +92,13 @@ def test_each_watch_resumes_at_its_last_seen_revision() -> None:
     stream = opened_stream()
     assert stream.start(WAKEUPS) == 100
     stream.respond(WAKEUPS, wakeup(SESSION, 105), wakeup(SESSION, 107))
-    stream.respond(DELETIONS, deletion("x", 106))
+    stream.watch("x", 106)
     assert stream.take() == for_session(Woken("vm", 105, b"x"), Woken("vm", 107, b"x"))
     assert stream.take() == []
-    assert not stream.open(200)
+    stream.open(200)
     # Not 108: some etcd releases drop a deletion if a watch starts at a compacted revision.
     assert stream.start(WAKEUPS) == 107
-    assert stream.start(DELETIONS) == 106
+    assert stream.start("x") == 106
     stream.respond(WAKEUPS, wakeup(SESSION, 107), wakeup(SESSION, 108))
     assert stream.take() == for_session(Woken("vm", 108, b"x"))
 
@@ -97,21 +106,21 @@ def test_each_watch_resumes_at_its_last_seen_revision() -> None:
 def test_buffered_events_survive_a_reconnect() -> None:
     stream = opened_stream()
     stream.respond(WAKEUPS, wakeup(SESSION, 105))
-    assert not stream.open(200)
+    stream.open(200)
     assert stream.take() == for_session(Woken("vm", 105, b"x"))
 
 
-def test_stream_is_confirmed_once_every_watch_has_a_response() -> None:
+def test_stream_is_confirmed_once_the_own_watch_has_a_response() -> None:
     """The client waits for ``confirmed`` before it treats a new stream as open."""
     stream = opened_stream()
-    assert not stream.open(100)
+    stream.open(100)
+    assert not stream.watches.confirmed
+    stream.watch("a")
+    stream.respond("a")
     assert not stream.watches.confirmed
     stream.respond(WAKEUPS)
-    stream.respond(WAKEUPS, canceled=True, compact_revision=110)
-    assert not stream.watches.confirmed
-    stream.respond(DELETIONS)
     assert stream.watches.confirmed
-    assert not stream.open(120)
+    stream.open(120)
     assert not stream.watches.confirmed
 
 
@@ -126,19 +135,44 @@ def test_all_fragments_of_a_revision_are_delivered() -> None:
     ]
 
 
-def test_only_watched_sessions_are_reported_as_ended_and_only_once() -> None:
+def test_end_of_a_watched_session_is_reported_once_and_cancels_its_watch() -> None:
     stream = opened_stream()
-    stream.watches.watch(["a", "b", "c"])
-    stream.watches.unwatch(["c"])
-    stream.respond(DELETIONS, deletion("a", 101), deletion("c", 101), deletion("z", 101))
-    stream.respond(DELETIONS, deletion("a", 102))
-    assert stream.take() == for_all(Ended("a"))
+    for session in ("a", "b", SESSION):
+        stream.watch(session)
+    stream.respond("a", deletion("a", 101))
+    stream.respond("a", deletion("a", 102))
+    stream.respond(SESSION, deletion(SESSION, 103))
+    stream.respond(WAKEUPS, deletion(SESSION, 103))
+    assert stream.take() == for_all(Ended("a"), Ended(SESSION))
+    assert stream.cancelled == [stream.watch_ids["a"], stream.watch_ids[SESSION]]
+    stream.respond("a", canceled=True)  # the confirmation is no rejection
+
+
+def test_watch_expires_unless_its_session_is_queried_again() -> None:
+    stream = opened_stream()
+    stream.watch("a", until=10.0)
+    stream.watch("b", until=10.0)
+    assert stream.watches.watch("b", 100, 20.0) == []
+    for now, expired in (9.0, ""), (10.0, "a"), (20.0, "ab"):
+        stream.record_requests(stream.watches.expire(now))
+        assert stream.cancelled == [stream.watch_ids[session] for session in expired]
+    assert stream.take() == []
+
+
+def test_only_recent_watches_resume() -> None:
+    stream, latest = opened_stream(), 101 + MAX_REPLAY
+    stream.watch("old")
+    stream.watch("recent")
+    stream.watch("recent", latest - 5)
+    stream.open(latest)
+    assert (stream.start(WAKEUPS), stream.start("recent")) == (latest, latest - 5)
+    assert stream.take() == for_all(Ended("old"))
 
 
 def test_end_of_an_own_session_is_reported() -> None:
     stream = opened_stream()
     stream.respond(WAKEUPS, wakeup(SESSION, 101), wakeup("me.2", 101, b"1:x"))
-    stream.respond(DELETIONS, deletion(SESSION, 102), deletion("you.1", 103))
+    stream.respond(WAKEUPS, deletion(SESSION, 102))
     expected = [
         (SESSION, Woken("vm", 101, b"x")),
         ("me.2", Woken("x", 101, None)),
@@ -152,24 +186,23 @@ def test_end_of_an_own_session_is_reported() -> None:
 
 def test_compacted_history_is_skipped_and_reported_as_missed() -> None:
     stream = opened_stream()
-    stream.watches.watch(["a"])
+    stream.watch("a")
     stream.respond(WAKEUPS, wakeup(SESSION, 101))
     stream.respond(WAKEUPS, canceled=True, compact_revision=150)
     assert stream.start(WAKEUPS) == 150
     assert stream.take() == [*for_session(Woken("vm", 101, b"x")), *for_all(Missed())]
-    stream.respond(DELETIONS, canceled=True, compact_revision=150)
-    assert stream.start(DELETIONS) == 150
+    stream.respond("a", canceled=True, compact_revision=150)
     # "a" may have ended in the gap. `Ended` is only a hint: the client then asks etcd about "a".
-    assert stream.take() == for_all(Missed(), Ended("a"))
+    assert stream.take() == for_all(Ended("a"))
 
 
 def test_watches_restart_when_the_server_revision_goes_back() -> None:
     stream = opened_stream()
-    stream.watches.watch(["a"])
+    stream.watch("a")
     stream.respond(WAKEUPS, wakeup(SESSION, 105))
-    assert stream.open(7), "the loss of history must be reported"
-    assert stream.start(WAKEUPS) == stream.start(DELETIONS) == 7
-    assert stream.take() == [*for_session(Woken("vm", 105, b"x")), *for_all(Ended("a"))]
+    stream.open(7)
+    assert stream.start(WAKEUPS) == 7
+    assert stream.take() == [*for_session(Woken("vm", 105, b"x")), *for_all(Missed(), Ended("a"))]
     stream.respond(WAKEUPS, wakeup(SESSION, 8))
     assert stream.take() == for_session(Woken("vm", 8, b"x"))
 
@@ -182,10 +215,10 @@ def test_event_received_during_the_revision_query_is_not_a_revision_drop() -> No
     stream = opened_stream()
     seen = stream.watches.positions()
     stream.respond(WAKEUPS, wakeup(SESSION, 105))
-    lost, requests = stream.watches.begin(seen, 100)
+    requests = stream.watches.begin(seen, (), no_keys(100))
     stream.record_requests(requests)
     assert stream.start(WAKEUPS) == 105
-    assert not lost
+    assert stream.take() == for_session(Woken("vm", 105, b"x"))
 
 
 def test_unreadable_wakeup_is_reported_as_missed() -> None:
