@@ -42,12 +42,12 @@ from distjob_zookeeper.layout import (
     ELECTION_ZXID_STEP,
     FORMATS,
     LAYOUT_1,
-    MAX_PACKET_BYTES,
     Format,
     Layout,
     decode_format,
     format_data,
 )
+from distjob_zookeeper.request_size import check_request_size
 
 _ENSEMBLE_CONFIG = "/zookeeper/config"
 """The node in which each server of an ensemble lists all members."""
@@ -58,8 +58,6 @@ _SHARED_PERMISSIONS = Permissions.READ | Permissions.CREATE | Permissions.DELETE
 
 DELETE cannot remove another user's namespace, because only an empty node can be deleted.
 """
-SIZE_CHECK_ATTEMPTS = 3
-"""A large request counts as too large after it has failed this many times."""
 
 
 async def prepare(connection: Connection, layout: Layout, identity: Identity, name: str) -> float:
@@ -212,36 +210,14 @@ async def check_same_data(connection: Connection, layout: Layout) -> None:
     raise StoreError(msg, advice, permanent=True)
 
 
-async def check_request_size(connection: Connection) -> None:
-    """Raise `StoreError` if the server rejects the largest request that distjob may send.
-
-    A server drops the connection at every request above its jute.maxbuffer. The test is an
-    existence check of a very long path. It is repeated, because a connection may also be lost by
-    chance.
-    """
-    for _ in range(SIZE_CHECK_ATTEMPTS):
-        try:
-            await connection.request(exists("/" + "x" * MAX_PACKET_BYTES))
-        except StoreError as fault:
-            last_fault = fault
-            await connection.wait_connected()
-            await connection.request(sync("/"))  # if this fails too, the size is not the cause
-        else:
-            return
-    msg = (
-        f"{connection.where}: the server rejects a request of {MAX_PACKET_BYTES} bytes, so jobs "
-        "could not begin or end on a VM with a long queue"
-    )
-    advice = "set the servers' jute.maxbuffer to 1048575, its default, or more"
-    raise StoreError(msg, advice, permanent=True) from last_fault
-
-
 async def _create_missing_nodes(connection: Connection, layout: Layout) -> None:
     """Create the namespace's nodes and their ancestors, where missing."""
     folders = (layout.vms, layout.sessions, layout.heartbeats, layout.wakes)
     paths = [layout.root, *folders, layout.format]
     fetched = await connection.request(*map(exists, paths))
     missing = [path for path, stat in zip(paths, fetched, strict=True) if stat is None]
+    if layout.format in missing:  # first, so that the node proves that the test has passed
+        await check_request_size(connection)
     if layout.root in missing:
         await _create_root(connection, layout.root)
     creates = [create(path) for path in folders if path in missing]

@@ -1,7 +1,7 @@
 """The checks of ``distjob doctor`` for ZooKeeper. They change nothing.
 
-Each address of ``hosts`` is queried with the four-letter commands ``srvr`` and ``conf``. Problems
-that affect every client are already detected at connect.
+Each address of ``hosts`` is queried with the four-letter commands ``srvr`` and ``conf``, and gets a
+request of the largest size. Other problems that affect every client are detected at connect.
 """
 
 from __future__ import annotations
@@ -9,13 +9,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kazoo.exceptions import NoNodeError
 
 from distjob.backend._elections import check_election
+from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
+from distjob_zookeeper import request_size
+from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.probes import Server, list_servers, query
 from distjob_zookeeper.client.requests import get_acls
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
@@ -40,6 +44,7 @@ def examine(store: Any) -> Iterator[Finding]:
     servers = list_servers(client)
     for server in servers:
         yield from _check_server(client, server, store_connection.settings.timeout, modes)
+        yield from _check_request_size(store_connection.connection, server, modes)
     yield from _check_topology(modes, len(client.hosts), len(servers))
     if store_connection.guarantees.failover == "quorum":
         yield _check_election(client, list(modes), store_connection)
@@ -90,6 +95,17 @@ def _check_server(
             )
     if version is not None and (int(version[1]), int(version[2])) < MIN_VERSION:
         yield danger(f"{where} is {version[0]}", "use 3.5 or later, preferably 3.8")
+
+
+def _check_request_size(
+    connection: Connection, server: Server, modes: dict[Server, str]
+) -> Iterator[Finding]:
+    try:
+        if not run_sync(request_size.accepts(partial(connection.request_from, server))):
+            yield danger(f"ZooKeeper at {server}: {request_size.TOO_LOW}", request_size.ADVICE)
+    except StoreError as fault:
+        if server in modes:  # otherwise `_check_server` has reported the server
+            yield warning(f"cannot test jute.maxbuffer: {fault}", "run doctor again")
 
 
 def _check_election(

@@ -17,6 +17,7 @@ from distjob._util.deadline import left, suspended
 from distjob.backend.connection import StoreError
 from distjob_zookeeper.client.requests import MultiFailure, Requester, multi
 from distjob_zookeeper.commit import Commit
+from distjob_zookeeper.request_size import lost_connection
 
 MAX_MEMBERS = 50
 MAX_MEMBER_BYTES = 16_384
@@ -120,6 +121,8 @@ class Groups:
                 (results,) = await self._connection.request(request, change=True, weight=size)
         except StoreError as fault:
             results = fault if fault.applied == "unknown" else None
+            if lost_connection(fault):  # the group may exceed a lowered jute.maxbuffer
+                self._max_members = max(size // 2, 2)
         if isinstance(results, list):
             self._max_members = min(self._max_members + size, MAX_MEMBERS)
         elif isinstance(results, MultiFailure) and results.op_index:

@@ -43,7 +43,7 @@ from distjob_zookeeper.client.requests import (
     multi,
 )
 from distjob_zookeeper.commit import COMPACT_EVERY, Commit, compaction_multi, trim_multi
-from distjob_zookeeper.connecting import check_request_size, check_same_data, is_ensemble
+from distjob_zookeeper.connecting import check_same_data, is_ensemble
 from distjob_zookeeper.expiry import BATCH_SIZE, SessionExpirer, chunks
 from distjob_zookeeper.group import Author, Groups
 from distjob_zookeeper.layout import (
@@ -55,6 +55,7 @@ from distjob_zookeeper.layout import (
     decode_name,
 )
 from distjob_zookeeper.migration import migrate
+from distjob_zookeeper.request_size import LARGE_COMMIT_BYTES, LargeCommits
 from distjob_zookeeper.restore import end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
 from distjob_zookeeper.settings import PROMISES, ZookeeperSettings, full_timeout, shortest_timeout
@@ -92,7 +93,6 @@ async def connected(
             store_connection.guarantees = PROMISES["ensemble"]
         else:
             await check_same_data(connection, store_connection.layout)
-        await check_request_size(connection)
     except BaseException:
         await connection.stop(end_session=True)
         raise
@@ -130,6 +130,7 @@ class ZookeeperStoreConnection:
         self._sessions = Sessions(connection, layout, identity, ttl, self._name)
         self.connection.on_session_lost = self._sessions.on_zookeeper_session_lost
         self._groups = Groups(connection) if connection.runtime.kind == "tasks" else None
+        self._large_commits = LargeCommits(connection)
         self._expirer = SessionExpirer(self._sessions)
         self.open, self.renew = self._sessions.open, self._sessions.renew
         self.end, self.settle = self._sessions.end, self._sessions.settle
@@ -308,6 +309,8 @@ class ZookeeperStoreConnection:
             txn.check(*check)
             commit.build(txn)
 
+        if commit.size >= LARGE_COMMIT_BYTES:
+            return await self._large_commits.send(build)
         (results,) = await self.connection.request(multi(build), change=True)
         return results
 

@@ -7,19 +7,24 @@ is stored in the namespace.
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING
+from unittest.mock import AsyncMock
 
 import pytest
 
-from distjob.errors import BackendUnavailable, ConfigError
+from distjob.errors import BackendUnavailable, ConfigError, RecordError
 from distjob.store import ABSENT, Committed, Store, Versioned
 from distjob.testing.contract import committed, try_until
+from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob_zookeeper import backend
+from distjob_zookeeper import backend, connecting
 from distjob_zookeeper.layout import Layout
 from support.backends.data_loss import open_after_data_loss
 from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
+from support.backends.zookeeper_aio import connected
 from support.servers import ZookeeperNode
 from support.wait import until
 
@@ -69,8 +74,73 @@ def test_server_with_a_small_request_limit_is_rejected(
     spawn_zookeeper: Spawn, open_zookeeper: Open
 ) -> None:
     node = spawn_zookeeper(jvm="-Djute.maxbuffer=100000")
-    with pytest.raises(ConfigError, match=r"1040000 bytes, so jobs.*jute\.maxbuffer"):
-        open_zookeeper(node.hosts)
+    for _ in range(2):  # the first attempt must not create the namespace
+        with pytest.raises(ConfigError, match=r"1040000 bytes, so jobs.*jute\.maxbuffer"):
+            open_zookeeper(node.hosts)
+
+
+def test_only_the_first_connect_tests_the_request_limit(
+    zookeeper_server: ZookeeperNode, open_zookeeper: Open
+) -> None:
+    def bytes_received() -> int:
+        return int(re.findall(r"bytes_received_count\t(\d+)", zookeeper_server.ask("mntr"))[0])
+
+    def bytes_of_a_connect() -> int:
+        before = bytes_received()
+        open_zookeeper(zookeeper_server.hosts).close()
+        return bytes_received() - before
+
+    assert 1_000_000 < bytes_of_a_connect() < 1_100_000
+    assert bytes_of_a_connect() < 10_000
+
+
+@pytest.fixture
+def lowered(spawn_zookeeper: Spawn, open_zookeeper: Open, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the address of a server that has the namespace, and a request limit of 100 kB."""
+    node = spawn_zookeeper(jvm="-Djute.maxbuffer=100000")
+    with monkeypatch.context() as patch:
+        patch.setattr(connecting, "check_request_size", AsyncMock())
+        open_zookeeper(node.hosts, timeout=10.0).close()
+    return node.hosts
+
+
+def test_lowered_request_limit_is_named_by_the_retry_and_by_doctor(
+    lowered: str, open_zookeeper: Open, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = open_zookeeper(lowered, timeout=10.0)
+    session = store.open_session(60.0, "me")
+
+    def commit(size: int) -> object:
+        return store.commit("vm", ABSENT, b"x" * size, session, ())
+
+    assert failed(lambda: commit(99_900)).unanswered
+    with pytest.raises(RecordError, match=r"rejects a commit.*jute\.maxbuffer") as caught:
+        try_until(lambda: commit(99_900))
+    assert caught.value.too_large
+    assert "jute.maxbuffer" in caplog.text
+    assert isinstance(commit(99_200), Committed)
+    assert backend.examine is not None
+    [finding] = [finding for finding in backend.examine(store) if finding.level == "danger"]
+    assert "jute.maxbuffer" in finding.advice
+
+
+def test_groups_shrink_to_a_lowered_request_limit(lowered: str, fresh_namespace: str) -> None:
+    async def scenario() -> None:
+        async with connected(lowered, fresh_namespace, TTL, timeout=10.0) as store:
+            session = await store.open_session(60.0, "me")
+            for attempt in range(3):
+                await connection_of(store).connection.wait_connected()
+                await store.read("vm")
+                # Commits form groups only while another request is in flight.
+                connection_of(store).connection.limiter._reserved["another"] = 1
+                vms = [f"{attempt}-{number}" for number in range(16)]
+                commits = (store.commit(vm, ABSENT, b"x" * 10_000, session, ()) for vm in vms)
+                replies = await asyncio.gather(*commits, return_exceptions=True)
+                if all(isinstance(reply, Committed) for reply in replies):
+                    break
+            assert attempt == 1
+
+    asyncio.run(scenario())
 
 
 def commit_ten_records(store: Store, session: str) -> None:
@@ -81,7 +151,7 @@ def commit_ten_records(store: Store, session: str) -> None:
 def test_disconnect_during_the_size_check_is_not_mistaken_for_a_limit(
     proxy: Proxy, proxy_hosts: str, open_zookeeper: Open
 ) -> None:
-    # At connect, the store sends a long path of "x" to test the server's request size limit. Drop
+    # The first connect sends a long path of "x" to test the server's request size limit. Drop
     # the request that contains these bytes.
     proxy.drop_next_request(holding=b"x" * 1000)
     store = open_zookeeper(proxy_hosts)
