@@ -22,8 +22,8 @@ That check also compares the number of log entries ever appended, so a commit ca
 
 **Ranges and their values are spread over 256 buckets** by a hash of the name, because a Java client
 cannot list children whose names exceed 1 MiB. A range can thus hold six million UUIDs, or 300,000
-of the longest names. Buckets are created on demand and never deleted. The node ``range`` exists
-from the moment at which older releases are locked out; see `distjob_zookeeper.stages`.
+of the longest names. `distjob_zookeeper.buckets` creates and deletes buckets. The node ``range``
+exists from the moment at which older releases are locked out; see `distjob_zookeeper.stages`.
 
 **A session is three ephemeral nodes**, created and deleted in one multi. Each needs its own data
 version, so that renewals and wake-ups do not disturb commits or each other. The session is alive

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import posixpath
 import secrets
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -29,13 +30,13 @@ from distjob.backend.transport import READABLE
 from distjob.errors import RecordError
 from distjob.ranges import Page, RangeReply
 from distjob.store import ABSENT, Entry, Gone, Settled, Stale, Unreadable, Versioned
+from distjob_zookeeper.buckets import create_bucket, delete_empty_buckets
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
     MultiFailure,
     Request,
     barrier,
-    create,
     exists,
     get_children,
     get_children_and_stat,
@@ -226,11 +227,10 @@ class ZookeeperStoreConnection:
 
     async def _create_ancestors(self, path: str) -> None:
         """Create the buckets above a value in a range, or the deleted nodes above a VM."""
-        if not path.startswith(self.layout.ranges):
+        if path.startswith(self.layout.ranges):
+            await create_bucket(self.connection, self.layout, path)
+        else:
             await self._sessions.prepare()
-            return
-        ends = [end for end in range(len(self.layout.ranges), len(path)) if path[end] == "/"]
-        await self.connection.request(*(create(path[:end]) for end in ends), change=True)
 
     async def _trim(self, path: str, expected: int, too_large: RecordError) -> Stale:
         """Delete log entries that make every commit too large, or else raise ``too_large``."""
@@ -407,9 +407,11 @@ class ZookeeperStoreConnection:
         self, range_: str, name: str, expected: int, value: bytes | None, author: str
     ) -> RangeReply:
         """Compare and set a value in a range; see `distjob.ranges.Ranges.commit_range`."""
-        return await self._commit(
-            self.layout.range_value(range_, name), expected, value, author, ()
-        )
+        path = self.layout.range_value(range_, name)
+        reply = await self._commit(path, expected, value, author, ())
+        if value is None:
+            await delete_empty_buckets(self.connection, [posixpath.dirname(path)])
+        return reply
 
     async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
         """Return the values whose "<bucket>/<node>" sorts after ``cursor``, in four round trips.
@@ -420,10 +422,11 @@ class ZookeeperStoreConnection:
         (buckets,) = await self._children([folder])
         buckets = [bucket for bucket in buckets if f"{bucket}/~" > cursor]
         # Count first, so that only the buckets that fill this page are listed.
-        stats = await self._request_each(exists, [f"{folder}/{name}" for name in buckets[:limit]])
+        paths = [f"{folder}/{name}" for name in buckets[:limit]]
+        stats = await self._request_each(exists, paths)
         totals = itertools.accumulate(stat.numChildren if stat else 0 for stat in stats)
         listed = buckets[: next((n for n, total in enumerate(totals, 1) if total >= limit), limit)]
-        children = await self._children([f"{folder}/{bucket}" for bucket in listed])
+        children = await self._children(paths[: len(listed)])
         keys = [
             key
             for bucket, nodes in zip(listed, children, strict=True)
@@ -431,6 +434,7 @@ class ZookeeperStoreConnection:
             if (key := f"{bucket}/{node}") > cursor
         ]
         entries = await self._entries([f"{folder}/{key}" for key in keys[:limit]])
+        await delete_empty_buckets(self.connection, paths, stats)
         if len(keys) > limit:
             return Page(entries, keys[limit - 1])
         return Page(entries, "" if listed == buckets else f"{listed[-1]}/~")

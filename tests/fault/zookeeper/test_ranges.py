@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from posixpath import dirname
+
 import pytest
 from kazoo.client import KazooClient
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from distjob.store import ABSENT, Unreadable
+from distjob.backend.runtime import run_sync
+from distjob.store import ABSENT, Committed, Unreadable
 from distjob.testing.contract.ranges import list_all, put
-from support.backends.zookeeper import count_requests
+from distjob_zookeeper.buckets import delete_empty_buckets
+from support.backends.zookeeper import connection_of, count_requests
 
 
 @pytest.fixture
@@ -53,3 +58,55 @@ def test_corrupt_value_is_listed_as_unreadable(open_zookeeper, hosts, admin, lay
     entries = dict(list_all(store, "r"))
     assert entries["good"] == stored["good"]
     assert isinstance(entries["bad"], Unreadable)
+
+
+@pytest.mark.parametrize("deleted_by", ["this release", "an older release"])
+def test_former_values_add_no_requests_to_a_listing(
+    open_zookeeper, hosts, admin, layout, deleted_by
+):
+    store = open_zookeeper(hosts)
+    session = store.open_session(60.0, "me")
+    kept = {name: put(store, "r", name, b"x", session) for name in "abc"}
+
+    def requests_of_a_listing():
+        with count_requests(store) as sent:
+            assert dict(list_all(store, "r")) == kept
+        return len(sent)
+
+    fresh = requests_of_a_listing()
+    for name in map(str, range(30)):
+        version = put(store, "r", name, b"x", session).version
+        if deleted_by == "this release":
+            store.commit_range("r", name, version, None, session)
+        else:
+            admin.delete(layout.range_value("r", name), recursive=True)
+    if deleted_by == "an older release":
+        assert requests_of_a_listing() > fresh
+    assert requests_of_a_listing() == fresh
+
+
+def test_bucket_that_a_writer_has_just_created_or_filled_stays(
+    open_zookeeper, hosts, admin, layout
+):
+    store, path = open_zookeeper(hosts), layout.range_value("r", "a")
+    session, bucket = store.open_session(60.0, "me"), dirname(path)
+    admin.ensure_path(bucket)
+    assert not list_all(store, "r")
+    admin.delete(admin.create(path))  # fails without the bucket
+    seen_empty = admin.exists(bucket)
+    stored = put(store, "r", "a", b"x", session)
+    run_sync(delete_empty_buckets(connection_of(store).connection, [bucket], [seen_empty]))
+    assert store.read_range("r", "a") == stored
+
+
+def test_bucket_that_cannot_be_deleted_fails_no_operation(open_zookeeper, hosts, admin, layout):
+    store, folder = open_zookeeper(hosts), layout.range_folder("r")
+    session = store.open_session(60.0, "me")
+    version = put(store, "r", "a", b"x", session).version
+    admin.set_acls(folder, [make_acl("world", "anyone", read=True, admin=True)])
+    assert isinstance(store.commit_range("r", "a", version, None, session), Committed)
+    assert not list_all(store, "r")
+    assert admin.get_children(folder)
+    admin.set_acls(folder, OPEN_ACL_UNSAFE)
+    assert not list_all(store, "r")
+    assert not admin.get_children(folder)
