@@ -7,6 +7,10 @@ clock in microseconds. They are then above all lost versions, unless those were 
 
 Each session computes versions with the base that it read when it opened. The base may therefore
 change only while there is no session, and the sessions inside a backup have to end first.
+
+To look for such sessions, a connecting client lists all sessions. If there are many and one is
+alive, it then touches the folder of the heartbeats. For `_RECHECK_INTERVAL`, the time of that write
+tells other clients what their own listing would: that a heartbeat is not overdue yet.
 """
 
 from __future__ import annotations
@@ -33,6 +37,8 @@ log = logging.getLogger("distjob.zookeeper")
 _MAX_ATTEMPTS = 10
 _BATCH = 16
 """Heartbeats to read at a time. The first recent one ends the search."""
+_RECHECK_INTERVAL = 5.0
+"""Seconds for which one listing of the sessions serves all clients."""
 _POLL_INTERVAL = 1.0
 """Seconds between two checks of the sessions that a backup may have brought back."""
 
@@ -104,6 +110,9 @@ async def _all_overdue(connection: Connection, layout: Layout, now: float) -> li
 
     Servers that had been running would have expired such sessions.
     """
+    (folder,) = await connection.request(exists(layout.heartbeats))
+    if folder and folder.version and now - folder.last_modified <= _RECHECK_INTERVAL:
+        return []
     (nodes,) = await connection.request(get_children(layout.sessions))
     sessions = [] if isinstance(nodes, NoNodeError) else [decode_name(node) for node in nodes]
     for start in range(0, len(sessions), _BATCH):
@@ -111,9 +120,23 @@ async def _all_overdue(connection: Connection, layout: Layout, now: float) -> li
         heartbeats = await connection.request(
             *(exists(layout.heartbeat(session)) for session in batch)
         )
-        for session, heartbeat in zip(batch, heartbeats, strict=True):
-            if heartbeat is not None and now - heartbeat.last_modified <= full_timeout(
-                ttl_of(session)
-            ):
-                return []
+        until_overdue = [
+            heartbeat.last_modified + full_timeout(ttl_of(session)) - now
+            for session, heartbeat in zip(batch, heartbeats, strict=True)
+            if heartbeat is not None
+        ]
+        if (longest := max(until_overdue, default=-1.0)) >= 0:
+            if longest > _RECHECK_INTERVAL and len(sessions) > _BATCH:
+                await _touch(connection, layout.heartbeats)
+            return []
     return sessions
+
+
+async def _touch(connection: Connection, folder: str) -> None:
+    """Update the modification time of ``folder``, if its ACL allows that. Raises `StoreError`."""
+    try:
+        await connection.request(multi(lambda txn: txn.set_data(folder, b"")), change=True)
+    except StoreError as fault:
+        if not fault.refused:
+            raise
+        log.warning("cannot write %s, so each connect lists all sessions: %s", folder, fault)

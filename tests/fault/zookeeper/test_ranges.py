@@ -1,4 +1,4 @@
-"""The nodes of a range stay easy to list, and their number affects nothing else."""
+"""Ranges stay easy to list, and the number of values or sessions affects nothing else."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 from distjob.backend.runtime import run_sync
 from distjob.store import ABSENT, Committed, Unreadable
 from distjob.testing.contract.ranges import list_all, put
+from distjob_zookeeper import restore
 from distjob_zookeeper.buckets import delete_empty_buckets
 from support.backends.zookeeper import connection_of, count_requests
 
@@ -48,6 +49,30 @@ def test_connect_and_one_page_list_few_of_many_values(open_zookeeper, hosts, lis
     assert len(sent) < 4 * 20
     for limit in (3, 10_000):
         assert sorted(name for name, _ in list_all(other, "r", limit)) == sorted(names)
+
+
+@pytest.mark.parametrize(
+    ("interval", "writable", "listings"),
+    [
+        pytest.param(300.0, True, 1, id="recent"),
+        pytest.param(-1.0, True, 3, id="outdated"),
+        pytest.param(3000.0, True, 3, id="sessions overdue within the interval"),
+        pytest.param(300.0, False, 3, id="no permission"),
+    ],
+)
+def test_connects_share_a_recent_listing_of_many_sessions(
+    open_zookeeper, hosts, admin, layout, listed, monkeypatch, interval, writable, listings
+):
+    monkeypatch.setattr(restore, "_RECHECK_INTERVAL", interval)
+    store = open_zookeeper(hosts)
+    for _ in range(20):
+        store.open_session(600.0, "me")
+    acl = make_acl("world", "anyone", read=True, create=True, delete=True, write=writable)
+    admin.set_acls(layout.heartbeats, [acl])
+    listed.clear()
+    for _ in range(3):
+        open_zookeeper(hosts)
+    assert [len(result.get()) for result in listed] == [20] * listings
 
 
 def test_corrupt_value_is_listed_as_unreadable(open_zookeeper, hosts, admin, layout):
