@@ -39,7 +39,22 @@ def is_deadlocked(
 
     With ``guess``, a holder counts as waiting if the tickets cannot show that it does not.
     """
+    return _blocks((yield from _waiters_behind(state, held)), holders, guess=guess)
+
+
+def may_be_deadlocked(
+    state: ClientState, held: Iterable[str], wanted: str, holders: Sequence[Permit]
+) -> Op[bool]:
+    """Like `is_deadlocked`, but the ``holders`` of the resource ``wanted`` may be out of date.
+
+    A newer holder whose tickets have no list is found only after the waiter's next poll.
+    """
     waiters = yield from _waiters_behind(state, held)
+    is_listed = any(caller and wanted in caller.holds for caller in map(caller_of, waiters))
+    return is_listed or _blocks(waiters, holders, guess=True)
+
+
+def _blocks(waiters: Sequence[Ticket], holders: Sequence[Permit], *, guess: bool) -> bool:
     callers = [caller_of(ticket) for ticket in waiters]
     blocked = {permit for caller in callers if caller for permit in caller.holds.values()}
     sessions, unknown = {ticket.session for ticket in waiters}, None in callers

@@ -45,7 +45,12 @@ from distjob.errors import (
 )
 from distjob.limits.announcements import Announcement, AnnouncementLost, Target, read_targets
 from distjob.limits.binding import Binding, bind_job, binding_of
-from distjob.limits.deadlock import is_deadlocked, is_needed_by_job, read_resource
+from distjob.limits.deadlock import (
+    is_deadlocked,
+    is_needed_by_job,
+    may_be_deadlocked,
+    read_resource,
+)
 from distjob.limits.kind import RESOURCE, as_resource
 from distjob.limits.permit_set import PermitSet
 from distjob.limits.rules import (
@@ -71,6 +76,7 @@ from distjob.protocol.begin_many import (
     set_hold_limit,
     with_abort_checks,
 )
+from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import AdoptRequest, JobRequest, Request
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, STORE_ERRORS, SessionEnded, lose_session
@@ -636,6 +642,8 @@ class _PermitWait(_Wait):
 
     def _check(self, state: ClientState, record: Record, ticket_id: str, now: float) -> Op[None]:
         if self._holders:
+            if not (yield from self._must_read(state, as_resource(record), now)):
+                return
             record = yield from read_resource(state, self._name)
         record = as_resource(record)
         call, holders = self._call, [permit.ticket.id for permit in record.permits]
@@ -658,6 +666,21 @@ class _PermitWait(_Wait):
         else:
             return
         raise _Deadlock
+
+    def _must_read(self, state: ClientState, known: ResourceRecord, now: float) -> Op[bool]:
+        """Return whether `_check` needs the current holders, which come with the whole queue.
+
+        If each waiter read a long queue, the cost would be the square of its length.
+        """
+        if len(known.queue) <= LONG_QUEUE:
+            return True
+        if now < self._search_at and any(permit.bound for permit in known.permits):
+            self._check_at = self._search_at
+            return False
+        if (yield from may_be_deadlocked(state, self._call.holds(), self._name, known.permits)):
+            return True
+        self._search_at, self._give_way_at = now + state.ttl / 2, math.inf
+        return False
 
 
 def _move_to_front(ticket_id: str, wall: float, record: Record) -> tuple[Record, None]:

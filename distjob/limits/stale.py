@@ -22,6 +22,7 @@ from distjob.errors import BackendUnavailable, RecordError
 from distjob.limits.announcements import ANNOUNCEMENT, abort, evict, read_targets
 from distjob.limits.binding import binding_of, find_job
 from distjob.limits.kind import RESOURCE, as_resource
+from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Op, Remaining, Scanned, perform
 from distjob.protocol.retry import GRACE, STORE_ERRORS
 from distjob.protocol.shards import on_shard
@@ -34,6 +35,9 @@ from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Holder, Ticket
 from distjob.rules.vm import VM
+
+MAX_POLLS = 8
+"""The clients far back in a resource's queue together read it this often in half a TTL."""
 
 
 class StalePermits(NamedTuple):
@@ -111,6 +115,13 @@ class StaleCheck(BlockerCheck):
         if unowned != self._unowned:
             self._unowned, self._due = unowned, -inf
         return self._due if unowned else inf
+
+    def poll_interval(self, state: ClientState, session: Session, record: Record, /) -> float:
+        """Poll less often far back in a queue of many clients: each poll reads all its tickets."""
+        if any(ticket.session == session.id for ticket in record.queue[:LONG_QUEUE]):
+            return state.ttl / 2
+        clients = len({ticket.session for ticket in record.queue})
+        return state.ttl / 2 * max(1.0, clients / MAX_POLLS)
 
     def run(
         self, state: ClientState, session: Session, key: Key, record: Record, deadline: float

@@ -49,6 +49,10 @@ class BlockerCheck:
         """Return when this waiter must call `run`, on the local clock."""
         return inf
 
+    def poll_interval(self, state: ClientState, _session: Session, _record: Record, /) -> float:
+        """Return the seconds without a message after which a waiter reads and checks the record."""
+        return state.ttl / 2
+
     def run(
         self, _state: ClientState, _session: Session, _key: Key, _record: Record, _until: float, /
     ) -> Op[Snapshot | None]:
@@ -104,7 +108,7 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
     is_far_back = ticket_id not in [ticket.id for ticket in snapshot.record.queue[:LONG_QUEUE]]
     probed = watched(snapshot.record, ticket_id) if is_far_back else NO_SESSIONS
     probe_at = state.clock.monotonic() + FIRST_PROBE_DELAY if probed else 0.0
-    waiter.poll_at = state.clock.monotonic() + state.ttl / 2
+    waiter.poll_at = state.clock.monotonic() + check.poll_interval(state, session, snapshot.record)
     while snapshot.record.waits(ticket_id):
         now = state.clock.monotonic()
         if state.closing:
@@ -115,7 +119,8 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
             return snapshot
         latest = state.cache.snapshots.get(key)
         if latest is not None and latest.version > snapshot.version:
-            snapshot, waiter.poll_at = latest, now + state.ttl / 2
+            snapshot = latest
+            waiter.poll_at = now + check.poll_interval(state, session, latest.record)
             continue
         waiter.delays.note(snapshot.record, ticket_id, state.clock.wall())
         sessions = watched(snapshot.record, ticket_id)
@@ -131,6 +136,8 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
                 snapshot = yield from _reread(
                     state, session, key, waiter, deadline=deadline, poll=poll
                 )
+                interval = check.poll_interval(state, session, snapshot.record)
+                waiter.poll_at = min(waiter.poll_at, state.clock.monotonic() + interval)
                 continue
             if now >= (check_at := check.due_at(snapshot.record, ticket_id)):
                 freed = yield from check.run(state, session, key, snapshot.record, deadline)
@@ -213,8 +220,9 @@ def _reread(
                 break
             snapshot = yield from _advance_queue(state, session, key, NO_SESSIONS, deadline)
         snapshot = (yield from poll.run(state, session, key, snapshot.record, deadline)) or snapshot
+        interval = poll.poll_interval(state, session, snapshot.record)
         for local_waiter in state.waiting.by_key.get(key, {}).values():
-            local_waiter.poll_at = state.clock.monotonic() + state.ttl / 2
+            local_waiter.poll_at = state.clock.monotonic() + interval
         return snapshot
 
     waiter.needs_read = False
