@@ -132,7 +132,7 @@ def sync(
     host = settings.host_name() if host is None else host
     store = settings.store(source)
     with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
-        from distjob.libvirt import Domains, placement
+        from distjob.libvirt import Domains, orphans, placement
 
         with _open_markers(conn, metrics_file) as markers:
             client = stack.enter_context(connect(store))
@@ -145,7 +145,7 @@ def sync(
         _print_report(report, host)
         if metrics_file is not None:
             _write_metrics(metrics_file, len(report.stranded), report)
-        for orphan in Domains(client).reconcile(conn):
+        for orphan in orphans.reconcile_host(Domains(client)._settings, conn):  # noqa: SLF001
             verb = "ended" if orphan.ended else "kept"
             name = orphan.job.labels.get("name") or guest_name(client, orphan.vm)
             text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"

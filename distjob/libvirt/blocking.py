@@ -232,7 +232,8 @@ class Domains:
 
         An orphan is ended only if its work is certainly over. For work that continues on one of
         these hosts, the progress is updated and an abort request is forwarded. Call this regularly
-        for every host, with one connection or with several; ``distjob libvirt sync`` does so.
+        unless the hosts run ``distjob libvirt sync``. Each call lists all busy VMs, so pass the
+        connections of many hosts at once.
 
         Only jobs that the wrapper or ``distjob run`` has begun are ended, and not those that a
         worker will continue. Operators' holds are left alone too.

@@ -13,11 +13,15 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from distjob._base import merge_statuses
+from distjob._internal import run_with_vms_of_shard
+from distjob.backend.runtime import run_sync
 from distjob.errors import BadRequest, JobTimeout, LeaseLost, NotOwner, RecordError, WrongJob
 from distjob.libvirt import native, proxy
 from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
 from distjob.libvirt.job_monitor import JobMonitor, operation_for
+from distjob.libvirt.orphan_index import statuses_for
 from distjob.libvirt.plan import Held
 from distjob.libvirt.runtime import result_of
 from distjob.libvirt.tracking import kind_of, placed_hosts, record
@@ -29,12 +33,13 @@ from distjob.rules.labels import (
     OWNER,
     SOURCE_ID,
     SOURCE_STATE,
+    TARGET_ID,
     as_label,
     has_call,
     is_tracked,
     own_labels,
 )
-from distjob.rules.status import JobStatus
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 
 _FOR_A_WORKER = "a worker will continue it; if there is none, run distjob discard"
@@ -59,14 +64,37 @@ async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> lis
     by_identity = {}
     for conn in map(native.direct, conns):
         by_identity[(await settings.runtime.call(host_of, conn)).identity] = conn
+    return await _reconcile_all(settings, await result_of(settings.jobs.list()), by_identity)
+
+
+def reconcile_host(settings: proxy.DomainSettings, conn: Any) -> list[Orphan]:
+    """Reconcile for one host's ``sync``, at a cost that does not grow with other hosts' jobs."""
+    identity = host_of(conn := native.direct(conn)).identity
+    guests = [domain.UUIDString() for domain in conn.listAllDomains()]
+    find = partial(statuses_for, identity, _daemons_of)
+    statuses = merge_statuses(run_with_vms_of_shard(settings.jobs, guests, find))
+    return run_sync(_reconcile_all(settings, statuses, {identity: conn}))
+
+
+def _daemons_of(status: VMStatus) -> set[str]:
+    """Return the daemons that may be able to end an orphan of this VM without having its guest."""
+    job = status.long
+    if job is None or not _is_libvirt_orphan(status.vm, job) or _is_continued(job):
+        return set()
+    labels = {**job.labels, **own_labels(job.labels)}
+    return {labels[name] for name in (SOURCE_ID, TARGET_ID) if name in labels}
+
+
+async def _reconcile_all(
+    settings: proxy.DomainSettings, statuses: Sequence[VMStatus], conns: dict[str, Any]
+) -> list[Orphan]:
     results = []
-    for status in await result_of(settings.jobs.list()):
+    for status in statuses:
         if status.long is not None and _is_libvirt_orphan(status.vm, status.long):
             # Another controller may adopt, end or evict the job at any time, and the store may
             # pause its grants. The job is then left for the next run.
             with suppress(WrongJob, NotOwner, LeaseLost, JobTimeout):
-                orphan = await _reconcile_one(settings, status.vm, status.long, by_identity)
-                results.append(orphan)
+                results.append(await _reconcile_one(settings, status.vm, status.long, conns))
     return results
 
 

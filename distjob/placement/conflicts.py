@@ -8,18 +8,21 @@ A copy is *stranded* if a migration has left it paused on its source. That host'
 ``stranded`` flag of its claim, and resumes the copy as soon as `may_resume` allows it.
 
 ``sync`` also enters the guest in the range ``conflicts``, so that a listing need not read all
-placements. An entry is a hint: readers check it against the placement, and each ``sync`` repairs
-the range. A namespace without ranges is scanned.
+placements. An entry is a hint: readers check it against the placement, and ``sync`` repairs the
+range (see listings.py). A namespace without ranges is scanned.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from shlex import quote
 
 import msgspec
 
+from distjob.errors import RecordError
 from distjob.placement import tokens
+from distjob.placement.listings import SHORT, SharedListing
 from distjob.placement.protocol import read_many, scan
 from distjob.placement.rules import PAUSE, Placement, parse_id
 from distjob.protocol import ranges
@@ -157,13 +160,17 @@ def publish(state: ClientState, vms: Collection[str]) -> Op[None]:
     def attempt(session: Session) -> Op[None]:
         if (yield from ranges.current_stage(state, session)) < Stage.RANGES:
             return
-        listed = set((yield from _listed()))
-        others = yield from read_many(state, listed.difference(vms))
-        changes: dict[str, bytes | None] = dict.fromkeys(set(vms) - listed, b"{}")
-        changes |= {one.vm: None for one in others if conflict_of(one) is None}
+        changes: dict[str, bytes | None] = dict.fromkeys(vms, b"{}")
+        if (yield from (listing := SharedListing(state, session, _RANGE)).begin()):
+            listed = set((yield from _listed()))
+            yield from listing.finish(is_long=len(listed) > SHORT)
+            others = yield from read_many(state, listed.difference(vms))
+            changes |= {one.vm: None for one in others if conflict_of(one) is None}
         for vm, value in changes.items():
             key = RangeKey(_RANGE, vm)
-            yield from commit_value(session, key, (yield from read_value(key)).version, value)
+            with suppress(RecordError):  # a damaged entry still names its guest
+                if (stored := (yield from read_value(key))).value != value:
+                    yield from commit_value(session, key, stored.version, value)
 
     return with_session(state, attempt)
 

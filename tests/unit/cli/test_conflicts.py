@@ -10,9 +10,10 @@ from unittest.mock import Mock
 import pytest
 from starlette.requests import Request
 
-from distjob._internal import run_with_vms_of_shard
+from distjob._internal import run_on_shard_of, run_with_vms_of_shard
 from distjob.config import load
-from distjob.placement.conflicts import publish
+from distjob.placement import listings
+from distjob.placement.conflicts import _listed, publish
 from distjob.placement.host import Host
 from distjob.serve.app import HistoryHandler
 from distjob.serve.poller import Poller
@@ -100,3 +101,16 @@ def test_job_without_a_name_shows_the_name_in_the_placement(client, config):
 def test_migrate_with_a_guest_says_that_it_moves_none():
     result = invoke("migrate", "web-1")
     assert (result.exit_code, "does not move guests" in result.stderr) == (2, True)
+
+
+def test_long_list_of_conflicts_is_pruned_by_one_sync_in_each_interval(client, monkeypatch):
+    def listed_after_sync(vms):
+        run_with_vms_of_shard(client, vms, publish)
+        return set(run_on_shard_of(client, UUID, lambda _: _listed()))
+
+    monkeypatch.setattr(listings, "INTERVAL", 600)
+    vms = {f"vm-{number}" for number in range(listings.SHORT + 1)}
+    assert listed_after_sync(vms) == listed_after_sync(vms) == vms
+    assert listed_after_sync({"new"}) == vms | {"new"}
+    monkeypatch.setattr(listings, "INTERVAL", 0)
+    assert listed_after_sync({"new"}) == {"new"}
