@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
 
 import distjob
-from support.cli import process
+from support.cli import process, python
+from support.servers import require_libvirt
 
 
 @pytest.mark.second_tier
@@ -42,3 +44,20 @@ def test_version_option_matches_the_package_version() -> None:
     assert process("--version", capture_output=True).stdout == (
         f"distjob, version {distjob.__version__}\n"
     )
+
+
+@pytest.mark.second_tier
+def test_blocking_libvirt_program_does_not_import_asyncio() -> None:
+    require_libvirt()
+    result = python("import sys, distjob.libvirt.installed; print('asyncio' in sys.modules)")
+    assert result.stdout == "False\n", result.stderr
+
+
+@pytest.mark.second_tier
+def test_hook_on_redis_does_not_import_opentelemetry(tmp_path) -> None:
+    pytest.importorskip("opentelemetry.metrics")
+    (config := tmp_path / "distjob.yaml").write_text(f"redis: {{url: 'unix://{tmp_path}/none'}}")
+    environment = os.environ | {"DISTJOB_CONFIG": str(config), "PYTHONVERBOSE": "1"}
+    result = process("libvirt", "hook", "start", "vm", "vm", env=environment, capture_output=True)
+    assert "import 'redis'" in result.stderr
+    assert "import 'opentelemetry" not in result.stderr
