@@ -5,6 +5,7 @@ DEPTH ?= 1
 SECONDS ?= 600
 OPERATIONS ?= 200
 ROUNDS ?= 10
+HOSTS ?= 1000
 SEED ?= 1
 TTL ?= 3
 FOLDER ?= build/campaigns
@@ -45,6 +46,9 @@ links:  ## check external links in the docs (needs network access)
 
 bench:  ## benchmark STORE (such as redis://localhost), or the configured store
 	$(BIN)/distjob bench $(if $(STORE),--store '$(STORE)')
+
+region:  ## measure HOSTS hosts and ten workers for SECONDS on STORE (redis, etcd or zookeeper); needs the libvirt extra
+	PYTHONPATH=tests $(BIN)/python -m support.region.run $(or $(STORE),redis) --hosts $(HOSTS) --seconds $(SECONDS)
 
 worlds:  ## run COUNT simulations of each profile
 	$(BIN)/python -m distjob.testing.sim.world --count $(COUNT)
@@ -107,4 +111,4 @@ package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test test-all paused docs links bench worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest host-install resume-cost stale-call-campaign programs matrix newest package
+.PHONY: help venv lint types fast test test-all paused docs links bench region worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest host-install resume-cost stale-call-campaign programs matrix newest package

@@ -1,0 +1,1 @@
+"""A region of many hosts on one store; `make region` measures it (see run.py)."""
