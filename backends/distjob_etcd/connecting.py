@@ -60,6 +60,7 @@ async def connected(
     cluster, layout = Cluster.from_settings(settings, runtime), Layout(namespace)
     cluster.prefix = layout.prefix.decode()
     try:
+        await cluster.resolve_names()
         try:
             await _handshake(cluster, layout, identity)
         except OldLayout:

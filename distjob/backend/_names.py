@@ -1,151 +1,241 @@
-"""Name lookups with a timeout.
+"""Name lookups that delay no connection for long.
 
 `socket.getaddrinfo` cannot be interrupted, and blocks for 20 s or more if no DNS server answers. So
 each lookup runs in a thread of its own, and the caller stops waiting for it. The thread is not one
 of an executor, which the program may have filled, and which the interpreter joins at exit.
+
+Every new connection looks its name up, so a name that moves is followed. If the lookup is slow or
+fails, the connection uses the last good addresses, and a late answer serves the next one.
+
+The lookups belong to the process, so that the shards of a client wait only once. But a new client
+does not fall back on the addresses of an earlier one: they may lead to another store by now, and
+only a client that has been connected knows the identity of its store.
 """
 
 from __future__ import annotations
 
 import _thread
+import logging
+import os
 import socket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing, suppress
 from ipaddress import ip_address
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from distjob._util import clock
 from distjob._util.deadline import left
 from distjob.backend.interrupts import ThreadEvent
+from distjob.backend.runtime import Runtime
+from distjob.backend.tls import Cause
 
+log = logging.getLogger("distjob.store")
+
+Host: TypeAlias = tuple[str, int]
+"""A name or an IP address, and a port."""
 Address: TypeAlias = tuple[socket.AddressFamily, tuple[Any, ...]]
 """The family of a socket, and the argument for its ``connect``."""
 Answer: TypeAlias = list[Address] | Exception
+"""The addresses of a host, an `OSError`, or a `UnicodeError` for an invalid name."""
 
+FIRST_LOOKUP_TIMEOUT = 6.0
+"""The minimum timeout of a client's first lookup. glibc asks its second DNS server after 5 s."""
+REFRESH_SHARE = 0.1
+"""The part of its timeout for which a connection that has earlier addresses waits for new ones."""
 SLOW = 1.0
 """Seconds after which a lookup is slow. A new caller then starts another one."""
 MAX_LOOKUPS = 4
 """The most threads that look up one name at the same time."""
 REUSE_PERIOD = 10.0
-"""Seconds for which a slow or late answer is reused. Otherwise each retry would time out too."""
+"""Seconds for which the answer of a slow lookup counts as current."""
+
+
+class _Found(NamedTuple):
+    """The result of a successful lookup."""
+
+    addresses: list[Address]
+    started_at: float
+    current_until: float
+
+
+class _Lookups:
+    """This process's lookups of one name. Thread-safe, without a lock."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self.waiters: list[Callable[[Host, Answer], object]] = []
+        self.running: set[float] = set()
+        """The start time of each lookup that has not ended."""
+        self.found = _Found([], -inf, -inf)
+
+    def start(self, *, may_block: bool) -> float:
+        """Start a lookup unless a recent one is running. Return the start time of the oldest.
+
+        If no thread can be started, as at interpreter exit, a caller that ``may_block`` makes the
+        lookup itself. Otherwise the `RuntimeError` is the answer.
+        """
+        now, running = clock.monotonic(), self.running.copy()
+        if len(running) < MAX_LOOKUPS and now - max(running, default=-inf) > SLOW:
+            try:
+                self.running.add(now)
+                # Unlike `Thread.start`, this does not wait, so it is safe in any event loop.
+                _thread.start_new_thread(lambda: self._finish(now, _look_up(self._host)), ())
+            except BaseException as error:  # a signal handler can raise here too
+                self.running.discard(now)
+                if not isinstance(error, RuntimeError):
+                    raise
+                self._finish(now, _look_up(self._host) if may_block else error)
+        return min(running, default=now)
+
+    def _finish(self, started_at: float, answer: Answer) -> None:
+        now = clock.monotonic()
+        if isinstance(answer, list):
+            if started_at >= self.found.started_at:  # otherwise a later lookup has overtaken it
+                reuse = REUSE_PERIOD if now - started_at > SLOW else 0.0
+                self.found = _Found(answer, started_at, now + reuse)
+            answer = self.found.addresses
+        # Before the delivery: a caller that still sees this lookup must also get its answer.
+        self.running.discard(started_at)
+        for deliver in self.waiters[:]:
+            deliver(self._host, answer)
+
+
+_lookups: dict[Host, _Lookups] = {}
+os.register_at_fork(after_in_child=_lookups.clear)  # a child inherits no threads
 
 
 class Resolver:
-    """Looks up one host name, again for each connection. Thread-safe, without a lock."""
+    """Resolves the host names of one client. Thread-safe."""
 
-    def __init__(self, host: str, port: int) -> None:
-        self.host, self.port = host, port
-        self._waiters: list[Callable[[Answer], object]] = []
-        self._running: list[float] = []
-        """The start time of each lookup that has not ended."""
-        self._answer_count = 0
-        self._gave_up_at = -inf
-        """When a caller last stopped waiting while no lookup had ended."""
-        self._reusable: tuple[float, list[Address]] = -inf, []
-        """An answer, and the time until which it is reused."""
+    def __init__(self) -> None:
+        self._created_at = clock.monotonic()
+        self.problems: dict[Host, str] = {}
+        """A text for error messages, for each host whose last good addresses are in use."""
 
-    def resolve(self, timeout: float) -> list[Address]:
-        """Return the addresses. Wait for at most ``timeout`` seconds, and the call's deadline.
+    def resolve(
+        self, hosts: Sequence[Host], timeout: float, *, first: bool = False
+    ) -> list[Answer]:
+        """Look up ``hosts`` concurrently, and return an answer for each.
 
-        Raises:
-            OSError: The lookup failed or timed out.
-            UnicodeError: The name is not valid.
+        Args:
+            hosts: The servers. Once one has addresses, the others get at most `SLOW` seconds more.
+            timeout: The most seconds to wait. The call's deadline applies as well.
+            first: Whether to allow `FIRST_LOOKUP_TIMEOUT`, if no host has addresses yet.
         """
-        return addresses_of(resolve_all([self], timeout)[0])
+        changed = ThreadEvent()
+        answers: dict[Host, Answer] = {}
+        waits = self._waits(hosts, answers, changed.set, timeout, first=first, may_block=True)
+        with closing(waits):
+            while (seconds := next(waits)) > 0 and changed.wait(seconds):
+                changed.clear()
+        return [self._choose(host, answers.get(host)) for host in hosts]
 
-    async def resolve_async(self, timeout: float) -> list[Address]:
-        """Return the addresses like `resolve`, without blocking the event loop."""
+    async def resolve_async(
+        self, hosts: Sequence[Host], timeout: float, *, first: bool = False
+    ) -> list[Answer]:
+        """Look up ``hosts`` like `resolve`, without blocking the event loop."""
         import asyncio  # imported late: blocking programs skip it
 
-        loop, seconds = asyncio.get_running_loop(), max(0.0, left(timeout))
-        future: asyncio.Future[Answer] = loop.create_future()
+        loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
-        def finish(answer: Answer) -> None:
-            if not future.done():
-                future.set_result(answer)
-
-        def deliver(answer: Answer) -> None:
+        def wake() -> None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(finish, answer)
+                loop.call_soon_threadsafe(changed.set)
 
-        with self._asking(deliver, may_block=False):
-            await asyncio.wait((future,), timeout=seconds)
-        return addresses_of(future.result() if future.done() else _timed_out(seconds))
+        answers: dict[Host, Answer] = {}
+        waits = self._waits(hosts, answers, wake, timeout, first=first, may_block=False)
+        with closing(waits), suppress(TimeoutError):
+            while (seconds := next(waits)) > 0:
+                async with asyncio.timeout(seconds):
+                    await changed.wait()
+                changed.clear()
+        return [self._choose(host, answers.get(host)) for host in hosts]
 
-    @contextmanager
-    def _asking(self, deliver: Callable[[Answer], object], *, may_block: bool) -> Iterator[None]:
-        """Pass answers to ``deliver`` during the block, from any thread.
+    async def first_resolved(
+        self, hosts: Sequence[Host], timeout: float, runtime: Runtime, setting: str
+    ) -> int | Cause:
+        """Make a new client's first lookups, before the timeout of any request begins.
 
-        If no thread can be started, as at interpreter exit, a caller that ``may_block`` makes the
-        lookup itself. Any other gets the `RuntimeError` as its answer.
+        Returns:
+            The index of the first host that has addresses, or the cause if none has.
         """
-        now, (reuse_until, reusable) = clock.monotonic(), self._reusable
-        if now < reuse_until or _is_numeric(self.host):
-            deliver(reusable or self._look_up())
-            yield
-            return
-        answers = self._answer_count
-        try:
-            self._waiters.append(deliver)
-            running = self._running[:]
-            if len(running) < MAX_LOOKUPS and now - max(running, default=-inf) > SLOW:
-                try:
-                    self._running.append(now)
-                    # Unlike `Thread.start`, this does not wait, so it is safe in any event loop.
-                    _thread.start_new_thread(self._run, (now,))
-                except RuntimeError as error:
-                    self._running.remove(now)
-                    deliver(self._look_up() if may_block else error)
-            yield
-        finally:
-            self._waiters.remove(deliver)
-            if answers == self._answer_count:
-                self._gave_up_at = clock.monotonic()
+        if runtime.kind == "tasks":
+            answers = await self.resolve_async(hosts, timeout, first=True)
+        else:
+            answers = self.resolve(hosts, timeout, first=True)
+        causes = []
+        for index, answer in enumerate(answers):
+            if isinstance(answer, list):
+                return index
+            if isinstance(answer, RuntimeError):  # too many threads, which the core reports
+                raise answer
+            causes.append(explain_lookup(hosts[index], answer, setting))
+        return min(causes, key=lambda cause: cause.permanent)
 
-    def _run(self, started_at: float) -> None:
-        answer = self._look_up()
+    def _waits(
+        self,
+        hosts: Sequence[Host],
+        answers: dict[Host, Answer],
+        wake: Callable[[], object],
+        timeout: float,
+        *,
+        first: bool,
+        may_block: bool,
+    ) -> Generator[float, None, None]:
+        """Fill ``answers``, and call ``wake`` for each. Yield the seconds that remain to wait."""
+
+        def deliver(host: Host, answer: Answer) -> None:
+            answers.setdefault(host, answer)
+            wake()
+
         now = clock.monotonic()
-        if isinstance(answer, list) and started_at < max(now - SLOW, self._gave_up_at):
-            self._reusable = now + REUSE_PERIOD, answer
-        self._answer_count += 1
-        # Before the delivery: a caller that still sees this lookup must also get its answer.
-        self._running.remove(started_at)
-        for deliver in self._waiters[:]:
-            deliver(answer)
-
-    def _look_up(self) -> Answer:
+        limit, deadlines = now + left(inf), {}
+        answers |= {host: _look_up(host) for host in hosts if _is_numeric(host[0])}
+        names = {host: _lookups_of(host) for host in hosts if host not in answers}
         try:
-            found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
-        except Exception as error:  # noqa: BLE001  the caller raises it
-            return error
-        addresses: list[Address] = list(dict.fromkeys((info[0], info[4]) for info in found))
-        return addresses or socket.gaierror(socket.EAI_NONAME, "the name has no address")
+            for host, lookups in names.items():
+                lookups.waiters.append(deliver)
+                started_at = lookups.start(may_block=may_block)
+                if now < lookups.found.current_until:
+                    answers[host] = lookups.found.addresses
+                if self._last_good(host):
+                    deadlines[host] = started_at + min(SLOW, REFRESH_SHARE * timeout)
+                else:
+                    deadlines[host] = max(now + timeout, started_at + first * FIRST_LOOKUP_TIMEOUT)
+            while True:
+                now = clock.monotonic()
+                if any(isinstance(answers.get(h), list) or self._last_good(h) for h in hosts):
+                    limit = min(limit, now + min(SLOW, timeout / 2))
+                pending = [deadlines[host] for host in names if host not in answers]
+                yield min(limit, max(pending, default=now)) - now
+        finally:
+            for lookups in names.values():
+                with suppress(ValueError):  # interrupted before it was added
+                    lookups.waiters.remove(deliver)
+
+    def _last_good(self, host: Host) -> list[Address]:
+        """Return the latest addresses, if they were current at some time in this client's life."""
+        found = _lookups_of(host).found
+        return found.addresses if found.current_until >= self._created_at else []
+
+    def _choose(self, host: Host, answer: Answer | None) -> Answer:
+        """Return ``answer``, or the last good addresses if it is an error or is missing."""
+        answer = answer or socket.gaierror(socket.EAI_AGAIN, "the name lookup timed out")
+        if isinstance(answer, list) or not (addresses := self._last_good(host)):
+            self.problems.pop(host, None)
+            return answer
+        problem = f"using the last known addresses of {host[0]} (DNS: {_reason(answer)})"
+        if host not in self.problems:
+            log.warning("%s", problem)
+        self.problems[host] = problem
+        return addresses
 
 
-def resolve_all(resolvers: Sequence[Resolver], timeout: float) -> list[Answer]:
-    """Look up the names of several servers concurrently, and return an answer for each.
-
-    Once one name is resolved, the others get at most `SLOW` seconds more.
-    """
-    seconds = max(0.0, left(timeout))
-    deadline, changed = clock.monotonic() + seconds, ThreadEvent()
-    answers: dict[int, Answer] = {}
-
-    def deliver(index: int, answer: Answer) -> None:
-        answers.setdefault(index, answer)
-        changed.set()
-
-    with ExitStack() as stack:
-        for index, resolver in enumerate(resolvers):
-            asking = resolver._asking(partial(deliver, index), may_block=True)  # noqa: SLF001
-            stack.enter_context(asking)
-        while len(answers) < len(resolvers) and changed.wait(deadline - clock.monotonic()):
-            changed.clear()
-            if any(isinstance(answer, list) for answer in answers.copy().values()):
-                deadline = min(deadline, clock.monotonic() + min(SLOW, seconds / 2))
-    return [answers.get(index) or _timed_out(seconds) for index in range(len(resolvers))]
+def prefetch(host: Host) -> None:
+    """Start a lookup for a connection that may follow, without waiting."""
+    if not _is_numeric(host[0]):
+        _lookups_of(host).start(may_block=False)
 
 
 def addresses_of(answer: Answer) -> list[Address]:
@@ -155,8 +245,36 @@ def addresses_of(answer: Answer) -> list[Address]:
     return answer
 
 
-def _timed_out(seconds: float) -> socket.gaierror:
-    return socket.gaierror(socket.EAI_AGAIN, f"the name lookup timed out after {seconds:.2g} s")
+def as_host(address: Address) -> Host:
+    """Return the IP address and the port. A link-local IPv6 address keeps its zone."""
+    ip, port, *ipv6 = address[1]
+    return f"{ip.partition('%')[0]}%{ipv6[1]}" if ipv6 and ipv6[1] else ip, port
+
+
+def explain_lookup(host: Host, error: Exception, setting: str) -> Cause:
+    """Return the cause for a failed lookup of ``host``, which is listed in ``setting``."""
+    if isinstance(error, UnicodeError):
+        return Cause(f"{host[0]!r} is not a valid host name", f"correct {setting}", permanent=True)
+    # Not permanent: the name of a pod appears when the pod is ready.
+    advice = f"check the host names in {setting}, and this host's DNS"
+    return Cause(f"the name cannot be resolved ({_reason(error)})", advice)
+
+
+def _reason(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)
+
+
+def _lookups_of(host: Host) -> _Lookups:
+    return _lookups.get(host) or _lookups.setdefault(host, _Lookups(host))
+
+
+def _look_up(host: Host) -> Answer:
+    try:
+        found = socket.getaddrinfo(*host, type=socket.SOCK_STREAM)
+    except Exception as error:  # noqa: BLE001  the caller raises it
+        return error
+    addresses: list[Address] = list(dict.fromkeys((info[0], info[4]) for info in found))
+    return addresses or socket.gaierror(socket.EAI_NONAME, "the name has no address")
 
 
 def _is_numeric(host: str) -> bool:

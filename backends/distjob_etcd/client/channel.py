@@ -180,7 +180,8 @@ class Http2Channel:
         if not sent:
             step = "waiting behind other requests" if connection.established else self._dialer.step
             text = f"timed out after {timeout:.2g} s while {step}"
-            return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=SILENT_ADVICE)
+            advice = SILENT_ADVICE if connection.established else self._dialer.advice(SILENT_ADVICE)
+            return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=advice)
         return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {timeout:.2g} s")
 
 

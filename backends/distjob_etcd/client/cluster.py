@@ -16,9 +16,11 @@ from typing import Any
 
 from distjob._util.deadline import left
 from distjob._util.extras import missing_extra
+from distjob.backend._names import Resolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.runtime import Runtime
+from distjob.backend.sections import host_and_port
 from distjob.backend.transport import stays_here, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
@@ -112,6 +114,20 @@ class Cluster:
     def name(self) -> str:
         """The address of the current member, for messages."""
         return self.members[self._index].name
+
+    async def resolve_names(self) -> None:
+        """Wait for the first name lookups, and select a member that has an address.
+
+        Raises:
+            StoreError: No name can be resolved.
+        """
+        if self.secure is None:  # the user's channels resolve their names themselves
+            return
+        hosts = [host_and_port(member.name, None, "endpoints") for member in self.members]
+        found = await Resolver().first_resolved(hosts, self.timeout, self.runtime, "etcd.endpoints")
+        if not isinstance(found, int):
+            raise found.fault(f"etcd at {','.join(sorted(m.name for m in self.members))}")
+        self._index = found
 
     async def log_in(self, deadline: float, old_token: str = "") -> None:
         """Get a new auth token to replace ``old_token``, if a user is configured.

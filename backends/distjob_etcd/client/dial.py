@@ -27,7 +27,7 @@ import msgspec
 from distjob._util import clock
 from distjob.backend import tls
 from distjob.backend._dialing import Dialed, dial
-from distjob.backend._names import Address, Resolver
+from distjob.backend._names import Address, Resolver, explain_lookup
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import faults
@@ -38,6 +38,7 @@ T = TypeVar("T")
 Wait: TypeAlias = Callable[[socket.socket, int, float], object]
 """Waits at most some seconds for `select.poll` events of a socket. It may return early."""
 
+_RESOLVING = "resolving the name"
 READ_SIZE = 1 << 16
 """More than a TLS record, so that no decrypted data remains where `select.poll` cannot see it."""
 _POLL_INTERVAL = 0.01
@@ -72,7 +73,7 @@ class Dialer:
         self._host, self._port = host.strip("[]"), int(port)
         self._settings = settings
         self._server_name = settings.server_name or self._host.partition("%")[0]
-        self._resolver = Resolver(self._host, self._port)
+        self._resolver = Resolver()
         self._tried: list[Address] = []
         """The addresses that accepted a connection, the most recent one last."""
         self.step = "connecting"
@@ -83,6 +84,12 @@ class Dialer:
         """The value of HTTP/2's ``:authority`` header."""
         name = self._server_name
         return f"[{name}]:{self._port}" if ":" in name else f"{name}:{self._port}"
+
+    def advice(self, otherwise: str) -> str:
+        """Return the advice for a failed attempt. It names DNS if that may be the cause."""
+        if problem := self._resolver.problems.get((self._host, self._port)):
+            return f"{problem}; {otherwise}"
+        return faults.DNS_ADVICE if self.step == _RESOLVING else otherwise
 
     def dial(self, preface: bytes, wait: Wait) -> tuple[socket.socket, bytes]:
         """Connect and send ``preface``. Return the non-blocking socket and the first bytes read.
@@ -106,7 +113,7 @@ class Dialer:
                 break
             except OSError as error:
                 text = f"cannot connect ({error.strerror})"
-                errors.insert(0, DialError(text, faults.UNREACHABLE_ADVICE))
+                errors.insert(0, DialError(text, self.advice(faults.UNREACHABLE_ADVICE)))
                 break
             addresses.remove(address)
             self._tried = [*(old for old in self._tried[-20:] if old != address), address]
@@ -133,15 +140,10 @@ class Dialer:
 
     def _resolve(self) -> list[Address]:
         """Return the addresses of the name. Those that were tried most recently come last."""
-        self.step = "resolving the name"
-        try:
-            found = self._resolver.resolve(self._settings.timeout)
-        except UnicodeError:
-            text = f"{self._host!r} is not a valid host name"
-            raise DialError(text, "correct etcd.endpoints", permanent=True) from None
-        except OSError as error:  # not permanent: the name of a pod appears when the pod is ready
-            text = f"the name cannot be resolved ({error.strerror})"
-            raise DialError(text, faults.DNS_ADVICE) from None
+        self.step, host = _RESOLVING, (self._host, self._port)
+        [found] = self._resolver.resolve([host], self._settings.timeout)
+        if isinstance(found, Exception):
+            raise DialError(*explain_lookup(host, found, "etcd.endpoints"))
         order = {address: index for index, address in enumerate(self._tried)}
         return sorted(found, key=lambda address: order.get(address, -1))
 

@@ -15,7 +15,7 @@ import ssl
 from redis.exceptions import InvalidResponse, ResponseError
 
 from distjob.backend._dialing import dial
-from distjob.backend._names import Resolver
+from distjob.backend._names import Resolver, addresses_of
 from distjob.backend.connection import StoreError
 from distjob.backend.tls import speaks_tls
 from distjob.backend.transport import proxy_outage
@@ -88,6 +88,6 @@ def _connect(address: Address, timeout: float, tls: Url | None) -> socket.socket
 
 
 def _open_socket(address: Address, timeout: float) -> socket.socket:
-    sock, _ = dial(Resolver(*address).resolve(timeout), timeout)
+    sock, _ = dial(addresses_of(Resolver().resolve([address], timeout)[0]), timeout)
     sock.settimeout(timeout)
     return sock

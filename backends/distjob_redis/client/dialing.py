@@ -10,6 +10,8 @@ top of them, and a class that opens its sockets in its own way, as through a pro
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -22,28 +24,34 @@ from redis.exceptions import (
 )
 
 from distjob.backend._dialing import dial, dial_async
-from distjob.backend._names import Address, Resolver
+from distjob.backend._names import Address, Host, Resolver, addresses_of
 from distjob_redis.client.server import FALLBACK_TIMEOUT
-
-FIRST_LOOKUP_TIMEOUT = 6.0
-"""The minimum timeout of a server's first lookup. glibc asks its second DNS server after 5 s."""
 
 
 class Destination:
     """The name lookups and addresses of one server, shared by all its connections."""
 
     def __init__(self) -> None:
-        self._resolver: Resolver | None = None
+        self.resolver = Resolver()
+        self._looked_up = False
         self.failed: tuple[Address, ...] = ()
         """The addresses that accepted a connection and then failed, the most recent one last."""
 
-    def resolver(self, connection: Any) -> tuple[Resolver, float]:
-        """Return the resolver for the host of ``connection``, and the timeout of its lookup."""
-        known, timeout = self._resolver, _timeout_of(connection)
-        if known is not None and (known.host, known.port) == (connection.host, connection.port):
-            return known, timeout
-        self._resolver = Resolver(connection.host, connection.port)
-        return self._resolver, max(timeout, FIRST_LOOKUP_TIMEOUT)
+    def is_first_lookup(self) -> bool:
+        """Return True once. A name that never resolves must not delay each later attempt."""
+        first, self._looked_up = not self._looked_up, True
+        return first
+
+    @contextmanager
+    def dialing(self, host: Host) -> Iterator[None]:
+        """Report an `OSError` of the block as a DNS error, if the addresses may be out of date."""
+        try:
+            yield
+        except OSError as error:
+            if problem := self.resolver.problems.get(host):
+                text = f"{error.strerror or error}, {problem}"
+                raise socket.gaierror(socket.EAI_AGAIN, text) from error
+            raise
 
 
 class Route:
@@ -84,11 +92,14 @@ class _BlockingDialer(redis.Connection):
     route: Route
 
     def _connect(self) -> socket.socket:
-        route = self.route
+        route, destination = self.route, self.route.destination
+        host, timeout = (self.host, self.port), _timeout_of(self)
         if not route.remaining:
-            resolver, timeout = route.destination.resolver(self)
-            route.plan(resolver.resolve(timeout))
-        sock, peer = dial(route.remaining, _timeout_of(self))
+            first = destination.is_first_lookup()
+            [answer] = destination.resolver.resolve([host], timeout, first=first)
+            route.plan(addresses_of(answer))
+        with destination.dialing(host):
+            sock, peer = dial(route.remaining, timeout)
         route.arrive(peer)
         try:
             if self.socket_keepalive:
@@ -107,11 +118,14 @@ class _AsyncDialer(redis.asyncio.Connection):
     _dialed: socket.socket
 
     async def _connect(self) -> None:
-        route = self.route
+        route, destination = self.route, self.route.destination
+        host, timeout = (self.host, self.port), _timeout_of(self)
         if not route.remaining:
-            resolver, timeout = route.destination.resolver(self)
-            route.plan(await resolver.resolve_async(timeout))
-        self._dialed, peer = await dial_async(route.remaining, _timeout_of(self))
+            first = destination.is_first_lookup()
+            [answer] = await destination.resolver.resolve_async([host], timeout, first=first)
+            route.plan(addresses_of(answer))
+        with destination.dialing(host):
+            self._dialed, peer = await dial_async(route.remaining, timeout)
         route.arrive(peer)
         try:
             await super()._connect()  # type: ignore[no-untyped-call]

@@ -15,6 +15,7 @@ from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from distjob.backend._names import prefetch
 from distjob.backend.credentials import current
 from distjob.backend.runtime import Runtime
 from distjob.backend.sections import InvalidSetting
@@ -165,6 +166,8 @@ class ServerFactory:
         connector = self._connector_class(pool, dict if has_own_login else login)
         server = self._server_class(client, check_connection, connector, self._group)
         self._group.servers.append(server)
+        if "host" in given:  # servers are used in turn, and their slow lookups must not add up
+            prefetch(server.address)
         return server
 
 

@@ -93,7 +93,11 @@ class Connection(Requester):
         Raises:
             StoreError: No connection was made. The caller must still call `stop`.
         """
-        seconds = self.timeout * len(self.client.hosts)
+        hosts, resolver = self.client.hosts, self.sockets.resolver
+        found = await resolver.first_resolved(hosts, self.timeout, self.runtime, "zookeeper.hosts")
+        if not isinstance(found, int):
+            raise found.fault(self.where)
+        seconds = self.timeout * len(hosts)
         deadline = self.runtime.monotonic() + seconds
         if await self._try_each_address():
             return
@@ -159,8 +163,7 @@ class Connection(Requester):
             advice = CLOSED_BY_SERVER_ADVICE
         elif logger.last_message.endswith("during the login"):
             advice = "check the network; ZooKeeper 3.5 also does this after a wrong SASL password"
-        silence = "no answer while resolving the name" if self.sockets.resolving else "no answer"
-        advice = f"{advice} ({logger.last_message or silence})"
+        advice += self._last_warning() or " (no answer)"
         return StoreError(f"{self.where}: no connection within {seconds:g} s", advice)
 
     async def stop(self, *, end_session: bool) -> None:

@@ -15,6 +15,7 @@ from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL
 
 from distjob._util.extras import missing_extra
+from distjob.backend._names import Resolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.transport import tls_context
@@ -47,12 +48,12 @@ def client_factory(
     refuse("ZooKeeper", "eventlet")  # raises if eventlet has patched this process
     hosts, chroot = parse_hosts(settings.hosts)
     tls = _tls_loader(settings) if settings.tls else None
-    login = _Login(settings)
+    login, resolver = _Login(settings), Resolver()
     # The chroot is not passed to kazoo, which would not create it. distjob prefixes its paths.
     servers = ",".join(map(format_address, hosts))
 
     def make_client() -> KazooClient:
-        sockets = SocketHandler(settings.timeout, min_timeout or session_timeout, tls)
+        sockets = SocketHandler(settings.timeout, min_timeout or session_timeout, tls, resolver)
         backoff = KazooRetry(max_tries=-1, delay=0.05, max_delay=1.0, sleep_func=sockets.sleep_func)
         client = make(
             hosts=servers,

@@ -12,7 +12,7 @@ import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from distjob.backend._names import Address, Answer
+from distjob.backend._names import Address, Answer, Host, as_host, explain_lookup
 from distjob.backend.tls import ALERT, Cause, TlsDiagnosis, speaks_tls
 from distjob.backend.transport import proxy_outage
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE
@@ -73,7 +73,7 @@ def diagnose(client: KazooClient, timeout: float) -> Cause | None:
     connect.
     """
     causes = {
-        host: _diagnose_host(client, host[0], answer, timeout)
+        host: _diagnose_host(client, host, answer, timeout)
         for host, answer in _resolve(client).items()
     }
     found = {host: cause for host, cause in causes.items() if cause}
@@ -95,16 +95,14 @@ def _resolve(client: KazooClient) -> dict[tuple[str, int], Answer]:
 
 
 def _servers(host: str, addresses: list[Address]) -> list[Server]:
-    return [Server(host, (str(address[0]), int(address[1]))) for _, address in addresses]
+    return [Server(host, as_host(address)) for address in addresses]
 
 
-def _diagnose_host(client: KazooClient, host: str, answer: Answer, timeout: float) -> Cause | None:
+def _diagnose_host(client: KazooClient, host: Host, answer: Answer, timeout: float) -> Cause | None:
     """Return the most specific cause among the addresses of one host."""
     if isinstance(answer, Exception):
-        reason = getattr(answer, "strerror", answer)
-        advice = "check zookeeper.hosts and this host's DNS"
-        return Cause(f"the name cannot be resolved ({reason})", advice)
-    servers = _servers(host, answer)
+        return explain_lookup(host, answer, "zookeeper.hosts")
+    servers = _servers(host[0], answer)
     causes = [cause for server in servers if (cause := _diagnose_server(client, server, timeout))]
     # A name such as localhost often has a second address at which nothing listens.
     return max(causes, key=lambda c: (c.permanent, c.advice != UNREACHABLE_ADVICE), default=None)

@@ -258,8 +258,10 @@ class Requester:
             raise StoreError(f"{self.where}: not connected{self._last_warning()}")
 
     def _last_warning(self) -> str:
-        """Return kazoo's last warning as a suffix for an error message, or ""."""
-        return f" ({self.client.logger.last_message})" if self.client.logger.last_message else ""
+        """Return kazoo's last warning and a DNS problem as a suffix for a message, or ""."""
+        problems = [] if self.connected else [*self.client.handler.resolver.problems.values()]
+        text = "; ".join(filter(None, (self.client.logger.last_message, *problems[:1])))
+        return f" ({text})" if text else ""
 
 
 def _when_all_ready(results: Sequence[RequestResult], callback: Callable[[], object]) -> None:

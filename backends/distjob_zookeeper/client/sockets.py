@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
 from distjob._util.clock import monotonic
-from distjob.backend._names import Answer, Resolver, addresses_of, resolve_all
+from distjob.backend._names import Answer, Resolver, addresses_of, as_host
 from distjob.backend.tls import Cause
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
@@ -156,6 +156,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             that grants less is disconnected at once, because sessions would end early there.
         tls: Returns the TLS context for a new connection. If None, kazoo connects according to its
             client's own settings.
+        resolver: The store's resolver, whose addresses outlive a kazoo client.
     """
 
     def __init__(
@@ -163,6 +164,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         connect_timeout: float,
         required_timeout: float,
         tls: Callable[[], ssl.SSLContext] | None,
+        resolver: Resolver,
     ) -> None:
         super().__init__()
         self.transport: Transport | None = None
@@ -184,9 +186,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         self.on_progress: Callable[[], None] = lambda: None
         """Called in kazoo's thread when a login is complete, and when `tried_all` is set."""
         self._connect_timeout = connect_timeout
-        self.resolving = False
-        """Whether kazoo is waiting for the addresses of the servers."""
-        self._resolvers: dict[tuple[str, int], Resolver] = {}
+        self.resolver = resolver
         self._attempt: tuple[tuple[str, int], float] | None = None
         """The address and the start of the current attempt or connection."""
         self._slow: set[tuple[str, int]] = set()
@@ -205,13 +205,12 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         This replaces kazoo's own lookups. They have no timeout, so one name that gets no answer
         would keep the client from all servers, and from stopping.
         """
-        found, self.resolving = [], True
+        found = []
         for (host, _), answer in zip(client.hosts, self.resolve(client.hosts), strict=True):
             if isinstance(answer, Exception):
-                client.logger.warning("Cannot resolve %s: %s", host, answer)
+                client.logger.warning("The DNS lookup of %s failed: %s", host, answer)
             else:
-                found += [(host, *address[:2]) for _, address in answer]
-        self.resolving = False
+                found += [(host, *as_host(address)) for address in answer]
         if client.randomize_hosts:
             random.shuffle(found)
         # An attempt on a silent server costs a whole timeout. Two in a row can cost all leases.
@@ -303,8 +302,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
 
     def resolve(self, hosts: Sequence[tuple[str, int]]) -> list[Answer]:
         """Look up ``hosts`` within the connect timeout, and return an answer for each."""
-        resolvers = [self._resolvers.setdefault(host, Resolver(*host)) for host in hosts]
-        return resolve_all(resolvers, self._connect_timeout)
+        return self.resolver.resolve(hosts, self._connect_timeout)
 
     def connect(
         self,
@@ -321,7 +319,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
         )
         # A probe passes a name if its lookup has failed before.
-        address = addresses_of(self.resolve([address])[0])[0][1][:2]
+        address = as_host(addresses_of(self.resolve([address])[0])[0])
         if self.tls is None:
             return super().create_connection(
                 address, hostname=hostname, timeout=connect_timeout, **kwargs
