@@ -34,6 +34,7 @@ class Call:
         "group_key",
         "headers",
         "incoming",
+        "may_wait",
         "outgoing",
         "position",
         "request",
@@ -57,6 +58,8 @@ class Call:
         self.headers = headers
         self.deliver = deliver
         self.urgent = urgent
+        self.may_wait = False
+        """Whether an urgent call waits for a stream, because no other connection can be opened."""
         self.request = request or b""
         self.group_key = group_key
         self.unary = request is not None

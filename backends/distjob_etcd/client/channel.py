@@ -11,7 +11,8 @@ resolves the name, reads the TLS files and connects again. Other requests in fli
 timeouts.
 
 Jobs use only transactions. All other requests, which include renewals, are urgent: they are sent
-first, and get a separate connection if the shared one has no free stream.
+first, and get a separate connection if the shared one has no free stream. If that connection cannot
+be opened in half of their time, they take the next free stream of the shared one.
 """
 
 from __future__ import annotations
@@ -74,24 +75,30 @@ class Http2Channel:
         deadline = clock.monotonic() + timeout
         headers, message = self._headers(method, metadata), request.SerializeToString()
         result: bytes | Failure = REFUSED
-        attempts, position = 0, None
+        attempts, position, may_wait = 0, None, False
         while attempts < _ATTEMPTS:
             separate = result is BUSY  # a renewal must not wait for a stream
             if (connection := self._connection(separate=separate)) is None:
                 return _CLOSED
             results = self._new_results()
             call = Call(headers, results.put, message, urgent=method != TXN, group_key=group_key)
-            call.stays_open = method == KEEP_ALIVE
+            call.stays_open, call.may_wait = method == KEEP_ALIVE, may_wait
             call.position = position = call.position if position is None else position
             outcome = None
             try:
                 connection.post(partial(connection.wire.start, call), gather=group_key is not None)
-                outcome = await results.get(max(0.0, deadline - clock.monotonic()))
+                if separate:
+                    outcome = await results.get(max(0.0, deadline - clock.monotonic()) / 2)
+                if outcome is None and (connection.established or not separate):
+                    outcome = await results.get(max(0.0, deadline - clock.monotonic()))
             finally:
                 if outcome is None:
                     connection, sent = self._cancel(connection, call)
                 if separate:
                     connection.close()
+            # A connection sends nothing before it is established, and by now the call has ended.
+            if separate and not connection.established:
+                outcome, may_wait = REFUSED, True
             if outcome is None:
                 return self._timed_out(connection, timeout, sent=sent)
             if (result := outcome) is SEND_ALONE:

@@ -73,7 +73,7 @@ class Wire:
             call.deliver(self.refusal)
         elif not call.urgent:
             self._waiting.append(call)
-        elif call.unary and 0 < self.http.stream_limit <= len(self._active):
+        elif call.unary and not call.may_wait and 0 < self.http.stream_limit <= len(self._active):
             call.deliver(BUSY)
         else:
             self._urgent.append(call)
