@@ -167,6 +167,7 @@ async def pending(
     cluster, layout = Cluster.from_settings(settings, runtime), Layout(namespace, migrated=True)
     cluster.prefix = layout.prefix.decode()
     try:
+        await cluster.resolve_names()
         await cluster.log_in(cluster.deadline())
         stored = await _read_format(cluster, layout)
         value = stored.value or await infer_format(cluster, layout)
