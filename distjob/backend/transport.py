@@ -8,14 +8,13 @@ from __future__ import annotations
 import re
 import ssl
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 
 from distjob._util.redact import HIDDEN, is_secret, redacted
+from distjob.backend._tls_setup import client_context, server_name
 from distjob.backend.sections import InvalidSetting
-from distjob.errors import ConfigError
 
 
 def _text_meta(noun: str) -> msgspec.Meta:
@@ -72,7 +71,7 @@ class Private(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 def stays_here(host: str) -> bool:
     """Return whether ``host``, a name or an IP address, is a loopback address."""
     try:
-        return host == "localhost" or ip_address(host.strip("[]")).is_loopback
+        return server_name(host) == "localhost" or ip_address(host.strip("[]")).is_loopback
     except ValueError:
         return False
 
@@ -109,31 +108,7 @@ def tls_context(settings: Any, section: str) -> ssl.SSLContext:
     Raises:
         ConfigError: A file cannot be read or has invalid content.
     """
-    for name in TLS_FILES:
-        path = getattr(settings, name)
-        try:
-            if path:
-                Path(path).read_bytes()
-        except OSError as error:
-            msg = f"{section}.{name}: {path} cannot be read: {error.strerror}"
-            raise ConfigError(msg) from error
-    try:
-        context = ssl.create_default_context(cafile=settings.ca_file or None)
-    except ssl.SSLError as error:
-        msg = f"{section}.ca_file: {settings.ca_file} contains no PEM certificate ({error.reason})"
-        raise ConfigError(msg) from error
-    try:
-        if settings.cert_file:
-            key = settings.key_file or None  # The key may be in cert_file.
-            context.load_cert_chain(settings.cert_file, key, password=lambda: "")
-    except ssl.SSLError as error:
-        msg = (
-            f"{section}.cert_file, {section}.key_file: expected a PEM certificate and its "
-            f"unencrypted key in {settings.cert_file} {settings.key_file} "
-            f"({error.reason or 'not PEM'})"
-        )
-        raise ConfigError(msg) from error
-    return context
+    return client_context(section, settings.ca_file, settings.cert_file, settings.key_file)
 
 
 def proxy_outage(reply: bytes) -> tuple[str, str] | None:

@@ -28,6 +28,7 @@ from distjob._util import clock
 from distjob.backend import tls
 from distjob.backend._dialing import Dialed, dial
 from distjob.backend._names import Address, Resolver, explain_lookup
+from distjob.backend._tls_setup import server_name
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import faults
@@ -72,7 +73,7 @@ class Dialer:
         host, _, port = name.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
         self._settings = settings
-        self._server_name = settings.server_name or self._host.partition("%")[0]
+        self._server_name = server_name(settings.server_name or self._host)
         self._resolver = Resolver()
         self._tried: list[Address] = []
         """The addresses that accepted a connection, the most recent one last."""
@@ -133,8 +134,6 @@ class Dialer:
             context = tls_context(settings, "etcd")
         except (ConfigError, OSError) as error:
             raise DialError(str(error), faults.FILE_ADVICE, permanent=True) from None
-        # Python 3.13 turns this on, and would reject private CAs that etcd's own client accepts.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.set_alpn_protocols(["h2"])
         return context
 

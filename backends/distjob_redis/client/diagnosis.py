@@ -16,6 +16,7 @@ from redis.exceptions import InvalidResponse, ResponseError
 
 from distjob.backend._dialing import dial
 from distjob.backend._names import Resolver, addresses_of
+from distjob.backend._tls_setup import client_context, server_name
 from distjob.backend.connection import StoreError
 from distjob.backend.tls import speaks_tls
 from distjob.backend.transport import proxy_outage
@@ -78,13 +79,11 @@ def _connect(address: Address, timeout: float, tls: Url | None) -> socket.socket
     """Open a connection. With ``tls``, use its client certificate and do not verify the server."""
     if tls is None:
         return _open_socket(address, timeout)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    password = tls.tls_options.get("ssl_password")
+    context = client_context("redis", tls.ca_file, tls.cert_file, tls.key_file, password)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    if tls.cert_file:
-        password = tls.tls_options.get("ssl_password", "")
-        context.load_cert_chain(tls.cert_file, tls.key_file or None, lambda: password)
-    with _open_socket(address, timeout) as sock:
-        return context.wrap_socket(sock, server_hostname=address[0])  # takes over the descriptor
+    with _open_socket(address, timeout) as sock:  # the TLS socket takes over the descriptor
+        return context.wrap_socket(sock, server_hostname=server_name(address[0]))
 
 
 def _open_socket(address: Address, timeout: float) -> socket.socket:

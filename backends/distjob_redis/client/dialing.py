@@ -25,7 +25,9 @@ from redis.exceptions import (
 
 from distjob.backend._dialing import dial, dial_async
 from distjob.backend._names import Address, Host, Resolver, addresses_of
+from distjob.backend._tls_setup import server_name
 from distjob_redis.client.server import FALLBACK_TIMEOUT
+from distjob_redis.client.tls import AsyncTls, BlockingTls
 
 
 class Destination:
@@ -135,7 +137,10 @@ class _AsyncDialer(redis.asyncio.Connection):
 
     def _connection_arguments(self) -> dict[str, Any]:
         uses_tls = isinstance(self, redis.asyncio.SSLConnection)
-        return {"sock": self._dialed, "server_hostname": self.host if uses_tls else None}
+        return {
+            "sock": self._dialed,
+            "server_hostname": server_name(self.host) if uses_tls else None,
+        }
 
 
 @cache
@@ -144,6 +149,11 @@ def with_dialer(connection_class: type) -> type:
 
     A class for Unix sockets is returned as it is.
     """
+    own_tls: dict[type, type] = {
+        redis.SSLConnection: BlockingTls,
+        redis.asyncio.SSLConnection: AsyncTls,
+    }
+    connection_class = own_tls.get(connection_class, connection_class)
     for dialer in (_BlockingDialer, _AsyncDialer):
         if connection_class is dialer.__base__:
             return dialer

@@ -16,16 +16,17 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from distjob.backend._names import prefetch
+from distjob.backend._tls_setup import client_context
 from distjob.backend.credentials import current
 from distjob.backend.runtime import Runtime
 from distjob.backend.sections import InvalidSetting
-from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
 from distjob_redis.client.aio import AsyncServer
 from distjob_redis.client.blocking import BlockingServer
 from distjob_redis.client.connector import AsyncConnector, BlockingConnector
 from distjob_redis.client.diagnosis import diagnose
 from distjob_redis.client.server import ConnectionCheck, Execute, Server, ServerGroup
+from distjob_redis.client.tls import CaFileSetting
 from distjob_redis.faults import Address
 from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings, connection_of
 from distjob_redis.url import Url, parse_url
@@ -64,10 +65,9 @@ class ServerFactory:
         """
         url, timeout = self._url, self.settings.timeout
         if self._make is None:
-            # Only redis-py can load an encrypted key.
-            files = Url(ca_file=url.ca_file) if "ssl_password" in url.tls_options else url
-            if files.ca_file or files.cert_file:
-                tls_context(files, "redis")
+            if url.ca_file or url.cert_file:
+                password = url.tls_options.get("ssl_password")
+                client_context("redis", url.ca_file, url.cert_file, url.key_file, password)
             self._group.diagnose = lambda error, address: diagnose(error, address, url, timeout)
         try:
             yield
@@ -111,7 +111,7 @@ class ServerFactory:
         options: dict[str, Any] = {"host": address[0], "port": address[1], "socket_keepalive": True}
         if self._url.tls:
             files = {
-                "ssl_ca_certs": self._url.ca_file,
+                "ssl_ca_certs": CaFileSetting(self._url.ca_file),
                 "ssl_certfile": self._url.cert_file,
                 "ssl_keyfile": self._url.key_file,
             }

@@ -34,6 +34,7 @@ from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandl
 
 from distjob._util.clock import monotonic
 from distjob.backend._names import Answer, Resolver, addresses_of, as_host
+from distjob.backend._tls_setup import server_name
 from distjob.backend.tls import Cause
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
@@ -320,6 +321,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         )
         # A probe passes a name if its lookup has failed before.
         address = as_host(addresses_of(self.resolve([address])[0])[0])
+        hostname = hostname and server_name(hostname)
         if self.tls is None:
             return super().create_connection(
                 address, hostname=hostname, timeout=connect_timeout, **kwargs

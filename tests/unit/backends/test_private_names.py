@@ -86,6 +86,7 @@ def test_private_name_exists_in_the_library(backend: str, name: str) -> None:
 
 def test_private_methods_that_the_redis_dialers_override_exist() -> None:
     assert hasattr(connection(), "_connect")
+    assert hasattr(redis.SSLConnection, "_wrap_socket_with_ssl")
     assert hasattr(asyncio_connection(), "_connect")
     assert hasattr(asyncio_connection(), "_connection_arguments")
 
