@@ -23,6 +23,7 @@ from distjob.testing.contract.faults.base import failed
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_etcd import EtcdSettings
 from support.backends.etcd import commit_waking, connection_of, received
+from support.network import Network
 from support.servers import EtcdNode
 from support.wait import until
 
@@ -188,6 +189,24 @@ def test_renewal_does_not_wait_for_a_stream_that_a_commit_holds(
         assert not stuck.done()
         proxy.cut()
         assert failed(stuck.result).unanswered
+
+
+@pytest.mark.parametrize("how", ["is refused", "hangs"])
+def test_renewal_waits_for_a_stream_if_a_second_connection_fails(
+    connect: Connect, spawn_etcd: Spawn, how: str
+) -> None:
+    node = spawn_etcd("--max-concurrent-streams=2")
+    with contextlib.ExitStack() as stack:
+        network = stack.enter_context(contextlib.closing(Network([(node.host, node.port)])))
+        [relay] = network.relays
+        store = connect(f"127.0.0.1:{relay.address[1]}", ttl=LONG, timeout=4.0)
+        session = store.open_session(LONG, "me")
+        relay.refuse()
+        if how == "hangs":
+            stack.enter_context(socket.create_server(relay.address))
+        network.delay = 0.05
+        with ThreadPoolExecutor(3) as pool:
+            assert all(pool.map(store.keep_alive, [session] * 3))
 
 
 def test_idle_connection_answers_the_pings_of_the_server(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import threading
 
 import pytest
 
@@ -10,42 +12,96 @@ from distjob.backend import _names
 from support.names import NAME, FakeResolver
 from support.wait import until
 
+HOST = NAME, 1
+OLD, NEW = ([(socket.AF_INET, (ip, 1))] for ip in ("127.0.0.1", "127.0.0.2"))
+
 
 @pytest.fixture
 def dns(monkeypatch):
     dns = FakeResolver()
     dns.addresses = [("127.0.0.1", 1)]
     monkeypatch.setattr(socket, "getaddrinfo", dns)
+    _names._lookups.clear()
     yield dns
     dns.answering.set()
 
 
+def resolve(resolver, timeout=60.0):
+    return _names.addresses_of(resolver.resolve([HOST], timeout)[0])
+
+
+def wait_for_lookups():
+    until(lambda: not _names._lookups[HOST].running)
+
+
 def test_prompt_answer_is_not_reused(dns, monkeypatch):
     monkeypatch.setattr(_names, "SLOW", 60)
-    resolver = _names.Resolver(NAME, 1)
-    resolver.resolve(60)
+    resolver = _names.Resolver()
+    resolve(resolver)
     dns.addresses = [("127.0.0.2", 1)]
-    assert resolver.resolve(60) == [(socket.AF_INET, ("127.0.0.2", 1))]
+    assert resolve(resolver) == NEW
 
 
 def test_answer_that_came_too_late_serves_the_retry(dns):
-    resolver = _names.Resolver(NAME, 1)
+    resolver = _names.Resolver()
     dns.answering.clear()
     with pytest.raises(socket.gaierror, match="timed out"):
-        resolver.resolve(0.01)
+        resolve(resolver, 0.01)
     dns.answering.set()
-    until(lambda: not resolver._running)
+    wait_for_lookups()
     dns.answering.clear()
-    assert resolver.resolve(0) == [(socket.AF_INET, ("127.0.0.1", 1))]
+    assert resolve(resolver, 0) == OLD
+
+
+def test_only_a_client_that_knew_the_addresses_falls_back_and_it_warns_once(
+    dns, monkeypatch, caplog
+):
+    monkeypatch.setattr(_names, "SLOW", 60)
+    resolver = _names.Resolver()
+    resolve(resolver)
+    dns.addresses = []
+    assert resolve(resolver) == resolve(resolver) == OLD
+    assert caplog.text.count("last known addresses") == 1
+    with pytest.raises(socket.gaierror):
+        resolve(_names.Resolver())
+
+
+def test_overtaken_lookup_does_not_restore_the_old_addresses(dns, monkeypatch):
+    monkeypatch.setattr(_names, "SLOW", 0)
+    resolver, late = _names.Resolver(), dns.answering
+    late.clear()
+    _names.prefetch(HOST)
+    until(lambda: dns.lookups)
+    dns.answering, dns.addresses = threading.Event(), [("127.0.0.2", 1)]
+    dns.answering.set()
+    assert resolve(resolver) == NEW
+    dns.answering.clear()
+    dns.addresses = [("127.0.0.1", 1)]
+    late.set()
+    wait_for_lookups()
+    assert resolve(resolver, 0) == NEW
 
 
 def test_lookups_that_hang_take_a_bounded_number_of_threads(dns, monkeypatch):
     monkeypatch.setattr(_names, "SLOW", -1)
-    resolver = _names.Resolver(NAME, 1)
     dns.answering.clear()
     for _ in range(20):
         with pytest.raises(socket.gaierror):
-            resolver.resolve(0)
+            resolve(_names.Resolver(), 0)
     dns.answering.set()
-    until(lambda: not resolver._running)
+    wait_for_lookups()
     assert dns.lookups == _names.MAX_LOOKUPS
+
+
+@pytest.mark.forks
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_child_does_not_wait_for_the_lookups_of_its_parent(dns):
+    dns.answering.clear()
+    _names.prefetch(HOST)
+    if not (pid := os.fork()):
+        os._exit(len(_names._lookups))
+    assert os.waitpid(pid, 0)[1] == 0
+
+
+def test_link_local_address_keeps_its_zone():
+    assert _names.as_host((socket.AF_INET6, ("fe80::1", 2181, 0, 3))) == ("fe80::1%3", 2181)
