@@ -9,21 +9,30 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from distjob._util.clock import wall
 from distjob.backend._elections import check_election
 from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
-from distjob_etcd.client.members import ALARM, AUTHENTICATE, MEMBERS, Member
+from distjob_etcd.client.members import ALARM, AUTHENTICATE, MEMBERS, RANGE, Member
 from distjob_etcd.connecting import parse_version, voters_of
 from distjob_etcd.faults import EtcdError, Failure
+from distjob_etcd.layout import Layout
 from distjob_etcd.store_connection import EtcdStoreConnection
 
 _DEFAULT_QUOTA = 2 * 1024**3
 """etcd's default storage quota in bytes. Releases before 3.6 do not report their quota."""
 _DEFAULT_MIN_TTL = 2.0
 """The shortest TTL in seconds that etcd grants with its default election timeout."""
+_FIRST_COMPACTION_HOURS = 3
+"""The age of a namespace at which a server with the recommended retention has compacted."""
+_NEVER_COMPACTED_SHARE = 0.02
+"""The share of the quota below which a server may still await a daily or revision-based run."""
+_LONG_HISTORY, _LONG_HISTORY_SHARE = 100_000, 1 / 3
+"""A history is too long at any age if it has this many revisions and this share of the quota."""
+_RETENTION = "--auto-compaction-retention=1h"
 _AS_ROOT = "run doctor once with an etcd.user that has the role root"
 _PAUSED_LEADER = ok(  # not a warning: no upgrade or setting would let ``doctor --strict`` pass
     "a leader that resumes after a pause of several seconds may end live sessions (etcd issue "
@@ -33,10 +42,15 @@ _PAUSED_LEADER = ok(  # not a warning: no upgrade or setting would let ``doctor 
 
 
 def examine(store: Any) -> Iterator[Finding]:
-    """Yield findings about the members, alarms, access control and timing of the cluster."""
+    """Yield findings about the cluster's members, compaction, alarms, access and timing."""
     store_connection: EtcdStoreConnection = store.operations.connection
     cluster = store_connection.cluster
-    yield from _check_members(cluster)
+    statuses = [run_sync(cluster.status(member, cluster.timeout)) for member in cluster.members]
+    yield from _check_members(cluster, statuses)
+    try:
+        yield _check_compaction(cluster, store_connection._layout, statuses)  # noqa: SLF001
+    except StoreError as fault:
+        yield warning(f"cannot check compaction: {fault}")
     yield from _check_cluster_size(cluster)
     yield from _check_alarms(cluster)
     yield from _check_access(cluster)
@@ -66,10 +80,11 @@ def _check_election(shortest_ttl: float, timeout: float, ttl: float) -> Finding:
 # -- Checks of each member ------------------------------------------------------------------------
 
 
-def _check_members(cluster: Cluster) -> Iterator[Finding]:
+def _check_members(
+    cluster: Cluster, statuses: list[rpc.StatusResponse | Failure]
+) -> Iterator[Finding]:
     unreachable = 0
-    for member in cluster.members:
-        status = run_sync(cluster.status(member, cluster.timeout))
+    for member, status in zip(cluster.members, statuses, strict=True):
         where = f"etcd at {member.name}"
         if not isinstance(status, Failure):
             yield from _check_version(member, status)
@@ -155,6 +170,51 @@ def _check_status(where: str, status: rpc.StatusResponse) -> Iterator[Finding]:
 
 
 # -- Checks of the cluster ------------------------------------------------------------------------
+
+
+def _check_compaction(
+    cluster: Cluster, layout: Layout, statuses: list[rpc.StatusResponse | Failure]
+) -> Finding:
+    """Infer from the revisions that etcd keeps whether it compacts. Raises `StoreError`.
+
+    etcd reports neither its settings nor the time of a revision. But the version base is the time
+    at which the namespace was created, so the cluster is at least that old.
+    """
+    shares = [
+        status.dbSizeInUse / (status.dbSizeQuota or _DEFAULT_QUOTA)
+        for status in statuses
+        if not isinstance(status, Failure)
+    ]
+    used, hours = max(shares, default=0.0), (wall() - layout.base / 1e6) / 3600
+    advice = f"set {_RETENTION} on every member; a full etcd rejects all writes"
+    never = _keeps(cluster, layout, 1)
+    # A user who may not read the size can still count the revisions.
+    large = used > _NEVER_COMPACTED_SHARE if shares else cluster.revision > _LONG_HISTORY
+    if never and large and hours > _FIRST_COMPACTION_HOURS:
+        message = f"etcd has never compacted its {cluster.revision} revisions in {hours:.0f} hours"
+        return warning(message, advice)
+    if used > _LONG_HISTORY_SHARE and _keeps(cluster, layout, cluster.revision - _LONG_HISTORY):
+        return warning(
+            f"etcd keeps over {_LONG_HISTORY} revisions and uses {used:.0%} of its storage quota: "
+            "compaction is off or too rare",
+            f"set {_RETENTION} or less on every member, or raise --quota-backend-bytes",
+        )
+    if never:
+        return ok("etcd has not compacted its history yet", f"check that it runs with {_RETENTION}")
+    return ok("etcd has compacted its history")
+
+
+def _keeps(cluster: Cluster, layout: Layout, revision: int) -> bool:
+    """Return whether ``revision`` is in etcd's history. Raises `StoreError`."""
+    if revision < 1:
+        return False
+    try:
+        run_sync(cluster.request(RANGE, rpc.RangeRequest(key=layout.format_key, revision=revision)))
+    except EtcdError as fault:
+        if "has been compacted" not in fault.failure.text:  # a gRPC proxy changes the status code
+            raise
+        return False
+    return True
 
 
 def _check_cluster_size(cluster: Cluster) -> Iterator[Finding]:

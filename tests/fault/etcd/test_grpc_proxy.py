@@ -296,10 +296,14 @@ def test_ranges_and_stages_work_through_the_proxy(
         check_ranges_and_stages(store)
 
 
-def test_doctor_names_the_proxy(front: EtcdNode, fresh_namespace: str) -> None:
+def test_doctor_names_the_proxy(
+    front: EtcdNode, etcd_server: EtcdNode, fresh_namespace: str
+) -> None:
     section = EtcdSettings(endpoints=(front.address,), timeout=20.0)
     with contextlib.closing(open_etcd(section, fresh_namespace, TTL)) as store:
+        etcd_server.cli("compact", str(etcd_server.status()["header"]["revision"]))
         assert backend.examine is not None
         findings = [finding.what for finding in backend.examine(store)]
     assert f"{front.address} is a gRPC proxy: the members behind it cannot be checked" in findings
+    assert "etcd has compacted its history" in findings
     assert not [finding for finding in findings if "has one member" in finding]
