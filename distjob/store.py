@@ -343,7 +343,7 @@ class Store(Protocol):
         ended.
 
         If `Guarantees.ends` is "timed", the times are exact. If it is "told", a time may be too
-        long, up to the TTL, and the store sends `Ended` for each of these sessions when it ends.
+        long, up to the TTL, and the store sends `Ended` for each session that ends within its time.
         """
 
     def receive(self, session: str, timeout: float) -> Sequence[Event]:

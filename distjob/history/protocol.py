@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from distjob._util.keys import HISTORIES
+from distjob._util.unwatched import Unwatched
 from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, ConfigError, RecordError
 from distjob.history import codec as history_codec
 from distjob.history.buffer import MAX_PENDING, HistoryBuffer
@@ -463,7 +464,7 @@ def _present_entries(state: ClientState, vm: str) -> Op[list[HistoryEntry]]:
     stored = yield from perform(Read(Key(VM, vm)))
     record = codec.decode(vm, stored.version, stored.value)
     sessions = record.sessions().union(ticket.session for ticket in elsewhere)
-    remaining = (yield from perform(Remaining(sessions))) if sessions else {}
+    remaining = (yield from perform(Remaining(Unwatched(sessions)))) if sessions else {}
     entries = []
     jobs: list[Holder | Ticket] = [holder for _, holder in record.holders()]
     jobs += (*record.queue, *elsewhere)

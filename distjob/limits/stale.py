@@ -18,6 +18,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple, cast
 
+from distjob._util.unwatched import Unwatched
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.limits.announcements import ANNOUNCEMENT, abort, evict, read_targets
 from distjob.limits.binding import binding_of, find_job
@@ -57,7 +58,7 @@ def find_stale(state: ClientState, record: Record) -> Op[StalePermits]:
     """Find the bound permits that have no live owner and no job. Raises `BackendUnavailable`."""
     permits = [permit for permit in as_resource(record).permits if permit.bound]
     sessions = frozenset(permit.ticket.session for permit in permits if not permit.owner_gone)
-    remaining = (yield from perform(Remaining(sessions))) if sessions else {}
+    remaining = (yield from perform(Remaining(Unwatched(sessions)))) if sessions else {}
     tickets, recheck = set(), inf
     for permit in permits:
         if not permit.owner_gone and remaining.get(permit.ticket.session, 0.0) > 0:
@@ -92,7 +93,7 @@ def _lifetime(state: ClientState, vm: str, job_id: str) -> Op[float]:
         session = job.ticket.session
         if session == ended:
             return 0.0
-        seconds = (yield from perform(Remaining(frozenset((session,))))).get(session, 0.0)
+        seconds = (yield from perform(Remaining(Unwatched((session,))))).get(session, 0.0)
         if seconds > 0:
             return seconds
         ended = session  # read again: the owner may have detached the job before its session ended

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 
+from distjob._util.unwatched import Unwatched
 from distjob.errors import RecordError
 from distjob.protocol.effects import Op, Read, Remaining, Scan, Scanned, Wait, perform
 from distjob.protocol.retry import with_retries
@@ -113,7 +114,7 @@ def _build_statuses(
             state.reconcile(key, record)  # clean up our tickets that no caller owns
     yield from interrupt_if_needed(state)
     sessions = frozenset[str]().union(*(snapshot.record.sessions() for _, snapshot in snapshots))
-    remaining = (yield from perform(Remaining(sessions))) if sessions else {}
+    remaining = (yield from perform(Remaining(Unwatched(sessions)))) if sessions else {}
     alive = {session for session, seconds in remaining.items() if seconds > 0}
     wall = state.clock.wall()
     for key, snapshot in snapshots:

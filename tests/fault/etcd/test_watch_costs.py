@@ -100,6 +100,8 @@ def test_only_the_first_wait_for_a_session_creates_a_watch(etcd_server, fresh_na
             return len(starts)
 
         starts.clear()
+        assert other.list()
+        assert other.status("vm").holders
         assert time_out(0) == 0
         until(lambda: time_out(0.1))
         assert [time_out(0.1) for _ in range(3)] == [1, 1, 1]

@@ -58,6 +58,7 @@ FILES = {
     "fault*/test_contract.py": 2,
     "fault/cli/test_run.py": 2,
     "fault/cli/test_watchdog.py": 2,
+    "fault/etcd/test_watch_costs.py": 2,
     "fault/libvirt/test_agent.py": 2,
     "fault/libvirt/test_driver_calls.py": 2,
     "fault/libvirt/test_driver_markers.py": 2,
@@ -72,6 +73,7 @@ FILES = {
     "fault/test_late_renewal.py": 2,
     "fault/test_outages.py": 2,
     "fault/test_real_signals.py": 2,
+    "fault/zookeeper/test_ranges.py": 2,
     "fault/zookeeper/test_sessions.py": 2,
     "fault/*": 3,
 }
