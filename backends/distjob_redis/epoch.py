@@ -26,7 +26,7 @@ from distjob_redis.layout import PAUSE_REASON, REGISTER
 log = logging.getLogger("distjob.redis")
 
 WAIT_MS = 20
-"""The timeout of one WAIT. It is short because on asyncio other commands share the connection."""
+"""The timeout of one WAIT. It is short because other commands may share the connection."""
 POLL_INTERVAL = 0.05
 """Seconds between two checks of the replicas."""
 _REPLICA = re.compile(rb"^slave\d+:(ip=.*?,port=[1-9]\d*),state=online,offset=(\d+)", re.MULTILINE)
@@ -45,6 +45,9 @@ class Epoch:
         self._enforced = enforced
         self._seen = 0, 0
         """The start of the epoch and the longest TTL in use, in microseconds, as last seen."""
+        self._wait_lock = runtime.lock()
+        self._reported: dict[bytes, dict[bytes, int]] = {}
+        """The offsets of the replicas after the last WAIT, under the server's replication id."""
 
     def register_command(self, ttl: float, *, replicated: bool = False) -> Command:
         """Return the command that registers ``ttl`` seconds; see `handle_register_reply`."""
@@ -137,10 +140,30 @@ class Epoch:
                     )
                 await self._runtime.sleep(POLL_INTERVAL)
             first = False
-            # WAIT covers only the writes of its own connection, hence the empty APPEND.
-            wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)
-            *_, info = await self._router.exchange([*wait, ("INFO", "replication")])
-            _, offsets = self._offsets(info, replication_id)
+            offsets = await self._ask_replicas(replication_id, required, target, deadline)
+
+    async def _ask_replicas(
+        self, replication_id: bytes, required: list[bytes], target: int, deadline: float
+    ) -> dict[bytes, int]:
+        """Return the offsets of the replicas after a WAIT. Raises `StoreError`.
+
+        Callers take turns and share the result. On one connection their WAITs would run one after
+        another, and delay other commands by the sum of their timeouts.
+        """
+        if not await self._wait_lock.take(max(0.0, deadline - self._runtime.monotonic())):
+            info = await self._router.execute("INFO", "replication")
+            return self._offsets(info, replication_id)[1]
+        try:
+            offsets = self._reported.get(replication_id, {})
+            if any(offsets.get(replica, -1) < target for replica in required):
+                # WAIT covers only the writes of its own connection, hence the empty APPEND.
+                wait = ("APPEND", self._key, b""), ("WAIT", len(required), WAIT_MS)
+                *_, info = await self._router.exchange([*wait, ("INFO", "replication")])
+                _, offsets = self._offsets(info, replication_id)
+                self._reported = {replication_id: offsets}
+            return offsets
+        finally:
+            self._wait_lock.leave()
 
     def _offsets(
         self, info: bytes | StoreError, replication_id: bytes

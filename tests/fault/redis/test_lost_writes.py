@@ -230,6 +230,37 @@ def test_readers_get_their_permits_when_the_pause_ends(client, server):
     assert len({permit.token for permit, _ in results}) == 2
 
 
+def test_writes_that_wait_for_a_lagging_replica_do_not_block_a_shared_connection(
+    store, server, replica, monkeypatch
+):
+    opened, value = store(RedisSettings(url=server.url, timeout=WAIT_TIMEOUT)), Marked(b"x")
+    value.replicated = True
+    session = opened.open_session(LONG_TTL, "me")
+    monkeypatch.setattr("distjob_redis.epoch.WAIT_MS", 1)
+    router, waits, most = connection_of(opened).router, [], []
+    exchange = router.exchange
+
+    async def count_waits(commands, **options):
+        if not any(command[0] == "WAIT" for command in commands):
+            return await exchange(commands, **options)
+        waits.append(None)
+        most.append(len(waits))
+        try:
+            return await exchange(commands, **options)
+        finally:
+            waits.pop()
+
+    monkeypatch.setattr(router, "exchange", count_waits)
+    replica.link.stall()
+    with ThreadPoolExecutor(8) as pool:
+        calls = [pool.submit(opened.commit, vm, ABSENT, value, session, ()) for vm in "abcdefgh"]
+        wait_for(lambda: len(most) >= 10, "several WAITs")
+        assert not any(call.done() for call in calls)
+        replica.link.flow()
+        assert all(isinstance(call.result(), Committed) for call in calls)
+    assert max(most) == 1
+
+
 def test_the_pause_can_be_turned_off(client, server, replica):
     first = client(server.url)
     replica.link.stall()
