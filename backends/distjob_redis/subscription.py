@@ -40,9 +40,11 @@ class Subscriber:
         self._parser = parser
         self._refused = False
 
-    def check(self) -> None:
+    async def check(self) -> None:
         """Raise `StoreError` if the subscription's server is no longer the shard's primary."""
-        if not self._router.is_current(self.server):
+        # A sentinel that reconnects only casts doubt on the primary, so discover it before closing.
+        router = self._router
+        if not router.is_current(self.server) and await router.server() is not self.server:
             raise StoreError(f"Redis at {self.server.name} is no longer the primary")
 
     def opened(self) -> None:
@@ -105,7 +107,7 @@ class Channel(Subscription):
 
         An empty result, as after the reply to a ping, shows that the connection works.
         """
-        self.subscriber.check()
+        await self.subscriber.check()
         if self._reset_count != self._server.reset_count:
             raise StoreError(
                 f"Redis at {self.subscriber.server.name} may have been replaced by another server"

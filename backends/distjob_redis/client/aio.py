@@ -13,36 +13,25 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections import deque
 from collections.abc import Sequence
 from math import inf
 from typing import Any
 
-import msgspec
 from redis.exceptions import (
     ConnectionError,  # noqa: A004
-    InvalidResponse,
     RedisError,
     TimeoutError,  # noqa: A004
 )
 
 from distjob._util.deadline import left, wait_until
-from distjob.backend.connection import StoreError
+from distjob_redis.client.attempts import Attempts
+from distjob_redis.client.pipeline import Pipeline, Request
 from distjob_redis.client.server import TOO_LATE, Command, Server
 from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
 from distjob_redis.subscription import Channel
 
-GRACE = 0.01
-"""Extra seconds before a timeout, to read a reply that arrived while the event loop was blocked."""
-FEW_SENDS, QUIET_PERIOD = 4, 0.5
-"""For this many sends after this many seconds without one, the last reply cancels the watchdog.
-
-An idle client is then not woken for nothing. A busy one saves the cost of a timer for each request.
-"""
 MAX_UNREAD_BYTES = 32 << 20
 """The limit for unread messages. It equals Redis's default output buffer limit for subscribers."""
-
-_CONNECTION_CLOSED = ConnectionError("the connection was closed")
 
 
 class AsyncChannel(Channel):
@@ -119,25 +108,10 @@ class AsyncChannel(Channel):
         self._runtime.wakeup.set()
 
 
-class _Request(msgspec.Struct, eq=False):
-    """One or more commands that are sent together."""
-
-    data: bytes
-    reply_count: int
-    """The number of replies to wait for."""
-    finished: asyncio.Future[None]
-    """Resolved when all replies have arrived or the request has failed."""
-    sent_at: float = 0.0
-    """The event loop time at which the request was sent; 0.0 if it was not sent."""
-    replies: list[Any] = []
-    failure: BaseException | None = None
-    """The error that failed the request."""
-
-
 class AsyncServer(Server):
     """A server for the tasks of the event loop in which it was created.
 
-    One background task runs while it is connected.
+    One background task runs for each connection.
     """
 
     channel = AsyncChannel
@@ -145,31 +119,25 @@ class AsyncServer(Server):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._loop = asyncio.get_running_loop()
-        self._outbox: list[_Request] = []
-        self._sent: deque[_Request] = deque()
-        self._wire: PublicApiWire | None = None
-        self._used = False
-        """Whether a command has been sent on the current connection."""
-        self._draining = False
-        """Whether the connection accepts no more commands and closes after its last reply."""
-        self._task: asyncio.Task[None] | None = None
-        self._watchdog: asyncio.TimerHandle | None = None
-        self._last_send = 0.0
-        self._recent_sends = 0
-        """The number of sends since the last `QUIET_PERIOD`."""
-        self._timed_out: _Request | None = None
-        """The request that has exceeded the timeout and is in its grace period."""
+        self._outbox: list[Request] = []
+        self.pipeline: Pipeline | None = None
+        """The connection for new requests. Earlier ones may still be draining."""
+        self._attempts = Attempts(self.timeout)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._opening: set[asyncio.Task[None] | None] = set()
+        """The tasks that have no connection yet."""
         self._closed = False
 
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
         finished = self._loop.create_future()
-        request = _Request(b"".join(map(pack_command, commands)), len(commands), finished)
-        if not self._outbox:  # otherwise a flush is scheduled, or a connection is being opened
-            self._loop.call_soon(self._flush)
+        request = Request(b"".join(map(pack_command, commands)), len(commands), finished)
+        last = self._outbox[-1] if self._outbox else None
+        if last is None or last.failure or last.finished.done():  # otherwise a flush will follow
+            self._loop.call_soon(self.flush)
         self._outbox.append(request)
         timer = None
         # The watchdog limits only the wait for a reply. Connecting has several steps before that.
-        is_connected = self._wire is not None and not self._draining
+        is_connected = self.pipeline is not None and not self.pipeline.is_suspect
         if (seconds := left(inf)) < (self.timeout if is_connected else inf):
             timer = self._loop.call_later(max(0.0, seconds), self._expire_request, request, seconds)
         try:
@@ -195,151 +163,109 @@ class AsyncServer(Server):
             raise
 
     def drop_own_connections(self) -> None:
-        self._drain()
+        pipeline, self.pipeline = self.pipeline, None
+        if pipeline is not None:
+            pipeline.drain()
+
+    def probe_own_connections(self) -> None:
+        if self.pipeline is not None and self.pipeline.is_ready():
+            self.pipeline.probe(self._flush_both)
 
     async def close_own_connections(self) -> None:
         self._closed = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        self.flush()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
         # Open subscriptions close their own connections.
         await self._pool.disconnect(inuse_connections=False)
 
-    def _expire_request(self, request: _Request, seconds: float) -> None:
+    def _expire_request(self, request: Request, seconds: float) -> None:
         """Fail one request at its caller's deadline. The connection stays open for the others."""
-        if not request.finished.done():
-            request.failure = TimeoutError(f"no reply within {seconds:.1f} s")
-            request.finished.set_result(None)
+        request.fail(request.failure or TimeoutError(f"no reply within {seconds:.1f} s"))
 
-    def _flush(self) -> None:
-        """Send the requests in the outbox, or open a connection if there is none."""
-        wire = self._wire
-        if wire is None:
-            self._connect()
-            return
-        if wire.is_closing():
-            return  # the outbox is sent on the next connection
-        if self._used:
-            if wire.is_outdated():
-                self._drain()
-            if self._draining:
-                return
-            if not self._sent and wire.has_pending_input():
-                # Unexpected input is probably EOF. Retry after it has been read.
-                self._loop.call_soon(self._flush)
-                return
-        self._send(wire)
-
-    def _send(self, wire: PublicApiWire) -> None:
-        now = self._loop.time()
-        data = []
-        for request in self._outbox:
-            if not request.finished.done():  # never send a request that was cancelled or timed out
-                request.sent_at = now
-                data.append(request.data)
-                self._sent.append(request)
-        self._outbox.clear()
-        if data:
-            wire.write(b"".join(data))
-            self._used = True
-            self._recent_sends = (
-                self._recent_sends + 1 if now < self._last_send + QUIET_PERIOD else 1
-            )
-            self._last_send = now
-            if self._watchdog is None:
-                self._watchdog = self._loop.call_at(now + self.timeout, self._check_timeout)
-
-    def _on_reply(self, reply: Any) -> None:
-        """Add a reply to the oldest outstanding request, and complete it after its last reply."""
-        if not self._sent:
-            raise InvalidResponse("received a reply without a pending command")
-        request = self._sent[0]
-        request.replies.append(reply)
-        if len(request.replies) < request.reply_count:
-            return
-        self._sent.popleft()
-        if not request.finished.done():
-            request.finished.set_result(None)
-        if not self._sent and self._recent_sends <= FEW_SENDS:
-            self._cancel_watchdog()
-        if self._draining:
-            self._drain()
-
-    def _cancel_watchdog(self) -> None:
-        if self._watchdog is not None:
-            self._watchdog.cancel()
-            self._watchdog = None
-
-    def _drain(self) -> None:
-        """Stop sending on the connection, and close it once no replies are outstanding."""
-        if self._wire is not None:
-            self._draining = True
-            if not self._sent:
-                self._wire.fail(ConnectionError("the connection was closed in order to reconnect"))
-
-    def _check_timeout(self) -> None:
-        """Fail the connection if the oldest outstanding request has timed out."""
-        self._watchdog = None
-        if not self._sent or self._wire is None:
-            return
-        oldest = self._sent[0]
-        next_check = oldest.sent_at + self.timeout
-        if next_check <= self._loop.time():
-            if self._timed_out is oldest:
-                self._wire.fail(TimeoutError(f"no reply within {self.timeout:g} s"))
-                return
-            self._timed_out = oldest
-            next_check = self._loop.time() + GRACE
-        self._watchdog = self._loop.call_at(next_check, self._check_timeout)
-
-    def _connect(self) -> None:
+    def flush(self) -> None:
+        """Send the requests in the outbox, if a connection can take them."""
         if self._closed:
-            self._fail(self._outbox, ConnectionError("the client is closed"))
-        elif self._outbox and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(
-                self._run_connection(), name=f"distjob-redis {self.name}"
-            )
-            self._task.add_done_callback(self._on_task_done)
+            while self._outbox:
+                self._outbox.pop().fail(ConnectionError("the client is closed"))
+        if self._outbox and (pipeline := self._own_pipeline() or self._connect_or_borrow()):
+            if pipeline.has_unexpected_input():
+                self._loop.call_soon(self.flush)  # after the input has been read
+            else:
+                pipeline.send(self._outbox)
+                self._outbox.clear()
+
+    def _flush_both(self) -> None:
+        self.flush()
+        self.twin.flush()
+
+    def _own_pipeline(self) -> Pipeline | None:
+        """Return this object's connection, unless a new one is needed."""
+        own = self.pipeline
+        return own if own and own.is_ready() and not own.wire.is_outdated() else None
+
+    def _any_pipeline(self) -> Pipeline | None:
+        """Return a connection that works, even if it is the twin's or has old credentials."""
+        return next((p for p in (self.pipeline, self.twin.pipeline) if p and p.is_ready()), None)
+
+    def _connect_or_borrow(self) -> Pipeline | None:
+        """Start to connect if that is due, and return a connection to use in the meantime."""
+        if self.pipeline is None and self.twin.pipeline is None:
+            for request in self._outbox:
+                if request.failure is not None:
+                    request.fail(request.failure)
+        self._outbox = [request for request in self._outbox if not request.finished.done()]
+        other = self._any_pipeline()
+        is_wanted = any(request.failure is None for request in self._outbox)
+        if is_wanted and self._attempts.is_due(is_served=other is not None):
+            self._attempts.begin()
+            task = self._loop.create_task(self._run_connection(), name=f"distjob-redis {self.name}")
+            self._tasks.add(task)
+            self._opening.add(task)
+            task.add_done_callback(self._on_task_done)
+        if other is not None and (delay := self._attempts.until_borrowing()) > 0:
+            self._loop.call_later(delay, self.flush)
+            return None
+        return other
 
     async def _run_connection(self) -> None:
-        """Connect and read replies. Reconnect if requests are queued when the connection ends."""
+        """Connect, and read replies until the connection ends."""
         wait_until(inf)  # this task has inherited the deadline of the call that started it
-        while self._outbox:
-            try:
-                wire = await self.open_connection()
-            except (RedisError, OSError, StoreError) as error:
-                self._fail(self._outbox, error)
-                break
-            self._wire, self._used, self._draining = wire, False, False
-            try:
-                self._send(wire)
-                await wire.run(self._on_reply)
-            # Fail the sent requests now: replies on the next connection belong to other requests.
-            except BaseException as error:
-                self._fail(
-                    self._sent,
-                    _CONNECTION_CLOSED if isinstance(error, asyncio.CancelledError) else error,
-                )
-                if not isinstance(error, RedisError | OSError):
-                    raise
-                if not self._draining:
-                    self.connection_lost(timed_out=isinstance(error, TimeoutError))
-            finally:
-                self._wire = None
-                self._cancel_watchdog()
-                await wire.close()
-        self._task = None
+        pipeline = Pipeline(await self.open_connection(), self.timeout)
+        self._opening.discard(asyncio.current_task())
+        self._attempts.succeed()
+        try:
+            if self._own_pipeline() is None:  # otherwise a suspect connection has answered first
+                self.drop_own_connections()
+                self.pipeline = pipeline
+                pipeline.send(self._outbox)
+                self._outbox.clear()
+                self.twin.flush()
+                await pipeline.run()
+        except (RedisError, OSError) as error:
+            if self.pipeline is pipeline:
+                self.pipeline = None
+            if pipeline.is_suspect or not pipeline.is_draining:
+                timed_out = isinstance(error, TimeoutError)
+                self.connection_lost(timed_out=timed_out, was_suspect=pipeline.is_suspect)
+        finally:
+            if self.pipeline is pipeline:
+                self.pipeline = None
+            await pipeline.wire.close()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Fail the queued requests if the connection task was cancelled or crashed."""
-        if task is self._task:
-            self._task = None
-            error = None if task.cancelled() else task.exception()
-            self._fail(self._outbox, error or _CONNECTION_CLOSED)
-
-    def _fail(self, requests: list[_Request] | deque[_Request], error: BaseException) -> None:
-        for request in requests:
-            if not request.finished.done():
-                request.failure = error
-                request.finished.set_result(None)
-        requests.clear()
+        """Note a failure to connect, and find another connection for the queued requests."""
+        self._tasks.discard(task)
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if task in self._opening and error is not None:
+            self._opening.discard(task)
+            for request in self._outbox:
+                if not request.finished.done():
+                    request.failure = error
+            fault = self.to_fault(error) if isinstance(error, RedisError | OSError) else error
+            self._attempts.fail(
+                fault, is_served=not task.cancelled() and bool(self._any_pipeline())
+            )
+        self._flush_both()

@@ -1,7 +1,9 @@
-"""The blocking connections to one Redis server. Commands are sent in the calling thread.
+"""The blocking connections to one Redis server.
+
+A call that finds an idle connection uses it in the calling thread. All others go to `batching`.
 
 redis-py knows nothing of a call's deadline while it connects, and a credential provider can block
-for any time. So a call with a deadline opens a connection in another thread, and waits for that.
+for any time. So connections are opened in another thread, for which the call waits.
 """
 
 from __future__ import annotations
@@ -23,9 +25,9 @@ from redis.exceptions import (
 )
 
 from distjob._util.deadline import left, wait_until
-from distjob.backend.connection import StoreError
-from distjob.backend.interrupts import ThreadEvent, start_thread
+from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.runtime import run_sync
+from distjob_redis.client.batching import Batcher, run_in_thread
 from distjob_redis.client.pool import Pool, Slot
 from distjob_redis.client.server import TOO_LATE, Command, Server
 from distjob_redis.client.wire import pack_command, socket_of
@@ -108,16 +110,9 @@ class _Opening:
 
     def wait(self, seconds: float) -> Any:
         """Return the connection, or None after ``seconds``. Raise the attempt's error."""
-        context = copy_context()
-
-        def run() -> None:
-            context.run(self._run)
-
         try:
-            try:
-                start_thread(threading.Thread(target=run, name="distjob-connect", daemon=True))
-            except RuntimeError:  # too many threads, or the interpreter is exiting: run it inline
-                run()
+            if not run_in_thread(self._run):
+                copy_context().run(self._run)
             self._finished.wait(seconds)
         finally:
             gave_up = self._claim.acquire(blocking=False)
@@ -158,23 +153,22 @@ class BlockingServer(Server):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._slots = Pool(self.discard_connection)
-        self._drop_count = 0
+        self.slots = Pool(self.discard_connection)
+        self.batcher = Batcher(self, self.slots)
         self._closed = False
 
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
         if self._main is not self:  # a renewal, the only thing that an idle client sends
-            for server in self._group.servers.copy() if self._group else (self._main,):
-                server.close_spare_connections()
+            self._close_all_spare_connections()
         try:
-            slot = self._slots.take(self.timeout)
-            if slot is None or not self._is_usable(slot):
-                slot = await self._connect(slot)
-            connection = slot.connection
-            reset_count, seconds = self._main.reset_count, self.timeout
+            data, batcher = b"".join(map(pack_command, commands)), self.batcher
+            if batcher.queue or (slot := self.take_usable()) is None:
+                replies = batcher.send(data, len(commands), is_write=is_write)
+                return self.convert_errors(replies, is_write=is_write)
+            connection, seconds = slot.connection, self.timeout
             replies, has_error = [], False
             try:
-                connection.send_packed_command([b"".join(map(pack_command, commands))])
+                connection.send_packed_command([data])
                 # `left` caps the timeout at the caller's deadline, of which redis-py knows nothing.
                 if (seconds := left(seconds)) < self.timeout * FULL_WAIT_FRACTION:
                     seconds = max(0.0, seconds)
@@ -187,15 +181,18 @@ class BlockingServer(Server):
                         replies.append(error)
                         has_error = True
             except BaseException as error:  # a late reply must not be read as the next command's
-                self._slots.remove(slot)
+                self.slots.remove(slot)
+                batcher.notify()
                 if isinstance(error, RedisError | OSError):
                     timed_out = isinstance(error, TimeoutError)
                     was_cut_short = timed_out and seconds < self.timeout * SHORT_WAIT_FRACTION
-                    if not was_cut_short and reset_count == self._main.reset_count:
+                    if not was_cut_short:
                         self.connection_lost(timed_out=timed_out)
                     raise self.to_fault(error, is_write=is_write) from error
                 raise
-            self._slots.give_back(slot)
+            self.slots.give_back(slot)
+            if batcher.queue and not batcher.start_worker():
+                batcher.notify()
         except BaseException as error:
             _clear_frames(error)
             raise
@@ -204,8 +201,10 @@ class BlockingServer(Server):
         return self.convert_errors(replies, is_write=is_write) if has_error else replies
 
     def drop_own_connections(self) -> None:
-        self._drop_count += 1
-        self._slots.close_idle()
+        self.slots.drop()
+
+    def probe_own_connections(self) -> None:
+        self.batcher.probe_idle_connections()
 
     async def close_own_connections(self) -> None:
         self._closed = True
@@ -214,25 +213,20 @@ class BlockingServer(Server):
 
     async def open_connection(self) -> Any:
         """Open and check a new connection before the call's deadline. Raises `StoreError`."""
-        if (connection := await self._open_in_time(self.discard_connection)) is None:
+        if (seconds := left(inf)) == inf:
+            return await self._open()
+        opening = _Opening(lambda: run_sync(self._open()), self.discard_connection)
+        if (connection := opening.wait(seconds)) is None:
             raise self.to_fault(TimeoutError(TOO_LATE))
         return connection
 
     def close_spare_connections(self) -> None:
-        self._slots.close_spare()
-
-    async def _open_in_time(self, on_late: Callable[[Any], None]) -> Any:
-        """Return a new connection, or None at the call's deadline. Raises `StoreError`.
-
-        The attempt then goes on, and ``on_late`` gets the connection, or None after a failure.
-        """
-        if (seconds := left(inf)) == inf:
-            return await self._open()
-        return _Opening(lambda: run_sync(self._open()), on_late).wait(seconds)
+        self.slots.close_spare()
 
     async def _open(self) -> Any:
         connection = None
         try:
+            self._check_not_closed()
             connection = self._pool.get_connection()
 
             async def execute(*command: Any) -> Any:
@@ -241,8 +235,7 @@ class BlockingServer(Server):
 
             if self._check_connection is not None:
                 await self._check_connection(self.address, execute)
-            if self._closed:  # while this connection was being opened
-                raise ConnectionError("the client is closed")
+            self._check_not_closed()
         except BaseException as error:
             if connection is not None:
                 self.discard_connection(connection)
@@ -261,41 +254,25 @@ class BlockingServer(Server):
             connection.disconnect()
             self._pool.release(connection)
 
-    def _is_usable(self, slot: Slot) -> bool:
-        """Return whether ``slot`` has a connection without pending input, which would mean EOF."""
-        if (connection := slot.connection) is None:
-            return False
+    def take_usable(self) -> Slot | None:
+        """Return an idle connection without pending input, which would mean EOF; or None."""
+        if (slot := self.slots.take()) is None:
+            return None
         try:
-            if not connection.can_read(timeout=0):
-                connection.re_auth()  # does nothing unless redis-py was given new credentials
-                return True
+            if not slot.connection.can_read(timeout=0):
+                slot.connection.re_auth()  # does nothing unless redis-py was given new credentials
+                return slot
         except (RedisError, OSError):
             pass
-        self.discard_connection(connection)
-        self._slots.fill(slot, None)
+        self.slots.remove(slot)
         self.connection_lost(timed_out=False)
-        return False
+        self.batcher.notify()
+        return None
 
-    async def _connect(self, slot: Slot | None) -> Slot:
-        """Open a connection in ``slot``, which is None if none became free. Raises `StoreError`."""
-        if slot is None:
-            raise self.to_fault(TimeoutError("no reply on any of the client's connections"))
-        drop_count = self._drop_count
+    def _close_all_spare_connections(self) -> None:
+        for server in self._group.servers.copy() if self._group else (self._main,):
+            server.close_spare_connections()
 
-        def keep(connection: Any) -> None:
-            """Keep a late connection. Otherwise short calls could never get one."""
-            self._slots.fill(slot, connection)
-            if connection is not None and drop_count == self._drop_count:
-                self._slots.give_back(slot)
-            else:
-                self._slots.remove(slot)
-
-        try:
-            connection = await self._open_in_time(keep)
-        except StoreError:
-            self._slots.remove(slot)
-            raise
-        if connection is None:
-            raise self.to_fault(TimeoutError(TOO_LATE))
-        self._slots.fill(slot, connection)
-        return slot
+    def _check_not_closed(self) -> None:
+        if self._closed:
+            raise ConnectionError("the client is closed")

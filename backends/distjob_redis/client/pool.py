@@ -6,45 +6,35 @@ alternating rounds). That pool would also reconnect without our checks of the se
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from math import inf
+from operator import call
 from typing import Any
 
 from distjob._util import clock
-from distjob._util.deadline import left
-from distjob.backend.interrupts import ThreadEvent
 
 MAX_CONNECTIONS = 16
 """The most connections for commands. More threads than this gain little under the GIL."""
 IDLE_TIMEOUT = 10.0
 """Seconds without a command after which `Pool.close_spare` closes a connection."""
-_RECHECK_INTERVAL = 1.0
-"""Seconds after which a waiter looks for a free slot itself, in case a wake-up was interrupted."""
 
 
 class Slot:
     """The right to have one connection. A slot that its owner loses is free once it is deleted."""
 
-    __slots__ = ("__weakref__", "connection", "used_at")
+    __slots__ = ("__weakref__", "connection", "generation", "is_suspect", "used_at")
 
-    def __init__(self) -> None:
+    def __init__(self, generation: int) -> None:
         self.connection: Any = None
+        self.generation = generation
+        self.is_suspect = False
         self.used_at = 0.0
 
 
-class _Waiter:
-    __slots__ = ("ready", "slot")
-
-    def __init__(self) -> None:
-        self.ready = ThreadEvent()
-        self.slot: Slot | None = None
-
-
 class Pool:
-    """Lends slots: the most recently used one first, and to waiters in the order of their arrival.
+    """Lends slots, the most recently used one first. It never waits, and takes no lock.
 
     Args:
         discard: Closes a connection. It may be called twice for the same one.
@@ -52,42 +42,43 @@ class Pool:
 
     def __init__(self, discard: Callable[[Any], None]) -> None:
         self._discard = discard
-        self._idle: deque[Slot] = deque()
-        """The free slots that have a connection, the most recently used one last."""
+        self.idle: deque[Slot] = deque()
+        """The free slots, the most recently used one last."""
         self._slots: dict[weakref.ref[Slot], Any] = {}
         """All slots in use or idle, with their connections."""
-        self._waiters: deque[_Waiter] = deque()
-        self._progress_at = -inf
-        """When a waiter last got a connection that works."""
-        self._lock = threading.RLock()  # reentrant, because a signal handler may use the store
+        self._generation = 0
+        """The number of calls of `drop`."""
 
-    def take(self, timeout: float) -> Slot | None:
-        """Return a slot, with or without a connection.
-
-        Returns None at the call's deadline, or if no command has ended for ``timeout`` seconds.
-        """
-        if not self._waiters:
-            try:
-                return self._idle.pop()
-            except IndexError:
-                pass
-        waiter, started_at = _Waiter(), clock.monotonic()
+    def take(self) -> Slot | None:
+        """Return an idle slot, if there is one."""
         try:
-            self._waiters.append(waiter)
-            while True:
-                self._serve_waiters()
-                seconds = left(max(started_at, self._progress_at) + timeout - clock.monotonic())
-                if (
-                    waiter.slot
-                    or seconds <= 0
-                    or waiter.ready.wait(min(seconds, _RECHECK_INTERVAL))
-                ):
-                    break
-        finally:
-            with self._lock:
-                if waiter in self._waiters:
-                    self._waiters.remove(waiter)
-        return waiter.slot
+            while (slot := self.idle.pop()).generation != self._generation:
+                self.remove(slot)
+        except IndexError:
+            return None
+        return slot
+
+    def add(self) -> Slot | None:
+        """Return a new slot without a connection, or None if the pool is full."""
+        slot = Slot(self._generation)
+        self._slots[weakref.ref(slot)] = None  # before counting, so that other threads count it too
+        if self.room() >= 0:
+            return slot
+        self.remove(slot)
+        return None
+
+    def room(self) -> int:
+        """Return how many slots can be added. Suspect ones must not prevent their replacement."""
+        self._forget_lost()
+        return MAX_CONNECTIONS - len([slot for slot in self._live_slots() if not slot.is_suspect])
+
+    def has_connection(self, *, or_suspect: bool = False) -> bool:
+        """Return whether a connection is open, be it idle or in use."""
+        for slot in self._live_slots():  # no generator: an interrupted one would keep its slot
+            is_open = slot.connection is not None and slot.generation == self._generation
+            if is_open and (or_suspect or not slot.is_suspect):
+                return True
+        return False
 
     def fill(self, slot: Slot, connection: Any) -> None:
         """Put a new connection into ``slot``."""
@@ -96,20 +87,20 @@ class Pool:
     def give_back(self, slot: Slot) -> None:
         """Return a slot whose connection is ready for the next command."""
         slot.used_at = clock.monotonic()
-        self._idle.append(slot)
-        if self._waiters:
-            self._serve_waiters()
+        if slot.generation == self._generation:
+            self.idle.append(slot)
+        else:
+            self.remove(slot)
 
     def remove(self, slot: Slot) -> None:
         """Close the connection of ``slot``, if any, and free its place."""
         if slot.connection is not None:
             self._discard(slot.connection)
         self._slots.pop(weakref.ref(slot), None)
-        if self._waiters:
-            self._serve_waiters()
 
-    def close_idle(self) -> None:
-        """Close all idle connections."""
+    def drop(self) -> None:
+        """Close the idle connections now, and the others when they are given back."""
+        self._generation += 1
         self._close_oldest(keep=0, used_before=inf)
 
     def close_spare(self) -> None:
@@ -118,35 +109,17 @@ class Pool:
         self._forget_lost()
 
     def _close_oldest(self, keep: int, used_before: float) -> None:
-        while len(self._idle) > keep:
+        while len(self.idle) > keep:
             try:
-                if self._idle[0].used_at >= used_before:
+                if self.idle[0].used_at >= used_before:
                     return
-                slot = self._idle.popleft()
+                slot = self.idle.popleft()
             except IndexError:  # another thread has taken the last one
                 return
             self.remove(slot)
 
-    def _serve_waiters(self) -> None:
-        with self._lock:
-            while self._waiters and (slot := self._free_slot()):
-                waiter = self._waiters[0]
-                waiter.slot = slot
-                self._waiters.popleft()  # only now: a waiter that has no slot must stay in line
-                waiter.ready.set()
-
-    def _free_slot(self) -> Slot | None:
-        try:
-            slot = self._idle.pop()
-        except IndexError:
-            self._forget_lost()
-            if len(self._slots) >= MAX_CONNECTIONS:
-                return None
-            slot = Slot()
-            self._slots[weakref.ref(slot)] = None
-        else:
-            self._progress_at = slot.used_at
-        return slot
+    def _live_slots(self) -> Iterator[Slot]:
+        return filter(None, map(call, self._slots.copy()))
 
     def _forget_lost(self) -> None:
         """Free the slots whose owners were interrupted before they could return them."""

@@ -168,6 +168,7 @@ class SentinelRouter(DiscoveringRouter):
         where = f"Redis at {address[0]}:{address[1]}"
         current = await self._majority_address()
         if current != address:
+            self._stale = True  # no call sees this error if an open connection serves it
             msg = f"{where}: the sentinels now name {current[0]}:{current[1]} as the primary"
             raise StoreError(msg, why=FaultKind.LOST)
         if "role:master" not in _text(await execute("INFO", "replication")):
@@ -201,7 +202,7 @@ class SwitchSubscriber(Subscriber):
         self._on_switch = on_switch
         self._was_subscribed = self._warned = False
 
-    def check(self) -> None:
+    async def check(self) -> None:
         """Do nothing: a subscription on a sentinel never becomes obsolete."""
 
     def opened(self) -> None:

@@ -1,6 +1,14 @@
 """`Router`, which sends commands to the server with a shard's keys, and `Server`, one server.
 
 A shard is a part of a namespace with its own VMs and sessions. Only a cluster has more than one.
+
+Commands and session renewals have separate connections to a server. If one kind has none, and a new
+one fails or is slow to open, it *borrows* the other's.
+
+When a connection fails, others become *suspect*: a NAT or a load balancer that loses its state
+breaks all at once, and waiting for each timeout would take longer than a session lasts. A suspect
+connection stays open, because it may be impossible to replace, and gets a PING. Calls use it again
+when it has answered, or a new connection if that is ready first.
 """
 
 from __future__ import annotations
@@ -18,9 +26,9 @@ from collections.abc import (
 )
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, Self, TypeAlias
 
-from redis.exceptions import RedisError
+from redis.exceptions import ClusterDownError, RedisError
 
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.runtime import Runtime
@@ -63,16 +71,6 @@ class ServerGroup:
         self.servers: list[Server] = []
         self.diagnose: Callable[[Exception, Address], StoreError | None] | None = None
         """A blocking function that looks for the cause of a connect error."""
-
-    def reset_connections(self) -> None:
-        """Replace all connections and subscriptions, after one connection has timed out.
-
-        A NAT or a load balancer that loses its state silences all open connections at once.
-        Waiting for each of them to time out would take longer than the session lasts.
-        """
-        for server in self.servers.copy():
-            server.reset_connections()
-        self.runtime.wakeup.set()  # so that the receiver of messages subscribes again
 
 
 class Router(ABC):
@@ -159,7 +157,7 @@ class Server(Router):
         client: A redis-py client. Only its connection pool is used.
         check_connection: Called for each new connection after authentication.
         connector: Opens the connections in place of the pool. `close` closes it.
-        group: The servers whose connections are replaced when one connection times out.
+        group: The servers whose connections become suspect when one connection times out.
         main: Each server creates a twin that has the connection for session renewals. The twin gets
             that server as ``main``; other callers omit it.
     """
@@ -173,16 +171,14 @@ class Server(Router):
         check_connection: ConnectionCheck | None = None,
         connector: Any = None,
         group: ServerGroup | None = None,
-        main: Server | None = None,
+        main: Self | None = None,
     ) -> None:
         self.client = client
         self._pool = connector or client.connection_pool
         self._check_connection = check_connection
         self._group = group
         self._main = main or self
-        self._renewals: Server = (
-            self if main else type(self)(client, check_connection, connector, group, self)
-        )
+        self.twin: Self = main or type(self)(client, check_connection, connector, group, self)
         options = client.connection_pool.connection_kwargs
         self.address: Address = str(options.get("host", "?")), int(options.get("port") or 0)
         self._tls = "ssl_check_hostname" in options
@@ -190,10 +186,12 @@ class Server(Router):
         """Seconds to wait for a reply."""
         self.name = str(options.get("path") or f"{self.address[0]}:{options.get('port', '?')}")
         self.reset_count = 0
-        """The number of calls of `reset_connections`. Subscriptions reconnect when it changes."""
+        """Subscriptions reconnect when this number changes."""
+        self.has_suspect_subscriptions = False
+        """Whether the next timeout on this server replaces its subscriptions."""
 
     def exchange(self, commands: Sequence[Command], *, is_write: bool = False) -> Replies:
-        return (self._renewals if _RENEWING.get() else self).send(commands, is_write=is_write)
+        return (self.twin if _RENEWING.get() else self).send(commands, is_write=is_write)
 
     @abstractmethod
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
@@ -202,6 +200,10 @@ class Server(Router):
     @abstractmethod
     def drop_own_connections(self) -> None:
         """Close this object's command connections, each as soon as no reply is outstanding."""
+
+    @abstractmethod
+    def probe_own_connections(self) -> None:
+        """Make this object's command connections suspect, and ping them in the background."""
 
     @abstractmethod
     async def close_own_connections(self) -> None:
@@ -213,19 +215,26 @@ class Server(Router):
     def drop_connections(self) -> None:
         """Close the command connections, so that a replaced server cannot reply on them later."""
         self.drop_own_connections()
-        (self._renewals if self._main is self else self._main).drop_own_connections()
+        self.twin.drop_own_connections()
 
     def reset_connections(self) -> None:
         """Replace all connections, because the host name may now lead to another server."""
         self._main.reset_count += 1
         self.drop_connections()
 
-    def connection_lost(self, *, timed_out: bool) -> None:
-        """Replace the other connections after one has failed: they are probably broken too."""
-        if timed_out and self._group is not None:
-            self._group.reset_connections()
-        else:
-            self.drop_connections()
+    def connection_lost(self, *, timed_out: bool, was_suspect: bool = False) -> None:
+        """Test the other connections after one has failed. A timeout also ends subscriptions."""
+        main, group = self._main, self._group
+        if not was_suspect:
+            for server in group.servers.copy() if timed_out and group else (main,):
+                server.has_suspect_subscriptions = True
+                server.probe_own_connections()
+                server.twin.probe_own_connections()
+        if timed_out and main.has_suspect_subscriptions:
+            main.has_suspect_subscriptions = False
+            main.reset_count += 1
+            if group is not None:
+                group.runtime.wakeup.set()  # so that the receiver of messages subscribes again
 
     async def diagnose(self, error: Exception) -> None:
         """Raise a `StoreError` that names the cause of a connect error, if the group finds one."""
@@ -239,7 +248,7 @@ class Server(Router):
         try:
             await self.close_own_connections()
         finally:
-            await self._renewals.close_own_connections()
+            await self.twin.close_own_connections()
 
     async def server(self) -> Server:
         return self
@@ -266,9 +275,16 @@ class Server(Router):
         converted = [
             self.to_fault(r, is_write=is_write) if isinstance(r, RedisError) else r for r in replies
         ]
-        if primary_lost(converted):
+        if primary_lost(converted) and not any(map(_is_cluster_down, replies)):
             self.reset_connections()
         return converted
+
+
+def _is_cluster_down(reply: Any) -> bool:
+    """Return whether ``reply`` is CLUSTERDOWN, which a healthy node sends if others are down."""
+    return isinstance(reply, ClusterDownError) or (
+        isinstance(reply, RedisError) and str(reply).startswith("CLUSTERDOWN")  # redis-py 5
+    )
 
 
 def primary_lost(replies: Iterable[Any]) -> bool:

@@ -106,7 +106,7 @@ def test_deadline_ends_the_wait_for_a_connection_and_the_next_call_gets_it(
             proxy.flow()
             provider.answering.set()
     if api == "threads":
-        until(lambda: connection_of(store).router._slots._idle)
+        until(lambda: connection_of(store).router.slots.idle)
     calls = provider.calls
     assert read_within(store, 20).version == ABSENT
     assert provider.calls == calls
@@ -123,8 +123,10 @@ def test_burst_opens_few_connections_and_a_renewal_closes_the_spare_ones(
     ):
         session, before = store.open_session(LONG, "me"), len(admin.client_list())
         admin.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
-        calls = [pool.submit(store.read, "vm") for _ in range(60)]
-        until(lambda: admin.info("clients")["blocked_clients"] >= 16)
+        calls = []
+        for _ in range(60):  # one by one, because calls that wait together share a connection
+            calls.append(pool.submit(store.read, "vm"))
+            until(lambda: admin.info("clients")["blocked_clients"] >= min(len(calls), 16))
         until(lambda: all(call.running() or call.done() for call in calls))
         admin.execute_command("CLIENT", "UNPAUSE")
         assert {call.result().version for call in calls} == {ABSENT}

@@ -18,7 +18,6 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.proxy import Proxy
-from distjob_redis.client.pool import MAX_CONNECTIONS
 from support.aio import EVENT_TIMEOUT
 from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer
@@ -120,9 +119,7 @@ def test_one_timeout_replaces_all_silent_connections(
     wait_for(is_woken, "a wake-up")
 
 
-def test_more_than_100_calls_can_wait_for_the_server(
-    own: OwnServer, open_with: Open, api: str
-) -> None:
+def test_more_than_100_calls_can_wait_for_the_server(own: OwnServer, open_with: Open) -> None:
     """100 is the default size of a pool in redis-py 8."""
     store, count = open_with(url=own.start(), timeout=60), 110
     with (
@@ -131,11 +128,10 @@ def test_more_than_100_calls_can_wait_for_the_server(
     ):
         admin.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
         calls = [pool.submit(store.read, "vm") for _ in range(count)]
-        waiting = MAX_CONNECTIONS if api == "threads" else 1  # tasks share a pipeline
 
         def all_wait() -> bool:
             blocked: int = admin.info("clients")["blocked_clients"]
-            return blocked >= waiting or any(call.done() for call in calls)
+            return blocked > 0 and all(call.running() or call.done() for call in calls)
 
         wait_for(all_wait, "the calls to reach the server")
         admin.execute_command("CLIENT", "UNPAUSE")

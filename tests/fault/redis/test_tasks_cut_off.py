@@ -63,7 +63,7 @@ def test_unsent_command_is_sent_on_the_next_connection(proxy: Proxy, fresh_names
             )
             await asyncio.sleep(0.05)
             (server,) = await connection_of(store).router.servers()
-            server._wire._writer.transport.abort()
+            server.pipeline.wire._writer.transport.abort()
             proxy.flow()
             assert isinstance(await store.commit("not yet", ABSENT, b"x", session, ()), Committed)
             assert (await sent).unanswered

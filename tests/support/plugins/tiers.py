@@ -66,6 +66,7 @@ FILES = {
     "fault/redis/test_placement.py": 2,
     "fault/redis/test_replaced.py": 2,
     "fault/redis/test_settle.py": 2,
+    "fault/redis/test_sharing.py": 2,
     "fault/sqlite/test_kill.py": 2,
     "fault/test_connection_rules.py": 2,
     "fault/test_fences.py": 2,

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from distjob.backend.connection import StoreError
-from distjob_redis.client.aio import FEW_SENDS, AsyncServer
+from distjob_redis.client.aio import AsyncServer
+from distjob_redis.client.pipeline import FEW_SENDS
 
 WAIT_TIMEOUT = 20.0
 
@@ -62,8 +63,8 @@ def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
         server.open_connection = open_connection  # type: ignore[method-assign]
         first = asyncio.create_task(server.exchange([("FIRST",)], is_write=True))
         await wires[0].written.wait()
-        assert server._task is not None
-        server._task.cancel()
+        [reader] = server._tasks
+        reader.cancel()
         wires[1].replies.put_nowait(b"to the second")
         with pytest.raises(StoreError) as caught:
             await asyncio.wait_for(first, WAIT_TIMEOUT)
@@ -79,7 +80,7 @@ def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
 def test_only_a_busy_connection_keeps_its_timer_after_the_last_reply(
     monkeypatch: pytest.MonkeyPatch, requests: int, timer_remains: bool
 ) -> None:
-    monkeypatch.setattr("distjob_redis.client.aio.QUIET_PERIOD", math.inf)
+    monkeypatch.setattr("distjob_redis.client.pipeline.QUIET_PERIOD", math.inf)
 
     async def main() -> None:
         pool = SimpleNamespace(connection_kwargs={}, disconnect=lambda **_: asyncio.sleep(0))
@@ -89,10 +90,10 @@ def test_only_a_busy_connection_keeps_its_timer_after_the_last_reply(
             request = asyncio.create_task(server.exchange([("PING",)]))
             await wire.written.wait()
             wire.written.clear()
-            assert server._watchdog is not None
+            assert server.pipeline._watchdog is not None
             wire.replies.put_nowait(b"PONG")
             assert await request == [b"PONG"]
-        assert (server._watchdog is not None) is timer_remains
+        assert (server.pipeline._watchdog is not None) is timer_remains
         await server.close()
 
     asyncio.run(main())
