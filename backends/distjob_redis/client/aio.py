@@ -190,21 +190,23 @@ class AsyncServer(Server):
         if self._closed:
             while self._outbox:
                 self._outbox.pop().fail(ConnectionError("the client is closed"))
-        if self._outbox and (pipeline := self._own_pipeline() or self._connect_or_borrow()):
-            if pipeline.has_unexpected_input():
-                self._loop.call_soon(self.flush)  # after the input has been read
-            else:
-                pipeline.send(self._outbox)
-                self._outbox.clear()
+        if not self._outbox:
+            return
+        pipeline = self.pipeline
+        if pipeline is None or pipeline.needs_replacement():
+            pipeline = self._connect_or_borrow()
+        if pipeline is None:
+            return
+        if not pipeline.sent and pipeline.wire.has_pending_input():
+            # Unexpected input is probably EOF. Retry after it has been read.
+            self._loop.call_soon(self.flush)
+        else:
+            pipeline.send(self._outbox)
+            self._outbox.clear()
 
     def _flush_both(self) -> None:
         self.flush()
         self.twin.flush()
-
-    def _own_pipeline(self) -> Pipeline | None:
-        """Return this object's connection, unless a new one is needed."""
-        own = self.pipeline
-        return own if own and own.is_ready() and not own.wire.is_outdated() else None
 
     def _any_pipeline(self) -> Pipeline | None:
         """Return a connection that works, even if it is the twin's or has old credentials."""
@@ -237,7 +239,8 @@ class AsyncServer(Server):
         self._opening.discard(asyncio.current_task())
         self._attempts.succeed()
         try:
-            if self._own_pipeline() is None:  # otherwise a suspect connection has answered first
+            # The new connection is not needed if a suspect one has answered first.
+            if self.pipeline is None or self.pipeline.needs_replacement():
                 self.drop_own_connections()
                 self.pipeline = pipeline
                 pipeline.send(self._outbox)

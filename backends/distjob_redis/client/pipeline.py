@@ -54,7 +54,7 @@ class Pipeline:
         self.wire = wire
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
-        self._sent: deque[Request] = deque()
+        self.sent: deque[Request] = deque()
         self.is_suspect = False
         self.is_draining = False
         """Whether the connection closes after its last reply."""
@@ -70,8 +70,8 @@ class Pipeline:
         try:
             await self.wire.run(self._on_reply)
         except BaseException as error:
-            while self._sent:
-                self._sent.popleft().fail(error)
+            while self.sent:
+                self.sent.popleft().fail(error)
             raise
         finally:
             self._cancel_watchdog()
@@ -80,9 +80,9 @@ class Pipeline:
         """Return whether requests may be sent."""
         return not (self.is_suspect or self.wire.is_closing())
 
-    def has_unexpected_input(self) -> bool:
-        """Return whether there is input although no reply is outstanding. It is probably EOF."""
-        return not self._sent and self.wire.has_pending_input()
+    def needs_replacement(self) -> bool:
+        """Return whether the connection is not ready, or redis-py wants to reconnect."""
+        return self.is_suspect or self.wire.is_closing() or self.wire.is_outdated()
 
     def probe(self, on_answer: Callable[[], None]) -> None:
         """Make the connection suspect until it has answered a PING."""
@@ -105,7 +105,7 @@ class Pipeline:
             if not request.finished.done():  # never send a request that was cancelled or timed out
                 request.sent_at, request.failure = now, None
                 data.append(request.data)
-                self._sent.append(request)
+                self.sent.append(request)
         if data:
             self.wire.write(b"".join(data))
             self._recent_sends = (
@@ -117,16 +117,16 @@ class Pipeline:
 
     def _on_reply(self, reply: Any) -> None:
         """Add a reply to the oldest outstanding request, and complete it after its last reply."""
-        if not self._sent:
+        if not self.sent:
             raise InvalidResponse("received a reply without a pending command")
-        request = self._sent[0]
+        request = self.sent[0]
         request.replies.append(reply)
         if len(request.replies) < request.reply_count:
             return
-        self._sent.popleft()
+        self.sent.popleft()
         if not request.finished.done():
             request.finished.set_result(None)
-        if not self._sent and self._recent_sends <= FEW_SENDS:
+        if not self.sent and self._recent_sends <= FEW_SENDS:
             self._cancel_watchdog()
         if self.is_draining:
             self.drain()
@@ -139,15 +139,15 @@ class Pipeline:
     def drain(self) -> None:
         """Close the connection once no replies are outstanding."""
         self.is_draining = True
-        if not self._sent:
+        if not self.sent:
             self.wire.fail(ConnectionError("the connection was closed in order to reconnect"))
 
     def _check_timeout(self) -> None:
         """Fail the connection if the oldest outstanding request has timed out."""
         self._watchdog = None
-        if not self._sent:
+        if not self.sent:
             return
-        oldest = self._sent[0]
+        oldest = self.sent[0]
         next_check = oldest.sent_at + self._timeout
         if next_check <= self._loop.time():
             if self._timed_out is oldest:
