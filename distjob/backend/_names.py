@@ -256,7 +256,7 @@ def explain_lookup(host: Host, error: Exception, setting: str) -> Cause:
     if isinstance(error, UnicodeError):
         return Cause(f"{host[0]!r} is not a valid host name", f"correct {setting}", permanent=True)
     # Not permanent: the name of a pod appears when the pod is ready.
-    advice = f"check the host names in {setting}, and this host's DNS"
+    advice = f"check {setting} and this host's DNS"
     return Cause(f"the name cannot be resolved ({_reason(error)})", advice)
 
 

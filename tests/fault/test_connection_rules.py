@@ -21,6 +21,7 @@ from distjob.config import load, open_backend, open_backend_async, shards_of
 from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import BlockingWrapper, LoopThread, OnLoop
 from distjob.testing.tcp_proxy import Proxy
+from support.fixtures.tls import issue_certificate
 from support.names import NAME, FakeResolver, silent_address
 from support.network import Network
 from support.servers import free_port
@@ -285,7 +286,7 @@ def serve_tls(network, tmp_path):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.set_alpn_protocols(["h2"])
         addresses = {ip, *(relay.target[0] for relay in network.relays)}
-        ca.issue_cert(*network.names, *addresses).configure_cert(context)
+        issue_certificate(ca, *network.names, *addresses).configure_cert(context)
         for relay in network.relays:
             relay.listen(context, ip)
         ca.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -295,8 +296,7 @@ def serve_tls(network, tmp_path):
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_every_spelling_of_a_name_works(connect, network, serve_tls, tls, monkeypatch):
-    monkeypatch.setattr("idna.encode", lambda name, **_: name.encode())  # or trustme refuses "_"
+def test_every_spelling_of_a_name_works(connect, network, serve_tls, tls):
     network.names |= dict.fromkeys(SPELLINGS.values(), network.relays[0])
     keys = serve_tls(trustme.CA()) if tls else {}
     for name in SPELLINGS:

@@ -3,6 +3,7 @@
 - `connection`: starts, replaces and stops the kazoo client.
 - `requests`: sends requests, waits for their results and limits the number in flight.
 - `sockets`: kazoo's handler, sockets and logger.
+- `tls`: opens TLS connections.
 - `probes`: queries single servers, and finds out why a connection failed.
 - `factory`: creates kazoo clients from the settings or with the user's factory.
 

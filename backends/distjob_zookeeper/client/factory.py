@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import logging
-import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -18,17 +16,15 @@ from distjob._util.extras import missing_extra
 from distjob.backend._names import Resolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
-from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
 from distjob_zookeeper.client.sockets import KazooLogger, SocketHandler
+from distjob_zookeeper.client.tls import TlsDialer
 from distjob_zookeeper.settings import (
     ZookeeperRecipe,
     ZookeeperSettings,
     format_address,
     parse_hosts,
 )
-
-log = logging.getLogger("distjob.zookeeper")
 
 
 def client_factory(
@@ -47,7 +43,7 @@ def client_factory(
     make = (isinstance(settings, ZookeeperRecipe) and settings.make) or KazooClient
     refuse("ZooKeeper", "eventlet")  # raises if eventlet has patched this process
     hosts, chroot = parse_hosts(settings.hosts)
-    tls = _tls_loader(settings) if settings.tls else None
+    tls = TlsDialer(settings) if settings.tls else None
     login, resolver = _Login(settings), Resolver()
     # The chroot is not passed to kazoo, which would not create it. distjob prefixes its paths.
     servers = ",".join(map(format_address, hosts))
@@ -76,21 +72,6 @@ def client_factory(
         return client
 
     return make_client, chroot
-
-
-def _tls_loader(settings: ZookeeperSettings) -> Callable[[], ssl.SSLContext]:
-    """Check the TLS files, and return a function that reads them again. Raises `ConfigError`."""
-    context = tls_context(settings, "zookeeper")
-
-    def reload() -> ssl.SSLContext:
-        nonlocal context
-        try:
-            context = tls_context(settings, "zookeeper")
-        except (ConfigError, OSError) as error:  # the files may be in the middle of a rotation
-            log.warning("%s; using the previous certificates", error)
-        return context
-
-    return reload
 
 
 class _Login:

@@ -38,6 +38,7 @@ from distjob.backend._tls_setup import server_name
 from distjob.backend.tls import Cause
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
+from distjob_zookeeper.client.tls import TlsDialer
 
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
@@ -155,8 +156,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             is complete.
         required_timeout: The shortest acceptable ZooKeeper session timeout, in seconds. A server
             that grants less is disconnected at once, because sessions would end early there.
-        tls: Returns the TLS context for a new connection. If None, kazoo connects according to its
-            client's own settings.
+        tls: Opens TLS connections. If None, kazoo connects according to its client's own settings.
         resolver: The store's resolver, whose addresses outlive a kazoo client.
     """
 
@@ -164,7 +164,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         self,
         connect_timeout: float,
         required_timeout: float,
-        tls: Callable[[], ssl.SSLContext] | None,
+        tls: TlsDialer | None,
         resolver: Resolver,
     ) -> None:
         super().__init__()
@@ -326,14 +326,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             return super().create_connection(
                 address, hostname=hostname, timeout=connect_timeout, **kwargs
             )
-        context = self.tls()
-        sock = socket.create_connection(address, connect_timeout)
-        try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return context.wrap_socket(sock, server_hostname=hostname)
-        except (OSError, ValueError):
-            sock.close()
-            raise
+        return self.tls.connect(address, hostname or address[0], connect_timeout)
 
     def on_handshake(self, seconds: float) -> None:
         """Record the session timeout that a server granted, and disconnect if it is too short.

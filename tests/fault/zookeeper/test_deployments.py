@@ -249,6 +249,19 @@ def test_http_503_from_a_proxy_is_an_outage(connect: Connect) -> None:
 
 
 @pytest.mark.third_tier
+def test_name_that_java_refuses_in_the_handshake_is_still_verified(
+    connect: Connect, secure: ZookeeperNode, tls: dict[str, Any], names: Names
+) -> None:
+    names["zoo_1.test"] = names["zoo_2.test"] = [(secure.host, secure.tls_port)]
+    section = {**tls, "user": "distjob", "password": PASSWORD, "auth": "sasl"}
+    assert connect(hosts="ZOO_1.test", **section).read("vm").value is None
+    with pytest.raises(ConfigError, match=r"not valid for 'zoo_2\.test'.*use a name from"):
+        connect(hosts="zoo_2.test", **section)
+    trustme.CA().cert_pem.write_to_path(tls["ca_file"])
+    with pytest.raises(ConfigError, match="to the CA that signed it"):
+        connect(hosts="zoo_1.test", **section)
+
+
 def test_unknown_name_and_refused_connection_are_outages(connect: Connect, names: Names) -> None:
     names["zk.test"] = []
     message = r"cannot connect \(Connection refused\); zk.test:2181: the name cannot be resolved"
