@@ -53,7 +53,7 @@ def run(role, *arguments) -> None:
 
 async def fill(settings, counts: Counts, hosts: range) -> None:
     """Store the guests of ``hosts``, and accept a backup for one guest of each."""
-    settings = load(settings | {"session": {"ttl": 60}})
+    settings = load(settings | {"session": {"ttl": 40}})
     guests = range(hosts.start * GUESTS_PER_HOST, hosts.stop * GUESTS_PER_HOST)
     await add_guests(settings, guests)
     async with aio.connect(settings) as jobs:

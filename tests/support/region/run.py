@@ -77,14 +77,15 @@ class Region:
 
     def measure(self, title: str, counts: roles.Counts, seconds: float) -> Phase:
         with distjob.connect(self._settings | {"history": False}) as jobs:
-            for _ in range(200):  # the server and the client warm up
+            warm_at = clock.monotonic() + min(seconds, SHORT_PHASE) / 6
+            while clock.monotonic() < warm_at:
                 jobs.begin("probe", "modify").end()
+                time.sleep(PAIR_INTERVAL / 5)
             before, began, pairs = self._totals(counts), clock.monotonic(), []
-            for number in range(1, round(seconds / PAIR_INTERVAL) + 1):
-                start = clock.monotonic()
+            while (start := clock.monotonic()) < began + seconds:
                 jobs.begin("probe", "modify").end()
                 pairs.append(1000 * (clock.monotonic() - start))
-                time.sleep(max(0.0, began + number * PAIR_INTERVAL - clock.monotonic()))
+                time.sleep(max(0.0, began + len(pairs) * PAIR_INTERVAL - clock.monotonic()))
             after, took = self._totals(counts), clock.monotonic() - began
         pages = int((self._process / "statm").read_text().split()[1])
         phase = Phase(
