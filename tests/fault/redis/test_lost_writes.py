@@ -231,9 +231,11 @@ def test_readers_get_their_permits_when_the_pause_ends(client, server):
 
 
 def test_writes_that_wait_for_a_lagging_replica_do_not_block_a_shared_connection(
-    store, server, replica, monkeypatch
+    stack, api, server, replica, monkeypatch
 ):
-    opened, value = store(RedisSettings(url=server.url, timeout=WAIT_TIMEOUT)), Marked(b"x")
+    section = RedisSettings(url=server.url, timeout=WAIT_TIMEOUT)
+    opened, value = open_store(api, section, "test", LONG_TTL), Marked(b"x")
+    stack.callback(opened.close)
     value.replicated = True
     session = opened.open_session(LONG_TTL, "me")
     monkeypatch.setattr("distjob_redis.epoch.WAIT_MS", 1)
