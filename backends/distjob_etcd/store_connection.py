@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import cast
 
@@ -328,6 +328,22 @@ class EtcdStoreConnection:
     async def read_range(self, range_: str, name: str) -> Versioned:
         [response] = await self._read(self._layout.of_range(range_).vm_request(name))
         return self._layout.decode_record(response.kvs)
+
+    async def _read_many(self, range_: str | None, names: Sequence[str]) -> list[Versioned] | None:
+        """Read several values in one round trip; see `distjob.protocol.effects.ReadMany`."""
+        layout = self._layout if range_ is None else self._layout.of_range(range_)
+        try:
+            responses = await self._read(*map(layout.vm_request, names))
+        except EtcdError as fault:
+            failure = fault.failure
+            if (
+                failure.too_many_operations
+                or failure.request_too_large
+                or failure.response_too_large
+            ):
+                return None
+            raise
+        return [self._layout.decode_record(response.kvs) for response in responses]
 
     async def commit_range(
         self, range_: str, name: str, expected: int, value: bytes | None, author: str

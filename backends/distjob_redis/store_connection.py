@@ -245,6 +245,14 @@ class RedisStoreConnection:
         replies = await self._read_from_primary([self._layout.read_range(range_, name)])
         return parse_member(raise_on_fault(replies)[0], name)
 
+    async def _read_many(self, range_: str | None, names: Sequence[str]) -> list[Versioned]:
+        """Read several values in one round trip; see `distjob.protocol.effects.ReadMany`."""
+        if range_ is None:
+            replies = await self._read_from_primary([("GET", self._layout.vm(vm)) for vm in names])
+            return list(map(_parse_get_reply, replies, names))
+        replies = await self._read_from_primary([self._layout.read_range(range_, n) for n in names])
+        return list(map(parse_member, raise_on_fault(replies), names))
+
     async def commit_range(
         self, range_: str, name: str, expected: int, value: bytes | None, author: str
     ) -> RangeReply:

@@ -403,6 +403,13 @@ class ZookeeperStoreConnection:
         """Read a value in a range."""
         return await self._read(self.layout.range_value(range_, name))
 
+    async def _read_many(self, range_: str | None, names: Sequence[str]) -> list[Versioned]:
+        """Read several values in one round trip; see `distjob.protocol.effects.ReadMany`."""
+        path_of = self.layout.vm if range_ is None else partial(self.layout.range_value, range_)
+        paths = list(map(path_of, names))
+        results = await self._request_each(get_data, paths)
+        return [await self._load_record(*each) for each in zip(paths, results, strict=True)]
+
     async def commit_range(
         self, range_: str, name: str, expected: int, value: bytes | None, author: str
     ) -> RangeReply:

@@ -185,6 +185,10 @@ class OpenStore:
     async def read_range(self, range_: str, name: str) -> Versioned:
         return await translate_errors(self._ranges.read_range(range_, name))
 
+    async def _read_many(self, range_: str | None, names: Sequence[str]) -> list[Versioned] | None:
+        read = getattr(self._ranges, "_read_many", None)
+        return await translate_errors(read(range_, names)) if read else None
+
     async def commit_range(
         self, range_: str, name: str, expected: int, value: bytes | None, author: str
     ) -> RangeReply:
@@ -260,6 +264,11 @@ class Blocking:
     read_stage = _blocking_method("read_stage")
     older_controllers = _blocking_method("older_controllers")
     advance_stage = _blocking_method("advance_stage")
+
+    def _read_many(self, range_: str | None, names: Sequence[str]) -> Any:
+        if not isinstance(self.operations, OpenStore):
+            return None
+        return _blocking_method("_read_many")(self, range_, names)
 
     def interrupt(self) -> None:
         self.operations.interrupt()

@@ -17,7 +17,7 @@ from distjob.placement.listings import SHORT, SharedListing
 from distjob.protocol import ranges
 from distjob.protocol.effects import Op
 from distjob.protocol.retry import STORE_ERRORS, with_session
-from distjob.protocol.rewrite import commit_value, read_value
+from distjob.protocol.rewrite import commit_value, read_in_batches, read_value
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.status import busy, scan, status, statuses
 from distjob.ranges import Stage
@@ -67,10 +67,12 @@ def _read_own(state: ClientState, daemon: str, guests: Collection[str]) -> Op[li
         entry = yield from read_value(RangeKey(_RANGE, _name_of(daemon)))
     except RecordError:  # no listing can replace this entry
         return (yield from statuses(state))
-    results = []
-    for vm in sorted({*guests, *(entry.value or b"").decode(errors="replace").split()}):
-        with suppress(RecordError):
-            results.append((yield from status(state, vm)))
+    vms = sorted({*guests, *(entry.value or b"").decode(errors="replace").split()})
+    batched, results = (yield from read_in_batches(None, vms)), []
+    for vm in vms:
+        if vm not in batched or batched[vm].value is not None:
+            with suppress(RecordError):
+                results.append((yield from status(state, vm)))
     return results
 
 

@@ -19,6 +19,7 @@ from distjob.errors import WrongHost
 from distjob.placement import protocol as ops
 from distjob.placement import rules
 from distjob.placement.rules import Claim, Placement, check_host
+from distjob.protocol.state import ClientState
 
 _THIRD_HOST = (
     "A migration cannot add a third host. Wait for the other migration, or run distjob libvirt sync"
@@ -34,6 +35,8 @@ class Host:
         self.client = client
         self.name = check_host(name)
         self.daemon = daemon
+        self._indexed: dict[ClientState, Collection[str]] = {}
+        """By shard, the index as `placements` has listed it. `repair_index` uses it once."""
 
     def start(self, vm: str, name: str, *, incoming: bool = False, advice: str = "") -> None:
         """Claim ``vm`` before its process is started. Start the process only if this returns.
@@ -107,7 +110,10 @@ class Host:
 
     def placements(self, also: Collection[str]) -> dict[str, Placement]:
         """Return the placements with a claim of this host, and those of the VMs in ``also``."""
-        found = {one.vm: one for one in self.client.placements(host=self.name)}
+        shards = run_with_vms_of_shard(
+            self.client, (), lambda state, _: ops.scan(state, self.name, self._indexed)
+        )
+        found = dict(sorted({one.vm: one for shard in shards for one in shard}.items()))
         for shard in run_with_vms_of_shard(self.client, set(also) - set(found), ops.read_many):
             found |= {one.vm: one for one in shard}
         return found
@@ -118,7 +124,9 @@ class Host:
         run_with_vms_of_shard(
             self.client,
             claimed,
-            lambda state, vms: ops.repair_index(state, self.name, [claimed[vm] for vm in vms]),
+            lambda state, vms: ops.repair_index(
+                state, self.name, [claimed[vm] for vm in vms], self._indexed.pop(state, None)
+            ),
         )
 
     def _update_if_unchanged(self, seen: Placement, new: Placement | None) -> bool:

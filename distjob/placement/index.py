@@ -28,10 +28,18 @@ from distjob.placement import rules
 from distjob.placement.rules import Placement
 from distjob.protocol import ranges
 from distjob.protocol.effects import Op
-from distjob.protocol.rewrite import RESERVATION, commit_value, read_value, replicated
+from distjob.protocol.rewrite import (
+    RESERVATION,
+    commit_value,
+    read_in_batches,
+    read_value,
+    replicated,
+)
 from distjob.protocol.state import ClientState, Session
 from distjob.rules.keys import RangeKey
 from distjob.store import ABSENT, Versioned
+
+_NAMES = "names"
 
 
 def vms_of_host(host: str) -> Op[Collection[str]]:
@@ -44,6 +52,16 @@ def vms_named(name: str) -> Op[Collection[str]]:
     with suppress(RecordError):
         return _members((yield from read_value(_name_key(name))))
     return ()
+
+
+def vms_by_name(names: Collection[str]) -> Op[dict[str, Collection[str]]]:
+    """Return the result of `vms_named` for each name."""
+    batched = yield from read_in_batches(_NAMES, [_digest(name) for name in names])
+    found = {}
+    for name in names:
+        stored = batched.get(_digest(name))
+        found[name] = (yield from vms_named(name)) if stored is None else _members(stored)
+    return found
 
 
 def prepare_claim(
@@ -135,7 +153,7 @@ def _host_range(host: str) -> str:
 
 
 def _name_key(name: str) -> RangeKey:
-    return RangeKey("names", _digest(name))
+    return RangeKey(_NAMES, _digest(name))
 
 
 def _digest(text: str) -> str:

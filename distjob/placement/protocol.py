@@ -29,7 +29,7 @@ from distjob.protocol.retry import (
     with_retries,
     with_session,
 )
-from distjob.protocol.rewrite import commit_value, replicated, rewrite
+from distjob.protocol.rewrite import commit_value, read_in_batches, replicated, rewrite
 from distjob.protocol.state import ClientState, Session
 from distjob.ranges import Stage
 from distjob.rules.keys import Location, RangeKey
@@ -64,17 +64,25 @@ def read(state: ClientState, vm: str) -> Op[Placement]:
     return rules.decode(vm, stored.version, stored.value)
 
 
-def scan(state: ClientState, host: str | None = None) -> Op[list[Placement]]:
+def scan(
+    state: ClientState,
+    host: str | None = None,
+    indexed: dict[ClientState, Collection[str]] | None = None,
+) -> Op[list[Placement]]:
     """Return all placements, or those in which ``host`` has a claim.
 
-    Unreadable ones are included if they may have such a claim. Raises `BackendUnavailable`.
+    Unreadable ones are included if they may have such a claim. The VMs in the host's index are
+    noted in ``indexed``, for `repair_index`. Raises `BackendUnavailable`.
     """
 
     def attempt() -> Op[Collection[Placement]]:
         state.check_open()
         if host is None or (yield from ranges.current_stage(state, state.session)) < Stage.RANGES:
             return (yield from ranges.read_all(state, PLACEMENT, _decode_entry)).values()
-        return (yield from read_many(state, (yield from index.vms_of_host(host))))
+        vms = yield from index.vms_of_host(host)
+        if indexed is not None:
+            indexed[state] = vms
+        return (yield from read_many(state, vms))
 
     found = yield from with_retries(state, attempt)
     return [one for one in found if host in (None, *one.hosts) or one.unreadable]
@@ -82,10 +90,15 @@ def scan(state: ClientState, host: str | None = None) -> Op[list[Placement]]:
 
 def read_many(state: ClientState, vms: Collection[str]) -> Op[list[Placement]]:
     """Return the placements of ``vms``, including unreadable ones. Raises `BackendUnavailable`."""
-    found = []
+    found, batched = [], dict[str, Versioned]()
+    if state.session is not None and state.session.stage is Stage.RANGES:
+        names = [vm for vm in vms if 0 < len(vm.encode()) <= rules.MAX_VM_BYTES]
+        batched = yield from with_retries(state, partial(read_in_batches, PLACEMENT.range, names))
     for vm in vms:
         try:
-            found.append((yield from read(state, vm)))
+            found.append(
+                _decode_entry(vm, batched[vm]) if vm in batched else (yield from read(state, vm))
+            )
         except RecordError:
             found.append(_unreadable(vm))
     return found
@@ -184,18 +197,25 @@ def _try_prune(state: ClientState, session: Session, vm: str, host: str) -> Op[N
         yield from with_retries(state, partial(index.prune, state, session, vm, host))
 
 
-def repair_index(state: ClientState, host: str, claimed: Collection[Placement]) -> Op[None]:
+def repair_index(
+    state: ClientState,
+    host: str,
+    claimed: Collection[Placement],
+    listed: Collection[str] | None = None,
+) -> Op[None]:
     """Add the missing index entries for the ``claimed`` placements of ``host``, and prune others.
 
-    ``claimed`` may be out of date. Raises `BackendUnavailable` or `ClientClosed`.
+    ``listed`` is a listing of the index, if the caller has one. It may be out of date, and so may
+    ``claimed``. Raises `BackendUnavailable` or `ClientClosed`.
     """
 
     def attempt(session: Session) -> Op[None]:
         if (yield from ranges.current_stage(state, session)) < Stage.RANGES:
             return
-        indexed = set((yield from index.vms_of_host(host)))
+        indexed = set((yield from index.vms_of_host(host)) if listed is None else listed)
+        named = yield from index.vms_by_name([one.name for one in claimed if one.vm in indexed])
         for one in claimed:
-            if one.vm not in indexed or one.vm not in (yield from index.vms_named(one.name)):
+            if one.vm not in indexed or one.vm not in named[one.name]:
                 yield from index.add(state, session, one, host)
         for vm in indexed.difference(one.vm for one in claimed):
             with suppress(RecordError):

@@ -188,6 +188,22 @@ class ReadStage(Effect[Stage], frozen=True):
         return _ranges(io).read_stage()
 
 
+class ReadMany(Effect[Sequence[Versioned] | None], frozen=True):
+    """Read values of a range, or records if ``range`` is None, in one round trip.
+
+    The reply is None if the store cannot do that: the method is no part of the store interface.
+    One unreadable value raises `RecordError` for all.
+    """
+
+    range: str | None
+    names: Sequence[str]
+
+    def perform(self, io: DriverIO) -> Any:
+        # Ask the type: a wrapper that forwards unknown attributes must still see each read.
+        read = getattr(type(io.store), "_read_many", None)
+        return read(io.store, self.range, self.names) if read else None
+
+
 class ReadRange(Effect[Versioned], frozen=True):
     key: RangeKey
 

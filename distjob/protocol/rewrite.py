@@ -10,16 +10,20 @@ because a commit in flight could otherwise bring back a value that the edit has 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
-from distjob.protocol.effects import Commit, CommitRange, Op, Read, ReadRange, perform
+from distjob.errors import RecordError
+from distjob.protocol.effects import Commit, CommitRange, Op, Read, ReadMany, ReadRange, perform
 from distjob.protocol.retry import SessionEnded, settle
 from distjob.protocol.state import ClientState, Session
 from distjob.rules.keys import Location, RangeKey
 from distjob.store import ABSENT, Committed, Gone, Marked, Versioned
 
 RESERVATION = b""
+BATCH_SIZE = 100
+"""Values to read at a time. etcd accepts 128 operations in a request by default."""
 
 
 def read_value(key: Location) -> Op[Versioned]:
@@ -28,6 +32,18 @@ def read_value(key: Location) -> Op[Versioned]:
         return (yield from perform(Read(key)))
     stored = yield from perform(ReadRange(key))
     return Versioned(stored.version, stored.value or None)
+
+
+def read_in_batches(range_: str | None, names: Sequence[str]) -> Op[dict[str, Versioned]]:
+    """Return by name the values that `ReadMany` can read. The caller reads the others singly."""
+    found = {}
+    for start in range(0, len(names), BATCH_SIZE):
+        batch = names[start : start + BATCH_SIZE]
+        with suppress(RecordError):
+            if len(batch) > 1 and (values := (yield from perform(ReadMany(range_, batch)))):
+                for name, stored in zip(batch, values, strict=True):
+                    found[name] = Versioned(stored.version, stored.value or None)
+    return found
 
 
 def commit_value(

@@ -37,7 +37,7 @@ MAX_CALLS = {
     "name lookup": 4,  # the first two are a status, which finds that no VM of this name is busy
     "history": 4,  # its own, the common gaps, the jobs, and the requests that wait for permits
     "placements of a host": 1 + GUESTS_PER_HOST,
-    "sync": 4 + 2 * GUESTS_PER_HOST,  # two of them read the conflicts and their timestamp
+    "sync": 3 + 2 * GUESTS_PER_HOST,  # two of them read the conflicts and their timestamp
     "release_claims": 1 + 10 * GUESTS_PER_HOST,
     "placements": 2,
 }
