@@ -16,7 +16,7 @@ from typing import Any
 
 from distjob._util.deadline import left
 from distjob._util.extras import missing_extra
-from distjob.backend._names import Resolver
+from distjob.backend._names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.runtime import Runtime
@@ -124,7 +124,9 @@ class Cluster:
         if self.secure is None:  # the user's channels resolve their names themselves
             return
         hosts = [host_and_port(member.name, None, "endpoints") for member in self.members]
-        found = await Resolver().first_resolved(hosts, self.timeout, self.runtime, "etcd.endpoints")
+        found = await ClientResolver().first_resolved(
+            hosts, self.timeout, self.runtime, "etcd.endpoints"
+        )
         if not isinstance(found, int):
             raise found.fault(f"etcd at {','.join(sorted(m.name for m in self.members))}")
         self._index = found

@@ -27,7 +27,7 @@ import msgspec
 from distjob._util import clock
 from distjob.backend import tls
 from distjob.backend._dialing import Dialed, dial
-from distjob.backend._names import Address, Resolver, explain_lookup
+from distjob.backend._names import Address, ClientResolver, explain_lookup
 from distjob.backend._tls_setup import server_name
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
@@ -74,7 +74,7 @@ class Dialer:
         self._host, self._port = host.strip("[]"), int(port)
         self._settings = settings
         self._server_name = server_name(settings.server_name or self._host)
-        self._resolver = Resolver()
+        self._resolver = ClientResolver()
         self._tried: list[Address] = []
         """The addresses that accepted a connection, the most recent one last."""
         self.step = "connecting"

@@ -15,7 +15,7 @@ import ssl
 from redis.exceptions import InvalidResponse, ResponseError
 
 from distjob.backend._dialing import dial
-from distjob.backend._names import Resolver, addresses_of
+from distjob.backend._names import ClientResolver, addresses_of
 from distjob.backend._tls_setup import client_context, server_name
 from distjob.backend.connection import StoreError
 from distjob.backend.tls import speaks_tls
@@ -87,6 +87,6 @@ def _connect(address: Address, timeout: float, tls: Url | None) -> socket.socket
 
 
 def _open_socket(address: Address, timeout: float) -> socket.socket:
-    sock, _ = dial(addresses_of(Resolver().resolve([address], timeout)[0]), timeout)
+    sock, _ = dial(addresses_of(ClientResolver().resolve([address], timeout)[0]), timeout)
     sock.settimeout(timeout)
     return sock

@@ -24,7 +24,7 @@ from redis.exceptions import (
 )
 
 from distjob.backend._dialing import dial, dial_async
-from distjob.backend._names import Address, Host, Resolver, addresses_of
+from distjob.backend._names import Address, ClientResolver, Host, addresses_of
 from distjob.backend._tls_setup import server_name
 from distjob_redis.client.server import FALLBACK_TIMEOUT
 from distjob_redis.client.tls import AsyncTls, BlockingTls
@@ -34,7 +34,7 @@ class Destination:
     """The name lookups and addresses of one server, shared by all its connections."""
 
     def __init__(self) -> None:
-        self.resolver = Resolver()
+        self.resolver = ClientResolver()
         self._looked_up = False
         self.failed: tuple[Address, ...] = ()
         """The addresses that accepted a connection and then failed, the most recent one last."""

@@ -13,7 +13,7 @@ from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL
 
 from distjob._util.extras import missing_extra
-from distjob.backend._names import Resolver
+from distjob.backend._names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.errors import ConfigError
@@ -44,7 +44,7 @@ def client_factory(
     refuse("ZooKeeper", "eventlet")  # raises if eventlet has patched this process
     hosts, chroot = parse_hosts(settings.hosts)
     tls = TlsDialer(settings) if settings.tls else None
-    login, resolver = _Login(settings), Resolver()
+    login, resolver = _Login(settings), ClientResolver()
     # The chroot is not passed to kazoo, which would not create it. distjob prefixes its paths.
     servers = ",".join(map(format_address, hosts))
 

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
 from distjob._util.clock import monotonic
-from distjob.backend._names import Answer, Resolver, addresses_of, as_host
+from distjob.backend._names import Answer, ClientResolver, addresses_of, as_host
 from distjob.backend._tls_setup import server_name
 from distjob.backend.tls import Cause
 from distjob_zookeeper import faults
@@ -165,7 +165,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         connect_timeout: float,
         required_timeout: float,
         tls: TlsDialer | None,
-        resolver: Resolver,
+        resolver: ClientResolver,
     ) -> None:
         super().__init__()
         self.transport: Transport | None = None

@@ -36,14 +36,14 @@ def wait_for_lookups():
 
 def test_prompt_answer_is_not_reused(dns, monkeypatch):
     monkeypatch.setattr(_names, "SLOW", 60)
-    resolver = _names.Resolver()
+    resolver = _names.ClientResolver()
     resolve(resolver)
     dns.addresses = [("127.0.0.2", 1)]
     assert resolve(resolver) == NEW
 
 
 def test_answer_that_came_too_late_serves_the_retry(dns):
-    resolver = _names.Resolver()
+    resolver = _names.ClientResolver()
     dns.answering.clear()
     with pytest.raises(socket.gaierror, match="timed out"):
         resolve(resolver, 0.01)
@@ -57,18 +57,18 @@ def test_only_a_client_that_knew_the_addresses_falls_back_and_it_warns_once(
     dns, monkeypatch, caplog
 ):
     monkeypatch.setattr(_names, "SLOW", 60)
-    resolver = _names.Resolver()
+    resolver = _names.ClientResolver()
     resolve(resolver)
     dns.addresses = []
     assert resolve(resolver) == resolve(resolver) == OLD
     assert caplog.text.count("last known addresses") == 1
     with pytest.raises(socket.gaierror):
-        resolve(_names.Resolver())
+        resolve(_names.ClientResolver())
 
 
 def test_overtaken_lookup_does_not_restore_the_old_addresses(dns, monkeypatch):
     monkeypatch.setattr(_names, "SLOW", 0)
-    resolver, late = _names.Resolver(), dns.answering
+    resolver, late = _names.ClientResolver(), dns.answering
     late.clear()
     _names.prefetch(HOST)
     until(lambda: dns.lookups)
@@ -87,7 +87,7 @@ def test_lookups_that_hang_take_a_bounded_number_of_threads(dns, monkeypatch):
     dns.answering.clear()
     for _ in range(20):
         with pytest.raises(socket.gaierror):
-            resolve(_names.Resolver(), 0)
+            resolve(_names.ClientResolver(), 0)
     dns.answering.set()
     wait_for_lookups()
     assert dns.lookups == _names.MAX_LOOKUPS
@@ -105,3 +105,9 @@ def test_child_does_not_wait_for_the_lookups_of_its_parent(dns):
 
 def test_link_local_address_keeps_its_zone():
     assert _names.as_host((socket.AF_INET6, ("fe80::1", 2181, 0, 3))) == ("fe80::1%3", 2181)
+
+
+def test_interface_of_0_5_0_still_resolves():
+    resolver, expected = _names.Resolver("127.0.0.1", 1), [(socket.AF_INET, ("127.0.0.1", 1))]
+    assert resolver.resolve(1) == asyncio.run(resolver.resolve_async(1)) == expected
+    assert _names.resolve_all([resolver], 1) == [expected]

@@ -35,7 +35,7 @@ from kazoo.handlers.threading import (
 )
 from kazoo.protocol.states import KeeperState
 
-from distjob.backend._names import Resolver
+from distjob.backend._names import ClientResolver
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime, run_sync
 from distjob.backend.threads import Threads
@@ -357,7 +357,7 @@ def test_limit_holds_across_threads() -> None:
     ("make_subclass", "make_base"),
     [
         (lambda: RequestResult(SequentialThreadingHandler()), lambda: AsyncResult(None)),
-        (lambda: SocketHandler(1.0, 1.0, None, Resolver()), SequentialThreadingHandler),
+        (lambda: SocketHandler(1.0, 1.0, None, ClientResolver()), SequentialThreadingHandler),
     ],
 )
 def test_subclasses_of_kazoo_classes_override_only_the_intended_names(
