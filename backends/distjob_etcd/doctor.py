@@ -48,7 +48,7 @@ def examine(store: Any) -> Iterator[Finding]:
     statuses = [run_sync(cluster.status(member, cluster.timeout)) for member in cluster.members]
     yield from _check_members(cluster, statuses)
     try:
-        yield _check_compaction(cluster, store_connection._layout, statuses)  # noqa: SLF001
+        yield _check_compaction(cluster, store_connection.layout, statuses)
     except StoreError as fault:
         yield warning(f"cannot check compaction: {fault}")
     yield from _check_cluster_size(cluster)

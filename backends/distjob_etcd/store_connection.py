@@ -127,7 +127,7 @@ class EtcdStoreConnection:
         self._identity = identity
         self.cluster = cluster
         self.guarantees = guarantees
-        self._layout = layout
+        self.layout = layout
         self._client_id = secrets.token_hex(8)
         self._settle_numbers = Numbers()
         self._page_size = _PAGE_SIZE
@@ -154,12 +154,12 @@ class EtcdStoreConnection:
         grant = rpc.LeaseGrantRequest(ID=lease, TTL=seconds)
         await self.cluster.request(GRANT, grant, change=True)
         session = session_id(self._client_id, lease, ttl)
-        request = self._layout.create_session_request(session, owner)
+        request = self.layout.create_session_request(session, owner)
         created = await self.cluster.request(TXN, request, change=True)
         try:
             if not created.succeeded:  # the namespace was deleted
                 await self._identify()
-                await ensure_namespace(self.cluster, self._layout, self.cluster.deadline())
+                await ensure_namespace(self.cluster, self.layout, self.cluster.deadline())
                 created = await self.cluster.request(TXN, request, change=True)
             if created.succeeded:
                 with self._wrong_store_cancels_rebase():
@@ -168,7 +168,7 @@ class EtcdStoreConnection:
             with suppress(StoreError):  # otherwise the lease expires
                 await self.end(session)
             raise
-        _load_format(self.cluster, self._layout, created)
+        _load_format(self.cluster, self.layout, created)
         self._own_sessions.add(session)
         # The revision went back during this call. The next attempt sets a new version base.
         if self._outdated_base:
@@ -204,7 +204,7 @@ class EtcdStoreConnection:
             # A TTL of 0 means a lagging leader or an expired lease. The read below tells which.
             extended = renewed.TTL > 0 and await self._lasts_full_ttl(session, deadline)
             response = await self.cluster.request(
-                RANGE, self._layout.session_request(session), deadline=deadline
+                RANGE, self.layout.session_request(session), deadline=deadline
             )
             if session in self._lost_sessions:
                 await self.end(session)
@@ -231,13 +231,13 @@ class EtcdStoreConnection:
         rejects it while its quota is exceeded. Unanswered commits stay unresolved that long.
         """
         number = self._settle_numbers.of(session)
-        request = settle_request(self._layout, session, number)
+        request = settle_request(self.layout, session, number)
         response = await self.cluster.request(TXN, request, change=True, idempotent=True)
         self._settle_numbers.learn(session, number_after_settle(response, number))
 
     async def read(self, vm: str) -> Versioned:
-        [response] = await self._read(self._layout.vm_request(vm))
-        return self._layout.decode_record(response.kvs)
+        [response] = await self._read(self.layout.vm_request(vm))
+        return self.layout.decode_record(response.kvs)
 
     async def commit(
         self,
@@ -254,7 +254,7 @@ class EtcdStoreConnection:
             return Gone(frozenset({author}))
         # The number is read now, so `settle` also covers a commit that still waits for its group.
         number, deadline = self._settle_numbers.of(author), self.cluster.deadline()
-        commit = Commit(range_ or self._layout, vm, expected, value, author, wake, number)
+        commit = Commit(range_ or self.layout, vm, expected, value, author, wake, number)
         try:
             response = await self.cluster.request(
                 TXN, commit.request(), change=True, deadline=deadline, group_key=commit.group_key
@@ -276,7 +276,7 @@ class EtcdStoreConnection:
         try:
             reply = commit.reply(response)
         except OldKeyExists:
-            await move_record(self.cluster, self._layout, vm)
+            await move_record(self.cluster, self.layout, vm)
             current = await self.read(vm)
             return Stale(version=current.version, value=current.value)
         if isinstance(reply, Settled):
@@ -287,7 +287,7 @@ class EtcdStoreConnection:
         """Append the log entry ``line`` to the VM's record; see `distjob.store.Store.append`."""
         if author in self._lost_sessions:
             return Gone(frozenset({author}))
-        append = Append(self._layout, vm, line, author, self._settle_numbers.of(author))
+        append = Append(self.layout, vm, line, author, self._settle_numbers.of(author))
         response = await self.cluster.request(TXN, append.request(), change=True)
         reply = append.reply(response)
         if isinstance(reply, Settled):
@@ -300,7 +300,7 @@ class EtcdStoreConnection:
         unique = list(dict.fromkeys(sessions))
         for start in range(0, len(unique), MAX_SESSIONS_PER_READ):
             batch = unique[start : start + MAX_SESSIONS_PER_READ]
-            responses = await self._read(*map(self._layout.session_request, batch))
+            responses = await self._read(*map(self.layout.session_request, batch))
             for session, response in zip(batch, responses, strict=True):
                 seconds = remaining[session] = seconds_left(session, response)
                 if seconds and not isinstance(sessions, Unwatched):
@@ -310,28 +310,28 @@ class EtcdStoreConnection:
 
     async def scan(self) -> AsyncIterator[Entry]:
         """Yield each VM that has a record. Each record is read atomically; the scan is not."""
-        start, more = self._layout.vms, True
+        start, more = self.layout.vms, True
         while more:
-            response = await self._read_page(self._layout, start, _PAGE_SIZE)
+            response = await self._read_page(self.layout, start, _PAGE_SIZE)
             kvs, more = list(response.kvs), response.more
             # The last VM's keys may continue on the next page, which is read at another revision.
             # Read that VM again from its first key.
             if more:
-                first, end = self._layout.vm_range(kvs[-1].key)
+                first, end = self.layout.vm_range(kvs[-1].key)
                 start, kvs = first, [kv for kv in kvs if kv.key < first]
                 if not kvs:  # one VM fills the whole page
                     request = rpc.RangeRequest(key=first, range_end=end)
                     start, kvs = end, list((await self._read(request))[0].kvs)
-            for entry in self._layout.decode_entries(kvs):
+            for entry in self.layout.decode_entries(kvs):
                 yield entry
 
     async def read_range(self, range_: str, name: str) -> Versioned:
-        [response] = await self._read(self._layout.of_range(range_).vm_request(name))
-        return self._layout.decode_record(response.kvs)
+        [response] = await self._read(self.layout.of_range(range_).vm_request(name))
+        return self.layout.decode_record(response.kvs)
 
     async def _read_many(self, range_: str | None, names: Sequence[str]) -> list[Versioned] | None:
         """Read several values in one round trip; see `distjob.protocol.effects.ReadMany`."""
-        layout = self._layout if range_ is None else self._layout.of_range(range_)
+        layout = self.layout if range_ is None else self.layout.of_range(range_)
         try:
             responses = await self._read(*map(layout.vm_request, names))
         except EtcdError as fault:
@@ -343,18 +343,18 @@ class EtcdStoreConnection:
             ):
                 return None
             raise
-        return [self._layout.decode_record(response.kvs) for response in responses]
+        return [self.layout.decode_record(response.kvs) for response in responses]
 
     async def commit_range(
         self, range_: str, name: str, expected: int, value: bytes | None, author: str
     ) -> RangeReply:
-        layout = self._layout.of_range(range_)
+        layout = self.layout.of_range(range_)
         reply = await self.commit(name, expected, value, author, (), range_=layout)
         return cast("RangeReply", reply)
 
     async def list_range(self, range_: str, cursor: str, limit: int) -> Page:
         """Return the page after ``cursor``, which is the end of the previous page's last key."""
-        layout = self._layout.of_range(range_)
+        layout = self.layout.of_range(range_)
         page = await self._read_page(layout, layout.vms + cursor.encode("latin-1") + b"\0", limit)
         last = page.kvs[-1].key.removeprefix(layout.vms) if page.more else b""
         return Page(layout.decode_entries(page.kvs), last.decode("latin-1"))
@@ -363,7 +363,7 @@ class EtcdStoreConnection:
         return (await self._read_format())[1].stage
 
     async def older_controllers(self) -> Collection[str]:
-        [owners] = await self._read(self._layout.owners_request())
+        [owners] = await self._read(self.layout.owners_request())
         return older_owners(owners.kvs)
 
     async def advance_stage(self, stage: Stage) -> Collection[str]:
@@ -373,10 +373,10 @@ class EtcdStoreConnection:
             if stored.stage >= stage:
                 return ()
             check_next_stage(f"etcd at {self.cluster.name}", stored.stage, stage)
-            [owners] = await self._read(self._layout.owners_request())
+            [owners] = await self._read(self.layout.owners_request())
             if stage is Stage.MOVING and (older := older_owners(owners.kvs)):
                 return older
-            request = advance_request(self._layout, key, stored._replace(stage=stage), owners.kvs)
+            request = advance_request(self.layout, key, stored._replace(stage=stage), owners.kvs)
             await self.cluster.request(TXN, request, change=True, idempotent=True)
 
     async def feeds(self) -> Collection[Subscription]:
@@ -400,7 +400,7 @@ class EtcdStoreConnection:
 
     async def _read(self, *ranges: rpc.RangeRequest) -> list[rpc.RangeResponse]:
         """Read ``ranges`` atomically. Raises `StoreError`, also if a different store responded."""
-        response = await self.cluster.request(TXN, self._layout.read_with_identity(*ranges))
+        response = await self.cluster.request(TXN, self.layout.read_with_identity(*ranges))
         with self._wrong_store_cancels_rebase():
             _check_identity(self.cluster, self._identity, response)
         results = [op.response_range for op in response.responses[1:]]
@@ -423,17 +423,17 @@ class EtcdStoreConnection:
     async def _read_format(self) -> tuple[rpc.KeyValue, Format]:
         """Return the key ``format`` and its content. A missing key is created again."""
         while True:
-            [response] = await self._read(self._layout.format_request())
+            [response] = await self._read(self.layout.format_request())
             if response.kvs and (stored := Format.decode(response.kvs[0].value)):
-                self._layout.stage = stored.stage
+                self.layout.stage = stored.stage
                 return response.kvs[0], stored
             # This raises if the layout is not supported.
-            await ensure_namespace(self.cluster, self._layout, self.cluster.deadline())
+            await ensure_namespace(self.cluster, self.layout, self.cluster.deadline())
 
     async def _identify(self) -> None:
         with self._wrong_store_cancels_rebase():
             await ensure_identity(
-                self.cluster, self._layout, self._identity, self.cluster.deadline()
+                self.cluster, self.layout, self._identity, self.cluster.deadline()
             )
 
     @contextmanager
@@ -454,14 +454,14 @@ class EtcdStoreConnection:
         Otherwise fencing tokens would repeat, and a resource that checks them could accept the old
         holder of a job.
         """
-        response = await self.cluster.request(RANGE, self._layout.format_request())
-        if request := self._layout.rebase_request(response, self._outdated_base, new_base()):
+        response = await self.cluster.request(RANGE, self.layout.format_request())
+        if request := self.layout.rebase_request(response, self._outdated_base, new_base()):
             await self.cluster.request(TXN, request, change=True, idempotent=True)
         self._outdated_base = 0
 
     def _on_revision_drop(self) -> None:
         """Mark all sessions of this client as lost, because etcd's revision went back."""
-        self._outdated_base = max(self._outdated_base, self._layout.base)
+        self._outdated_base = max(self._outdated_base, self.layout.base)
         lost = set(self._own_sessions)  # a copy: other threads add to the set
         self._lost_sessions |= lost
         self._subscription.add_events([(session, Ended(session)) for session in lost])

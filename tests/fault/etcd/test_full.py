@@ -268,7 +268,7 @@ def resolve(store: Store, expected: int) -> Reply:
     """Resolve a commit of `OWN_VALUE` as if etcd had rejected it with NOSPACE; return its reply."""
     source = connection_of(store)
     refusal = Failure(Code.RESOURCE_EXHAUSTED, NO_SPACE).fault("here:1", change=True)
-    commit = Commit(source._layout, "vm", expected, OWN_VALUE, "me", ())
+    commit = Commit(source.layout, "vm", expected, OWN_VALUE, "me", ())
     # `run_sync` runs a coroutine synchronously.
     return run_sync(resolve_commit(source.cluster, commit, refusal, source.cluster.deadline()))
 

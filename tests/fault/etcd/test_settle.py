@@ -235,7 +235,7 @@ def test_commit_built_before_settle_gets_a_settled_reply(
     source = connection_of(store)
     session = store.open_session(TTL, "me")
     # 77 is an arbitrary wrong version, so the commit is also stale.
-    old_commit = Commit(source._layout, "vm", 77, b"x", session, ())
+    old_commit = Commit(source.layout, "vm", 77, b"x", session, ())
     store.settle(session)
     # `run_sync` runs a coroutine synchronously.
     response = run_sync(source.cluster.request(TXN, old_commit.request(), change=True))
