@@ -352,5 +352,5 @@ def test_outcome_is_unknown_after_compaction(
 ) -> None:
     first, *_, last = write(OTHER_VALUE, OWN_VALUE, OTHER_VALUE)
     # A version is etcd's revision plus the namespace's base.
-    etcd_server.cli("compact", str(last - connection_of(normal_store)._layout.base))
+    etcd_server.cli("compact", str(last - connection_of(normal_store).layout.base))
     assert unresolved_outcome(normal_store, first) == "unknown"

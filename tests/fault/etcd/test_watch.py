@@ -117,7 +117,7 @@ def test_compacted_history_is_reported_as_missed(
     last = commit_waking(direct, session, direct.open_session(TTL, "x"), value=b"last")
     assert last > version
     # A version is etcd's revision plus the namespace's base.
-    etcd_server.cli("compact", str(last - connection_of(direct)._layout.base))
+    etcd_server.cli("compact", str(last - connection_of(direct).layout.base))
     proxy.accept()
     events = received(proxied_store, session, Ended(other))
     if Missed() not in events:  # wake-ups and session ends use separate, unordered watches
@@ -238,7 +238,7 @@ def test_session_that_expires_during_a_disconnect_is_reported(
 def test_session_with_a_deleted_key_is_not_renewed(connect: Connect, etcd_server: EtcdNode) -> None:
     store = connect()
     session = store.open_session(TTL, "me")
-    etcd_server.cli("del", connection_of(store)._layout.session_key(session).decode())
+    etcd_server.cli("del", connection_of(store).layout.session_key(session).decode())
     assert list(store.receive(session, 5.0)) == [Ended(session)]
     assert not store.keep_alive(session)
     assert store.remaining([session]) == {session: 0.0}
