@@ -257,7 +257,7 @@ class Store(Protocol):
     guarantees: Guarantees
 
     def open_session(self, ttl: float, owner: str) -> str:
-        """Open a session. The session receives every wake-up that is sent after this returns.
+        """Open a session. It receives every wake-up that is sent after this returns, or `Missed`.
 
         Args:
             ttl: Seconds after its last renewal at which the session expires.

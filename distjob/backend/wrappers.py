@@ -104,7 +104,10 @@ class OpenStore:
 
     async def open_session(self, ttl: float, owner: str) -> str:
         self._lifecycle.check()
-        await translate_errors(self.listening.reconnect())
+        try:
+            await self.listening.reconnect()
+        except StoreError as fault:  # `receive` tries again, and reports what was missed
+            log.info("opening a session without a subscription: %s", fault)
         session = await translate_errors(self.connection.open(ttl, owner))
         self._inbox.begin(session)
         return session

@@ -96,6 +96,22 @@ def test_waiter_gets_its_job_although_its_subscription_cannot_be_reopened(own, o
         waiting.result().end()
 
 
+def test_session_opens_although_the_subscription_cannot_be_reopened(
+    own, own_admin, api, monkeypatch
+):
+    monkeypatch.setattr("distjob.backend.subscriptions.LONGEST_PAUSE", 0.0)
+    with closing(open_store(api, RedisSettings(url=own.server.url), "test", LONG)) as store:
+        earlier = store.open_session(LONG, "me")
+        own_admin.config_set("maxclients", 1)
+        own_admin.client_kill_filter(_type="pubsub")
+        with pytest.raises(BackendUnavailable):
+            store.receive(earlier, TIMEOUT)
+        session = store.open_session(LONG, "me")
+        commit_and_wake(store, session)
+        own_admin.config_set("maxclients", 100)
+        assert Missed() in store.receive(session, TIMEOUT)
+
+
 class Busy:
     """A blocking store whose only connection for commands waits for a reply until `release`."""
 
