@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import shutil
 import subprocess
 import sys
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import pytest
+
+import distjob
 
 IMPORT_WITHOUT_LIBVIRT = """
 import sys
@@ -142,3 +146,13 @@ def test_call_needs_the_jobs_that_libvirt_begins(
 def test_monitor_command_is_a_query_only_if_it_reads(calls: Any, command: str, job: str) -> None:
     for name in ("qemuMonitorCommand", "qemuMonitorCommandWithFiles"):
         assert calls.table()["libvirt_qemu", name].required_jobs({"cmd": command}, int).job == job
+
+
+def test_table_is_read_from_a_zip_archive(tmp_path: Path) -> None:
+    root = Path(distjob.__file__).parents[1]
+    archive = shutil.make_archive(str(tmp_path / "app"), "zip", root, "distjob")
+    program = (
+        f"import sys; sys.path.insert(0, {archive!r}); from distjob.libvirt import calls; "
+        "assert 'app.zip' in calls.__file__ and calls.table()"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
