@@ -43,7 +43,7 @@ _Endpoint = Annotated[
     str,
     msgspec.Meta(
         max_length=300,
-        pattern=r"^(https?://)?(([A-Za-z0-9._-]|[^\x00-\x7f\s])+|\[[0-9A-Fa-f:.]+(%[A-Za-z0-9._-]+)?\]):[0-9]{1,5}/?\Z",
+        pattern=r"^(https?://)?(([A-Za-z0-9._-]|[^\x00-\xb6\s\u2000-\u206f\ufeff])+|\[[0-9A-Fa-f:.]+(%[A-Za-z0-9._-]+)?\]):[0-9]{1,5}/?\Z",
         extra={"right": "host:port, such as localhost:2379, or https://host:port for TLS"},
     ),
 ]
