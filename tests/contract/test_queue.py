@@ -81,10 +81,10 @@ def test_the_next_waiter_watches_the_holder_after_a_leave_by_append(
     state.poll_at = math.inf  # the waiter must not find out by polling
     probed = set()
 
-    def recording_probe(client_state, sessions):
-        if client_state.owner.controller == "waiter":
+    def recording_probe(client_state, sessions, *, watch=False):
+        if watch and client_state.owner.controller == "waiter":
             probed.update(sessions)
-        return probe(client_state, sessions)
+        return probe(client_state, sessions, watch=watch)
 
     monkeypatch.setattr("distjob.protocol.wait.probe", recording_probe)
     cancel.set()
