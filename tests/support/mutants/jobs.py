@@ -146,7 +146,7 @@ def queue_limit_off_by_one(patch: Mutation) -> None:
 
 
 def live_sessions_evicted(patch: Mutation) -> None:
-    def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
+    def probe(state: ClientState, sessions: frozenset[str], **_: bool) -> Iterator[object]:
         remaining = yield from perform(Remaining(sessions))
         return frozenset(s for s in sessions if remaining[s] < state.ttl), state.ttl
 
@@ -156,7 +156,7 @@ def live_sessions_evicted(patch: Mutation) -> None:
 def refusals_not_probed(patch: Mutation) -> None:
     """Let expired sessions cause a refusal."""
 
-    def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
+    def probe(state: ClientState, sessions: frozenset[str], **_: bool) -> Iterator[object]:
         yield from ()
         return frozenset(), state.ttl
 
@@ -206,7 +206,7 @@ def live_sessions_swept(patch: Mutation) -> None:
 
 
 def expired_sessions_never_evicted(patch: Mutation) -> None:
-    def probe(state: ClientState, sessions: frozenset[str]) -> Iterator[object]:
+    def probe(state: ClientState, sessions: frozenset[str], **_: bool) -> Iterator[object]:
         yield from ()
         return frozenset(), 1e6
 
