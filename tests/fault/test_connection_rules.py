@@ -16,8 +16,10 @@ import trustme
 
 import distjob.aio
 from distjob import BackendUnavailable, ConfigError, DistjobError
+from distjob._util import clock, deadline
 from distjob.backend import _names
 from distjob.config import load, open_backend, open_backend_async, shards_of
+from distjob.store import ABSENT, Committed
 from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import BlockingWrapper, LoopThread, OnLoop
 from distjob.testing.tcp_proxy import Proxy
@@ -137,13 +139,29 @@ def test_no_call_fails_while_an_open_connection_can_serve_it(connect, network, o
 
 
 def test_burst_on_a_distant_store_fails_no_call_and_opens_few_connections(
-    connect, network, settings
+    connect, network, settings, monkeypatch
 ):
-    jobs = connect()
+    # The defaults with a round trip of 70 ms, but three times as slow, for a busy machine.
+    monkeypatch.setattr("distjob.protocol.begin.GRACE", 3.0)
+    jobs = connect(timeout=6.0)
     run_jobs(jobs, 40, at_once=False)
-    network.delay = 0.035
+    network.delay = 0.105
     run_jobs(jobs, 600)
     assert max(relay.accepted for relay in network.relays) <= 20 * shards_of(settings())
+
+
+@pytest.mark.parametrize("api", ["blocking"])  # a deadline does not reach another thread's loop
+def test_request_with_little_time_left_fails_no_other(store, network, pool):
+    def hurried_read():
+        deadline.wait_until(clock.monotonic() + 0.1)
+        store.read("hurried")
+
+    session = store.open_session(TTL, "me")
+    list(pool.map(store.read, "abcd"))
+    network.delay = 0.15
+    hurried = pool.submit(hurried_read)
+    assert isinstance(store.commit("vm", ABSENT, b"value", session, ()), Committed)
+    assert isinstance(hurried.exception(), distjob.BackendUnavailable)
 
 
 @pytest.mark.parametrize("kind", ["redis-sentinel", "etcd-cluster", "zookeeper-cluster"])

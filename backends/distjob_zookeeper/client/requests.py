@@ -29,6 +29,8 @@ from distjob.backend.runtime import Runtime
 from distjob_zookeeper import faults
 from distjob_zookeeper.layout import ELECTION_ZXID_STEP
 
+MIN_SILENCE = 0.5
+"""Seconds without any reply after which a request that times out also aborts the connection."""
 MAX_IN_FLIGHT = 200
 """The limit on requests in flight. Urgent requests are exempt, and a single batch may be larger.
 
@@ -218,7 +220,11 @@ class Requester:
         await self.runtime.answered(
             partial(_when_all_ready, results), deadline - self.runtime.monotonic()
         )
-        if not all(result.ready() for result in results) and transport.last_read_at < sent_at:
+        # A request that spent its time in this client's queue says nothing about the server, and
+        # the abort would fail all other requests.
+        waited = self.runtime.monotonic() - sent_at
+        had_time = urgent or waited >= min(self.timeout / 2, MIN_SILENCE)
+        if had_time and transport.last_read_at < sent_at and not all(r.ready() for r in results):
             transport.abort()
         try:
             return [_value_of(result) for result in results]

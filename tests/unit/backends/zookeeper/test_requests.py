@@ -234,7 +234,7 @@ def test_timeout_aborts_the_socket_only_if_nothing_was_received(
     silent_client = client(last_read_at=0.0, abort=lambda: aborted.append(True))
 
     async def steps(runtime: Runtime) -> None:
-        requester = Requester(silent_client, runtime, 0.02)
+        requester = Requester(silent_client, runtime, 1.2)
         with pytest.raises(StoreError):
             await requester.request(lambda _: new_result())
         assert len(aborted) == 1
