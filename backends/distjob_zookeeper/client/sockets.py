@@ -321,7 +321,8 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         )
         # A probe passes a name if its lookup has failed before.
         address = as_host(addresses_of(self.resolve([address])[0])[0])
-        hostname = hostname and server_name(hostname)
+        # `KazooClient.command` passes the port as the host name.
+        hostname = server_name(hostname) if isinstance(hostname, str) else None
         if self.tls is None:
             return super().create_connection(
                 address, hostname=hostname, timeout=connect_timeout, **kwargs
