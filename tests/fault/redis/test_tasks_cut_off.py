@@ -261,7 +261,10 @@ def test_connection_with_old_credentials_is_replaced_after_its_last_reply(
             tasks.append(asyncio.create_task(commit_concurrently(store, session, TASK_COUNT)))
             for task in tasks:
                 assert not any(isinstance(reply, Exception) for reply in await task)
-            after = {client["id"] for client in await admin.client_list()}
+            # If the new connection is slow to open, the old one serves the calls meanwhile.
+            async with asyncio.timeout(20):
+                while before <= (after := {client["id"] for client in await admin.client_list()}):
+                    await asyncio.sleep(0.01)
             assert (len(before - after), len(after - before)) == (1, 1)
 
     run_on_loop(test)
