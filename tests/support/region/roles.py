@@ -43,6 +43,8 @@ class Counts:
     def count_loss(self, event: object) -> None:
         if isinstance(event, SessionLost) and event.how != "closed":
             self.add("lost")
+            if self["lost"] % 100 == 1:
+                print(time.strftime("%X"), f"loss {self['lost']}: {event.why}", flush=True)
 
 
 def run(role, *arguments) -> None:
