@@ -34,6 +34,7 @@ from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
+from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
@@ -840,12 +841,16 @@ class Client(BaseClient):
             The placements from before the removal, sorted by VM name.
 
         Raises:
+            BadRequest: Several machines have claims under this name. Nothing was changed.
             DistjobError: Any error of `release_claim`. Some claims may have been removed.
         """
         host = check_powered_off(host, powered_off)
+        shards = self._router.open_all()
+        found = [shard.runner.run(placement_ops.scan(shard.state, host)) for shard in shards]
+        check_one_machine(merge_placements(found), host)
         return merge_placements(
-            connection.runner.run(placement_ops.release_all(connection.state, host))
-            for connection in self._router.open_all()
+            shard.runner.run(placement_ops.release_all(shard.state, host, placements))
+            for shard, placements in zip(shards, found, strict=True)
         )
 
     # -- closing -----------------------------------------------------------------------------------

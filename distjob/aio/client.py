@@ -35,6 +35,7 @@ from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
+from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
@@ -445,9 +446,12 @@ class AsyncClient(BaseClient):
     async def release_claims(self, host: str, *, powered_off: bool) -> Sequence[Placement]:
         """Remove all claims of a powered-off host, so that other hosts can start its guests."""
         host = check_powered_off(host, powered_off)
+        shards = await self._router.open_all()
+        found = [await shard.runner.run(placement_ops.scan(shard.state, host)) for shard in shards]
+        check_one_machine(merge_placements(found), host)
         results = [
-            await connection.runner.run(placement_ops.release_all(connection.state, host))
-            for connection in await self._router.open_all()
+            await shard.runner.run(placement_ops.release_all(shard.state, host, placements))
+            for shard, placements in zip(shards, found, strict=True)
         ]
         return merge_placements(results)
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
+from distjob._internal import run_with_vms_of_shard
 from distjob.cli.names import resolve
 from distjob.cli.options import Source, group_options, location_suffix, store_options
 from distjob.cli.output import (
@@ -21,10 +22,12 @@ from distjob.cli.output import (
     print_result,
     printable,
 )
-from distjob.client import connect
+from distjob.client import Client, connect
 from distjob.config import load
 from distjob.placement.conflicts import explain_stranded, stranded_hosts
 from distjob.placement.host import format_time
+from distjob.placement.machines import by_machine, short_id
+from distjob.placement.protocol import release_all
 from distjob.placement.rules import Claim, Placement
 
 _COLUMNS = ("vm", "name", "host", "since", "state")
@@ -84,9 +87,16 @@ def show(vm: str, json_: bool, source: Source) -> None:
 @click.argument("vm", required=False)
 @click.option("--host", required=True, metavar="NAME", help="The host that has the claim.")
 @click.option("--all", "all_", is_flag=True, help="Release all claims of the host.")
+@click.option(
+    "--machine",
+    metavar="ID",
+    help="With --all, only this one of several machines with that name. Errors give the ID.",
+)
 @click.option("--powered-off", is_flag=True, help="Confirm that the host is powered off.")
 @store_options
-def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: Source) -> None:
+def release(
+    vm: str | None, *, host: str, all_: bool, machine: str | None, powered_off: bool, source: Source
+) -> None:
     """Release the claims of a powered-off host.
 
     \b
@@ -106,6 +116,8 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
     """
     if all_ == (vm is not None):
         raise click.UsageError("give either VM or --all")
+    if machine is not None and not all_:
+        raise click.UsageError("--machine needs --all")
     if not powered_off:
         raise click.UsageError(
             f"host {host!r} may still run its guests. Power it off, then add --powered-off"
@@ -113,7 +125,10 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
         if vm is None:
-            former = client.release_claims(host, powered_off=True)
+            if machine is None:
+                former = client.release_claims(host, powered_off=True)
+            else:
+                former = _release_machine(client, host, machine)
             known_names().update({one.vm: one.name for one in former})
             released = [one.vm for one in former]
         else:
@@ -124,7 +139,20 @@ def release(vm: str | None, host: str, all_: bool, powered_off: bool, source: So
     for name in released:
         print_result(f"VM {name!r}: released the claim of host {host!r}")
     if not released:
-        print_note(f"host {host!r} has no claims")
+        print_note(f"host {host!r} has no claims" + (f" of machine {machine!r}" if machine else ""))
+
+
+def _release_machine(client: Client, host: str, machine: str) -> list[Placement]:
+    """Release the claims of the machine that has a fingerprint with the id ``machine``."""
+    chosen = {}
+    for group in by_machine(client.placements(host=host), host).values():
+        claims = (one.claim_of(host) for one in group)
+        if machine in {short_id(claim.machine) for claim in claims if claim}:
+            chosen = {one.vm: one for one in group}
+    shards = run_with_vms_of_shard(
+        client, chosen, lambda state, vms: release_all(state, host, [chosen[vm] for vm in vms])
+    )
+    return [one for shard in shards for one in shard]
 
 
 def _print(placements: Sequence[Placement], if_empty: str, *, json_: bool) -> None:

@@ -6,8 +6,9 @@ that, so these operations are not methods of the client.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from datetime import UTC, datetime
+from functools import partial
 from shlex import quote
 
 from msgspec.structs import replace
@@ -17,8 +18,10 @@ from distjob._util import clock
 from distjob.client import Client
 from distjob.errors import WrongHost
 from distjob.placement import protocol as ops
-from distjob.placement import rules
+from distjob.placement import rules, saves
+from distjob.placement.machines import Identity, by_machine, explain_foreign
 from distjob.placement.rules import Claim, Placement, check_host
+from distjob.placement.saves import Saves
 from distjob.protocol.state import ClientState
 
 _THIRD_HOST = (
@@ -30,10 +33,11 @@ _THIRD_HOST = (
 class Host:
     """The claims of one host. Each method raises as `distjob.Client.release_claim` does."""
 
-    def __init__(self, client: Client, name: str, daemon: str | None = None) -> None:
+    def __init__(self, client: Client, name: str | Identity, daemon: str | None = None) -> None:
         """Act as the host ``name``, or one ``daemon`` of it. Raise BadRequest for a bad name."""
         self.client = client
-        self.name = check_host(name)
+        self.identity = name if isinstance(name, Identity) else Identity(name)
+        self.name = check_host(self.identity.name)
         self.daemon = daemon
         self._indexed: dict[ClientState, Collection[str]] = {}
         """By shard, the index as `placements` has listed it. `repair_index` uses it once."""
@@ -56,6 +60,8 @@ class Host:
                 old, self.name, name, clock.wall(), incoming=incoming, daemon=self.daemon
             ),
         )
+        if foreign := self.identity.foreign_claim(change.before):
+            raise WrongHost(explain_foreign(foreign, name), vm=vm, hosts=(self.name,))
         if not change.written and (rival := self.rival(change.before)):
             raise WrongHost(
                 f"guest {name!r} is on host {self.name!r} under another libvirt daemon,"
@@ -71,13 +77,32 @@ class Host:
 
     def confirm(self, vm: str, name: str) -> None:
         """Claim ``vm`` for a process that exists, even if other hosts have a claim."""
-        self._update(
+        self.change(
             vm, lambda old: rules.confirm(old, self.name, name, clock.wall(), daemon=self.daemon)
         )
 
     def release(self, vm: str) -> None:
         """Remove the claim on ``vm``, if there is one, after its process has ended."""
         self._update(vm, lambda old: rules.release(old, self.name, self.daemon))
+
+    def change(self, vm: str, edit: ops.Edit) -> ops.Change:
+        """Apply an edit that may add the missing claim of a process that exists."""
+        adds_claim = False
+
+        def watched(old: Placement) -> Placement | None:
+            nonlocal adds_claim
+            new = edit(old)
+            adds_claim |= new is not None and self.name in set(new.hosts) - set(old.hosts)
+            return new
+
+        change = self._update(vm, watched)
+        if adds_claim and change.maybe_written:
+            self.update_saves(vm, partial(saves.started, host=self.name))
+        return change
+
+    def update_saves(self, vm: str, edit: Callable[[Saves], Saves]) -> Saves:
+        """Apply ``edit`` to the records of the guest's managed saves, and return its result."""
+        return run_on_shard_of(self.client, vm, lambda state: saves.update(state, vm, edit))
 
     def confirm_if_unchanged(
         self, seen: Placement, name: str, *, migrating: bool, stranded: bool | None = None
@@ -105,11 +130,26 @@ class Host:
         return self._update_if_unchanged(seen, replace(seen, token=None))
 
     def rival(self, placement: Placement) -> Claim | None:
-        """Return this host's claim if it belongs to another daemon of the host."""
-        return rules.rival(placement, self.name, self.daemon)
+        """Return the claim under this name if it belongs to another machine or daemon."""
+        foreign = self.identity.foreign_claim(placement)
+        return foreign or rules.rival(placement, self.name, self.daemon)
+
+    def namesakes(self, placements: Iterable[Placement]) -> list[str]:
+        """Return an error for each other machine that has claims under this name."""
+        groups = by_machine(filter(self.identity.foreign_claim, placements), self.name)
+        return [
+            explain_foreign(claim, first.name)
+            for first, *_ in groups.values()
+            if (claim := first.claim_of(self.name))
+        ]
 
     def placements(self, also: Collection[str]) -> dict[str, Placement]:
-        """Return the placements with a claim of this host, and those of the VMs in ``also``."""
+        """Return the placements with a claim of this host, and those of the VMs in ``also``.
+
+        The claims that this machine has under a former name are moved first.
+        """
+        for name in self.identity.former:
+            self._move_claims(Host(self.client, name))
         shards = run_with_vms_of_shard(
             self.client, (), lambda state, _: ops.scan(state, self.name, self._indexed)
         )
@@ -129,10 +169,20 @@ class Host:
             ),
         )
 
+    def _move_claims(self, former: Host) -> None:
+        remaining = []
+        for seen in former.placements(()).values():
+            if self.identity.renamed(seen, self.daemon) == seen:
+                remaining.append(seen)
+            else:
+                self._update(seen.vm, lambda renamed: renamed)
+        former.repair_index(remaining)
+
     def _update_if_unchanged(self, seen: Placement, new: Placement | None) -> bool:
-        return self._update(seen.vm, lambda old: new if old == seen else None).written
+        return self.change(seen.vm, lambda old: new if old == seen else None).written
 
     def _update(self, vm: str, edit: ops.Edit) -> ops.Change:
+        edit = partial(self.identity.apply, edit, daemon=self.daemon)
         return run_on_shard_of(
             self.client, vm, lambda state: ops.update(state, vm, self.name, edit)
         )

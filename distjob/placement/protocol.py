@@ -20,6 +20,7 @@ import msgspec
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.placement import index, rules
+from distjob.placement.machines import Identity
 from distjob.placement.rules import PLACEMENT, Placement
 from distjob.protocol import ranges
 from distjob.protocol.effects import Op
@@ -118,7 +119,8 @@ def _unreadable(vm: str) -> Placement:
 def update(state: ClientState, vm: str, host: str, edit: Edit) -> Op[Change]:
     """Apply ``edit`` to the placement of ``vm`` atomically. It runs again after each conflict.
 
-    The only claim that ``edit`` may add or remove is that of ``host``.
+    The only claim that ``edit`` may add is that of ``host``. If it removes another one, the index
+    of that host needs `repair_index`.
 
     Raises:
         BackendUnavailable: The store is unreachable. Nothing was changed.
@@ -234,14 +236,19 @@ def release(state: ClientState, vm: str, host: str) -> Op[bool]:
     return change.maybe_written
 
 
-def release_all(state: ClientState, host: str) -> Op[list[Placement]]:
-    """Remove all claims of ``host``, and return the former placements.
+def release_all(
+    state: ClientState, host: str, placements: Collection[Placement]
+) -> Op[list[Placement]]:
+    """Remove the claims that ``host`` has in the result of a `scan`, and return those placements.
 
-    Unreadable placements are skipped. Raises as `update`, but claims that were removed before the
-    error stay removed.
+    A guest that another machine with this name has claimed since then is skipped. Raises as
+    `update`, but claims that were removed before the error stay removed.
     """
     released = []
-    for placement in (yield from scan(state, host)):
-        if host in placement.hosts and (yield from release(state, placement.vm, host)):
-            released.append(placement)  # noqa: PERF401  a comprehension cannot yield
+    for seen in placements:
+        if claim := seen.claim_of(host):
+            owner = Identity(host, claim.machine)
+            edit = partial(owner.apply, partial(rules.release_powered_off, host=host))
+            if (yield from update(state, seen.vm, host, edit)).maybe_written:
+                released.append(seen)
     return released

@@ -57,6 +57,7 @@ def test_json_has_every_field(client: Client) -> None:
                     "migrating": False,
                     "daemon": "",
                     "stranded": False,
+                    "machine": "",
                 }
             ],
             "version": placement.version,

@@ -1,0 +1,93 @@
+"""The stored record of a guest's managed saves: whether the guest has run since each was made.
+
+A saved guest has no claim, so that another host can start it. Its image then has memory that is
+older than the disks. The record is apart from the placement, which is deleted with the last claim.
+The claim orders the changes: a host records its image before it releases the guest, and marks the
+images as outdated after it has claimed the guest.
+
+An image without a record may be restored, because it can be older than distjob or the store.
+A namespace without ranges has no records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from distjob.protocol import ranges
+from distjob.protocol.effects import Op
+from distjob.protocol.retry import with_session
+from distjob.protocol.rewrite import replicated, rewrite
+from distjob.protocol.state import ClientState, Session
+from distjob.ranges import Stage
+from distjob.rules.keys import RangeKey
+from distjob.store import Versioned
+
+_RANGE = "saves"
+
+
+class Save(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The record of one image."""
+
+    owner: str
+    """Identifies the daemon that has the image. A daemon has at most one for each guest."""
+    outdated: bool = False
+    started_on: str = ""
+    """The host that has started the guest since the save, if it is known."""
+
+
+Saves: TypeAlias = dict[str, Save]
+"""A guest's records, by an id of the image that every new save changes."""
+
+
+def recorded(old: Saves, image: str, save: Save) -> Saves:
+    """Add the record of an image, in place of its owner's earlier one."""
+    return old if image in old else _without(old, save.owner) | {image: save}
+
+
+def started(old: Saves, host: str) -> Saves:
+    """Mark all images as outdated, because ``host`` has a new process of the guest."""
+    return {
+        image: save if save.outdated else replace(save, outdated=True, started_on=host)
+        for image, save in old.items()
+    }
+
+
+def booted(old: Saves, host: str, owner: str, image: str) -> Saves:
+    """Record a boot, or the restore of ``image``. An outdated image stays, and must not run."""
+    if image in old and old[image].outdated:
+        return old
+    return started({key: save for key, save in _without(old, owner).items() if key != image}, host)
+
+
+def _without(old: Saves, owner: str) -> Saves:
+    return {image: save for image, save in old.items() if save.owner != owner}
+
+
+def update(state: ClientState, vm: str, edit: Callable[[Saves], Saves]) -> Op[Saves]:
+    """Apply ``edit`` atomically, and return its result. Raises as `protocol.update`."""
+    key, new = RangeKey(_RANGE, vm), Saves()
+
+    def edit_value(stored: Versioned) -> bytes | None:
+        nonlocal new
+        old = Saves()
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):  # it counts as lost
+            old = msgspec.json.decode(stored.value or b"{}", type=Saves)
+        if (new := edit(old)) == old:
+            return stored.value
+        return replicated(state, msgspec.json.encode(new)) if new else None
+
+    def attempt(session: Session) -> Op[Saves]:
+        if (yield from ranges.current_stage(state, session)) >= Stage.RANGES:
+            try:
+                yield from rewrite(session, key, edit_value)
+            except BaseException:  # a late commit must not record an image after the next start
+                session.mark_in_doubt(key)
+                raise
+        return new
+
+    return with_session(state, attempt)
