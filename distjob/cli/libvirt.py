@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -34,12 +34,16 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.client import connect
-from distjob.errors import DistjobError
-from distjob.hypervisor.daemons import name_of_uri
+from distjob.errors import DistjobError, RecordError
+from distjob.hypervisor import saves
+from distjob.hypervisor.daemons import name_of_uri, settings_folder
+from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
+from distjob.hypervisor.identity import identify
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
 from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 from distjob.store import Guarantees
 
 if TYPE_CHECKING:
@@ -121,15 +125,16 @@ def sync(
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
-    Exit codes: 0 on success; 3 if a guest of this host is stranded, or another host also claims it;
-    65 if the placement of a guest is unreadable; 75 if the store or libvirt is unreachable.
+    Exit codes: 0 on success; 3 if a guest of this host is stranded, or another host also claims it,
+    or has the same name; 65 if the placement of a guest is unreadable;
+    75 if the store or libvirt is unreachable.
     """
     if host is None and urlsplit(uri).hostname:
         raise click.UsageError("--connect names a remote host, so --host is needed")
     mute_controller_warnings()
     mute_evictions()
     settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
-    host = settings.host_name() if host is None else host
+    identity = Identity(host) if host and urlsplit(uri).hostname else identify(settings, host)
     store = settings.store(source)
     with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
         from distjob.libvirt import Domains, orphans, placement
@@ -140,9 +145,10 @@ def sync(
             if not settings.placement:  # no hook would release the claims
                 report = placement.SyncReport()
             else:
-                own = Host(client, host, name_of_uri(conn.getURI()))
+                own = Host(client, identity, name_of_uri(conn.getURI()))
+                _record_saves(own, conn)
                 report = placement.sync(own, conn, markers)
-        _print_report(report, host)
+        _print_report(report, identity.name)
         if metrics_file is not None:
             _write_metrics(metrics_file, len(report.stranded), report)
         for orphan in orphans.reconcile_host(Domains(client)._settings, conn):  # noqa: SLF001
@@ -152,6 +158,18 @@ def sync(
             click.echo(printable(text))
     has_conflict = report.duplicated or report.leftover or report.stranded or report.errors
     sys.exit(EX_DUPLICATED if has_conflict else EX_DATAERR if report.unreadable else 0)
+
+
+def _record_saves(host: Host, conn: Any) -> None:
+    """Record the managed saves that the hook could not, before their claims are released."""
+    import libvirt as api
+
+    flags = api.VIR_CONNECT_LIST_DOMAINS_MANAGEDSAVE | api.VIR_CONNECT_LIST_DOMAINS_INACTIVE
+    if domains := conn.listAllDomains(flags):
+        folder = saves.folder_of(host.daemon, settings_folder(conn.getURI(), LIBVIRT))
+        for domain in domains:
+            with suppress(RecordError):  # the hook reports it at the next start
+                saves.record(host, folder, domain.UUIDString(), domain.name())
 
 
 @contextmanager
@@ -253,7 +271,7 @@ def _print_report(report: SyncReport, host: str) -> None:
         if not placement.duplicated:
             print_message(
                 f"guest {placement.name!r} ({placement.vm}) is also claimed by another libvirt"
-                f" daemon of this host. Run distjob libvirt sync for it. {WHEN_TO_DESTROY}"
+                f" daemon of this host name. Run distjob libvirt sync for it. {WHEN_TO_DESTROY}"
             )
     duplicated = [placement for placement in report.duplicated if placement.duplicated]
     for conflict in filter(None, map(conflict_of, (*duplicated, *report.leftover))):

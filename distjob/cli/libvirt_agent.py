@@ -12,8 +12,8 @@ from distjob.cli.options import Source, store_options
 from distjob.cli.output import exit_on_signals, mute_controller_warnings, print_note
 from distjob.client import connect
 from distjob.errors import ConfigError
+from distjob.hypervisor.identity import identify
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
-from distjob.placement.rules import check_host
 
 host_option = click.option(
     "--host", metavar="NAME", help="The host's name. Default: that of its hook."
@@ -55,9 +55,9 @@ def agent(path: Path, host: str | None, hook_settings: Path | None, source: Sour
 
     mute_controller_warnings()
     settings = partial(_current_settings, hook_settings or SETTINGS_FILE)
-    name = check_host(settings().host_name() if host is None else host)
+    name = identify(settings(), host).name
     store = settings().store(source)
-    with closing(Agent(path, name, settings, partial(connect, store), print_note)) as service:
+    with closing(Agent(path, host, settings, partial(connect, store), print_note)) as service:
         print_note(f"the agent of host {name!r} listens on {path}")
         with suppress(SystemExit), exit_on_signals():  # a signal is the usual way to stop it
             service.serve()

@@ -5,6 +5,8 @@ the *host's settings*, ``distjob.conf``, and runs the *hook*, which maintains th
 `distjob.placement`). The hook and the agent need neither libvirt-python nor click.
 
 settings.py     the host's settings, its name and its store
+identity.py     the machine's fingerprint and its former names
+saves.py        refuse the restore of an outdated managed save
 outage.py       a request with a time limit, and when a store counts as unreachable
 hook.py         the hook's decisions
 guest_xml.py    the hook's reading and marking of a guest's XML

@@ -35,6 +35,7 @@ from distjob.hypervisor.settings import HostSettings, Source
 
 if TYPE_CHECKING:
     from distjob.client import Client
+    from distjob.hypervisor.saves import Image
     from distjob.rules.status import JobStatus
 
 PROBE_UUID = "9d0c5a1e-7f3b-4c62-8a54-d157704b0000"
@@ -117,7 +118,7 @@ def _call(caller: Caller, operation: str, name: str, source: Source) -> bool:
             incoming, advice = state.match_migration(settings.migration_timeout)
             request = _Request("incoming" if incoming else "start", guest.uuid, name, advice)
     with closing(_Store(settings, source)) as store:
-        if store.send(request, caller.name()):
+        if store.send(request, caller):
             return operation != "reconnect" or _reconnect_queued(caller.hook, store)
     if operation != "prepare":
         _print_error(
@@ -152,7 +153,7 @@ def _reconnect_queued(hook: str, store: _Store) -> bool:
             try:
                 guest = GuestXML(xml)
                 state = GuestState(caller, guest, name)
-                if not store.send(_Request("reconnect", guest.uuid, name), caller.name()):
+                if not store.send(_Request("reconnect", guest.uuid, name), caller):
                     return False
                 state.close()
             except (BadRequest, RecordError) as error:  # these concern only this guest
@@ -164,7 +165,7 @@ def _answer_shell_hook(request: _Request, source: Source) -> bool:
     """Print the verdict for the hook of 0.3.0, and return whether it is ``allow``."""
     try:
         with closing(_Store(HostSettings(os.environ), source)) as store:
-            if answered := store.send(request, daemon=None):
+            if answered := store.send(request, caller=None):
                 print("allow", flush=True)
     except Exception:
         print("refuse")
@@ -178,21 +179,31 @@ class _Store:
     def __init__(self, settings: HostSettings, source: Source) -> None:
         import logging
 
-        import distjob.placement.host  # noqa: F401  the time for imports is not the store's
-        from distjob.placement.rules import check_host
+        from distjob.hypervisor.identity import identify  # the time for imports is not the store's
 
         # libvirt puts stderr into its error message, where warnings about the store would mislead.
         logging.getLogger("distjob").setLevel(logging.ERROR)
         self._settings, self._store = settings, settings.store(source)
-        self._host = check_host(settings.host_name()) if settings.placement else ""
+        self._host = identify(settings) if settings.placement else ""
         self._client: Client | None = None
 
-    def send(self, request: _Request, daemon: str | None) -> bool:
+    def send(self, request: _Request, caller: Caller | None) -> bool:
         """Make the request. Return False if the store is unreachable, and raise any other error."""
         from distjob.hypervisor.outage import Outage, ask
+        from distjob.hypervisor.saves import Image, folder_of
 
+        daemon, image = None, Image(None, request.vm, request.name)
+        if caller and self._settings.placement:
+            daemon = caller.name()
+            image = Image(folder_of(daemon, caller.settings_folder()), request.vm, request.name)
+            image.note(request.action, caller.state)
         try:
-            ask(self._settings, self._connect, request.vm, partial(self._run, request, daemon))
+            ask(
+                self._settings,
+                self._connect,
+                request.vm,
+                partial(self._run, request, daemon, image),
+            )
         except Outage as error:
             if request.vm == PROBE_UUID:
                 raise DistjobError(str(error)) from error
@@ -220,7 +231,7 @@ class _Store:
             self._client = connect(self._store)
         return self._client
 
-    def _run(self, request: _Request, daemon: str | None, client: Client) -> None:
+    def _run(self, request: _Request, daemon: str | None, image: Image, client: Client) -> None:
         """Check the job and update the claim. Raise the reason for a refusal."""
         from distjob.placement.host import Host
 
@@ -239,11 +250,15 @@ class _Store:
         if not self._settings.placement:
             return
         host = Host(client, self._host, daemon)
-        if starts:
-            host.start(vm, name, incoming=action == "incoming", advice=advice)
+        if action == "start":
+            image.start(host, partial(host.start, vm, name, advice=advice))
+        elif action == "incoming":
+            host.start(vm, name, incoming=True)
+            image.supersede(host)
         elif action == "reconnect":
             host.confirm(vm, name)
         else:
+            image.record(host)
             host.release(vm)
 
 

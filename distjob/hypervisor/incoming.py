@@ -74,6 +74,10 @@ class Caller:
             ) from error
         return "undefined"
 
+    def settings_folder(self) -> Path:
+        """Return the folder of the daemon's qemu.conf."""
+        return self._usual_definitions().parent
+
     def _usual_definitions(self) -> Path:
         if os.geteuid() == 0:
             return Path(self.hook.rpartition("/hooks/")[0] or self.hook, "qemu")

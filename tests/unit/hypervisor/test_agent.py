@@ -233,7 +233,7 @@ def test_allow_does_not_cover_a_copy_whose_marker_was_removed(rig):
 
 def test_lasting_failure_to_settle_is_logged_once(rig, monkeypatch):
     rig.mark("run")
-    monkeypatch.setattr(agent_module, "update", raises(DistjobError("corrupt")))
+    monkeypatch.setattr(Host, "change", raises(DistjobError("corrupt")))
     rig.settle("up", "up")
     assert ["corrupt" in line for line in rig.log] == [True]
 
@@ -355,7 +355,7 @@ def test_allow_does_not_cover_a_migration(rig, case):
 
 def test_allow_does_not_cover_a_store_that_refuses(rig, monkeypatch):
     rig.variables["DISTJOB_HOOK_NO_STORE"] = "allow"
-    monkeypatch.setattr(agent_module, "update", raises(BackendUnavailable("full", full=True)))
+    monkeypatch.setattr(Host, "change", raises(BackendUnavailable("full", full=True)))
     assert rig.call("resume") == "-full"
 
 
@@ -443,13 +443,13 @@ def test_stopped_agent_leaves_a_call_to_the_next_one(rig):
 
 
 def test_stopped_agent_does_not_connect():
-    (store := agent_module._Store("b", pytest.fail)).close()
+    (store := agent_module._Store(pytest.fail)).close()
     with pytest.raises(DistjobError, match="stopping"):
         store.client()
 
 
 def test_client_that_connects_during_a_stop_is_closed(jobs):
-    store = agent_module._Store("b", lambda: store.close() or jobs)
+    store = agent_module._Store(lambda: store.close() or jobs)
     with pytest.raises(DistjobError, match="stopping"):
         store.client()
     assert repr(jobs).endswith("closed>")
