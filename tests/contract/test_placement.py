@@ -13,7 +13,9 @@ from contextlib import ExitStack
 import pytest
 
 from distjob import BadRequest, Client, Placement, RecordError, WrongHost
+from distjob.placement import saves
 from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 from support.placement import corrupt
 
 
@@ -60,3 +62,20 @@ def test_an_unreadable_placement_admits_no_start(host, clients) -> None:
         a.start("vm", "web-1")
     assert [(one.vm, bool(one.unreadable)) for one in reader.placements()] == [("vm", True)]
     assert reader.list() == []
+
+
+def test_claims_of_two_machines_with_one_name_are_not_released_together(host, clients) -> None:
+    for number in 1, 2:
+        host(Identity("a", f"os:{number}")).start(f"vm-{number}", "web")
+    operator = clients("operator")
+    with pytest.raises(BadRequest, match="several machines are named 'a'"):
+        operator.release_claims("a", powered_off=True)
+    assert len(operator.placements()) == 2
+
+
+def test_record_of_a_managed_save_outlives_its_client(host) -> None:
+    a, b = host("a"), host("b")
+    a.update_saves("vm", lambda old: saves.recorded(old, "image", saves.Save("a")))
+    a.client.close()
+    b.confirm("vm", "web")
+    assert b.update_saves("vm", dict) == {"image": saves.Save("a", outdated=True, started_on="b")}

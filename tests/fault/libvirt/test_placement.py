@@ -340,3 +340,40 @@ def test_sync_leaves_no_claim_for_a_guest_that_stops_meanwhile(lab: Lab) -> None
     conn = Interleaved(lab.a.conn, lambda: None, guest.destroy)
     report = import_module("distjob.libvirt.placement").sync(host, conn)
     assert (len(report.claimed), lab.client.placements()) == (1, [])
+
+
+@pytest.mark.second_tier
+def test_managed_save_is_refused_after_the_guest_has_run_elsewhere(lab: Lab) -> None:
+    on_a, on_b = lab.define()
+    on_a.create(), on_a.managedSave(), on_b.create(), on_b.destroy()
+    for _ in range(2):
+        message = lab.refusal(on_a)
+        assert "host 'host-b' has started it since" in message
+    assert f"virsh managedsave-remove {on_a.UUIDString()}" in message
+    assert lab.hosts_of(on_a) == ()
+    on_a.managedSaveRemove(), on_a.create()
+    assert on_a.state()[1] == lab.libvirt.VIR_DOMAIN_RUNNING_BOOTED
+
+
+def test_managed_save_in_an_outage_is_refused_only_if_its_claim_was_taken(lab: Lab) -> None:
+    guest, _ = lab.define()
+    guest.create()
+    with lab.without_store(lab.a):
+        guest.managedSave()
+    assert "released 'web-1'" in lab.a.sync().stdout
+    guest.create()
+    with lab.without_store(lab.a):
+        guest.managedSave()
+    lab.client.release_claims("host-a", powered_off=True)
+    Path(re.search(r"claim was released.*touch -c (\S+)", lab.refusal(guest))[1]).touch()
+    guest.create()
+    assert guest.state()[1] == lab.libvirt.VIR_DOMAIN_RUNNING_RESTORED
+
+
+def test_guest_migrates_to_the_host_of_its_outdated_save(lab: Lab) -> None:
+    on_a, on_b = lab.define()
+    on_a.create(), on_a.managedSave(), on_b.create()
+    on_b.migrate3(lab.a.conn, {"migrate_uri": lab.a.migration_uri()}, lab.live)
+    on_a.destroy()
+    assert "has a managed save here" in lab.refusal(on_a)
+    on_a.createWithFlags(lab.libvirt.VIR_DOMAIN_START_FORCE_BOOT)

@@ -11,10 +11,11 @@ from pathlib import Path
 import click
 import pytest
 
-from distjob import Client, ConfigError
+from distjob import Client, ConfigError, WrongHost
 from distjob.cli.options import complete_vms
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 from support.cli import invoke
 from support.placement import corrupt
 
@@ -119,3 +120,15 @@ def test_the_hooks_command_imports_neither_click_nor_libvirt(monkeypatch) -> Non
     result = subprocess.run([*command, UUID, "web-1"], capture_output=True, text=True, check=True)
     imported = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
     assert (result.stdout, imported & {"click", "rich", "libvirt"}) == ("allow\n", set())
+
+
+@pytest.mark.parametrize("machines", [("nic:1,os:1", "os:1"), ("", "")])
+def test_command_for_a_reinstalled_machine_releases_only_the_former_claims(client, machines):
+    for number, machine in enumerate(machines):
+        Host(client, Identity("c", machine)).start(f"old-{number}", "web")
+    host = Host(client, Identity("c", "os:2", is_name_inherited=True))
+    host.start("new", "db")
+    with pytest.raises(WrongHost) as caught:
+        host.start("old-1", "web")
+    invoke(*str(caught.value).rpartition("run: distjob ")[2].split())
+    assert [one.vm for one in client.placements(host="c")] == ["new"]

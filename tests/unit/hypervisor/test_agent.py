@@ -25,6 +25,7 @@ from distjob.hypervisor.outage import Outage
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement import tokens
 from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 from distjob.placement.tokens import Marker, Role
 from support.store_requests import before_request, fail_once, raises
 
@@ -489,3 +490,16 @@ def test_copy_whose_process_cannot_be_read_is_not_forgotten(rig, monkeypatch):
     fail_once(monkeypatch, Markers, "key_of", OSError("too many open files"))
     rig.settle("up")
     assert rig.call("pause") == state
+
+
+def test_agent_keeps_the_token_after_a_rename(rig, monkeypatch):
+    for identity in Identity("b", "os:1"), Identity("c", "os:1", frozenset("b")):
+        monkeypatch.setattr(agent_module, "identify", lambda *_, identity=identity: identity)
+        assert rig.call("migrate", version=NEW)[0] == "+"
+    assert (rig.holder(), rig.jobs.placement(VM).hosts) == ("c", ("c",))
+
+
+def test_agent_does_not_use_the_claim_of_another_machine_with_its_name(rig, monkeypatch):
+    Host(rig.jobs, Identity("b", "os:1")).start(VM, "web")
+    monkeypatch.setattr(agent_module, "identify", lambda *_: Identity("b", "os:2"))
+    assert rig.call("resume").startswith("-another machine named 'b'")

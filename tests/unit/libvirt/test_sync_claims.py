@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from distjob import BadRequest
 from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 from support.libvirt_guest import RUNNING, STOPPED, STRANDED, place
 from support.placement import corrupt
 
@@ -138,3 +140,25 @@ def test_index_of_the_hosts_claims_is_repaired(env, host, sync):
     host.repair_index = repaired.extend
     sync()
     assert repaired == [env.jobs.placement(env.vm)]
+
+
+def test_claim_of_an_older_release_gets_the_fingerprint(env, host, sync):
+    host.start(env.vm, "test")
+    host.identity = Identity("a", "os:1")
+    assert (sync(), env.jobs.placement(env.vm).claims[0].machine) == ([], "os:1")
+
+
+def test_machine_with_the_same_name_is_reported_and_keeps_its_claim(env, host, sync):
+    Host(env.jobs, Identity("a", "os:1"), "system").start(env.vm, "test")
+    host.identity = Identity("a", "os:2")
+    assert sync() == ["duplicated", "errors"]
+    env.raw.destroy()
+    assert (sync(), hosts(env)) == (["errors"], "a")
+
+
+def test_remote_sync_refuses_a_name_that_two_machines_use(env, sync):
+    for vm in env.vm, "other":
+        Host(env.jobs, Identity("a", f"os:{vm}")).start(vm, "test")
+    with pytest.raises(BadRequest, match="several machines"):
+        sync()
+    assert len(env.jobs.placements()) == 2

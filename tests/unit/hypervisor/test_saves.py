@@ -1,0 +1,107 @@
+"""The order of saves, starts and releases on two hosts decides whether an image is restored."""
+
+from __future__ import annotations
+
+import os
+import time
+from functools import partial
+
+import pytest
+
+from distjob import WrongHost
+from distjob.hypervisor.saves import Image
+from distjob.placement.host import Host
+
+
+class Daemon:
+    """Makes the calls of the hook for one guest."""
+
+    def __init__(self, jobs, folder):
+        self.host, self.file = Host(jobs, folder.name), folder / "web.save"
+        folder.mkdir()
+
+    def image(self, action=None):
+        image = Image(self.file.parent, "vm", "web")
+        if action:
+            image.note(action, self.file.parent)
+        return image
+
+    def start(self):
+        self.image("start").start(self.host, partial(self.host.start, "vm", "web"))
+        self.file.unlink(missing_ok=True)
+
+    def stop(self):
+        self.image("release").record(self.host)
+        self.host.release("vm")
+
+    def write_image(self):
+        self.file.touch()
+        os.utime(self.file, ns=(0, time.time_ns()))
+
+
+@pytest.fixture
+def a(jobs, tmp_path):
+    """Return a host whose guest has been saved, before the hook's release."""
+    (a := Daemon(jobs, tmp_path / "a")).start()
+    a.write_image()
+    return a
+
+
+@pytest.fixture
+def b(jobs, tmp_path):
+    return Daemon(jobs, tmp_path / "b")
+
+
+def test_restore_leaves_no_record_and_no_note(a):
+    a.stop(), a.start()
+    assert a.host.update_saves("vm", dict) == {}
+    assert not list(a.file.parent.glob(".distjob*"))
+
+
+def test_only_the_latest_of_two_images_is_restored(a, b, jobs):
+    a.stop(), b.start(), b.write_image(), b.stop()
+    with pytest.raises(WrongHost, match="host 'b' has started it"):
+        a.start()
+    assert jobs.placements() == []
+    a.stop(), b.start()
+
+
+def test_run_between_the_check_and_the_claim_is_seen(a, b):
+    a.stop()
+    with pytest.raises(WrongHost, match="host 'b' has started it"):
+        a.image().start(a.host, lambda: (b.start(), b.stop(), a.host.start("vm", "web")))
+
+
+def test_image_in_a_shared_folder_is_restored_by_any_host(a, b):
+    a.stop()
+    b.file = a.file
+    b.start()
+    assert a.host.update_saves("vm", dict) == {}
+
+
+def test_unchecked_start_outdates_the_image_when_it_is_claimed(a, b):
+    a.stop(), b.host.confirm("vm", "web"), b.stop()
+    with pytest.raises(WrongHost, match="host 'b' has started it"):
+        a.start()
+
+
+def test_later_claim_of_an_older_release_outdates_the_image(a, b):
+    a.stop(), b.host.start("vm", "web"), a.image().record(a.host), b.stop()
+    with pytest.raises(WrongHost, match="host 'b' has started it"):
+        a.start()
+
+
+def test_leftover_claim_does_not_outdate_the_image(a, b, jobs):
+    b.host.start("vm", "web", incoming=True)
+    a.write_image(), a.stop(), b.stop(), a.start()
+    assert jobs.placement("vm").hosts == ("a",)
+
+
+def test_image_without_a_record_is_restored_after_a_refusal_in_an_outage(b, jobs):
+    b.write_image(), b.image("start"), b.image("release"), b.start()
+    assert jobs.placement("vm").hosts == ("b",)
+
+
+def test_new_image_is_current_even_if_its_claim_was_lost(a, jobs):
+    a.host.release("vm"), a.stop(), a.start()
+    assert jobs.placement("vm").hosts == ("a",)
