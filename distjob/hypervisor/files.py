@@ -36,6 +36,8 @@ _RELEASED = frozenset(
         "aa8ffd42102ea128",  # their timer
         "64addc0e64dc4aea",  # the service of 0.5.0
         "3d86e26c84cb2f8c",  # its agent
+        "59b5284d2c240848",  # its launcher
+        "a040c5f0dca78306",  # its timer
     )
 )
 """The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""
@@ -71,8 +73,11 @@ def is_noexec(path: Path) -> bool:
 class File(NamedTuple):
     """A file's content and permissions. The content of a symbolic link is its target."""
 
-    content: bytes | Path
+    content: bytes | Path | None
     mode: int = 0o644
+
+
+FOLDER = File(None, 0o755)
 
 
 class Tree:
@@ -116,27 +121,32 @@ class Tree:
         """Make the planned changes, or only those of ``paths``. Raises OSError."""
         for path in self.changes if paths is None else paths:
             located, file = self.locate(path), self.changes[path]
-            for folder in reversed(located.parents):
+            for folder in *reversed(located.parents), *[located] * (file == FOLDER):
                 if not folder.exists():
                     folder.mkdir()
                     folder.chmod(0o755)
                     self._folders.append(folder)
-            old = _state(located)
-            _replace(located, file)
-            self._undo.append((located, old))
+            if file != FOLDER:
+                old = _state(located)
+                _replace(located, file)
+                self._undo.append((located, old))
 
     def undo(self) -> None:
         """Restore what `apply` has changed."""
         while self._undo:
             _replace(*self._undo.pop())
         while self._folders:
+            folder = self._folders.pop()
             with suppress(OSError):  # another program has put a file there
-                self._folders.pop().rmdir()
+                is_own = self.changes.get("/" / folder.relative_to(self.root)) == FOLDER
+                (shutil.rmtree if is_own else os.rmdir)(folder)
 
 
 def _state(path: Path) -> File | None:
     if path.is_symlink():
         return File(path.readlink())
+    if path.is_dir():
+        return FOLDER
     return File(path.read_bytes(), stat.S_IMODE(path.stat().st_mode)) if path.exists() else None
 
 
@@ -152,7 +162,7 @@ def _replace(path: Path, file: File | None) -> None:
             new.symlink_to(file.content)
         else:
             with new.open("wb") as stream:
-                stream.write(file.content)
+                stream.write(file.content or b"")
                 stream.flush()
                 os.fsync(stream.fileno())
             if path.exists() and os.geteuid() == 0:

@@ -32,6 +32,7 @@ from distjob.errors import ConfigError
 from distjob.hypervisor import daemons, driver_files, probe
 from distjob.hypervisor.files import (
     AGENT,
+    FOLDER,
     LAUNCHER,
     LIBVIRT,
     LINKS,
@@ -43,6 +44,7 @@ from distjob.hypervisor.files import (
     is_noexec,
     render,
 )
+from distjob.hypervisor.identity import NAMES
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source, read_variables
 from distjob.placement.rules import check_host
 
@@ -55,7 +57,7 @@ _NEW_SETTINGS = b"""\
 DISTJOB_HOOK_REQUIRE_JOB=no
 # allow: guests start unchecked while the store is unreachable.
 #DISTJOB_HOOK_NO_STORE=refuse
-# This host's name in claims, by default its host name. It must be unique, and must not change.
+# This host's name in claims, by default its host name. It must be unique.
 #DISTJOB_HOST=
 
 """
@@ -99,6 +101,8 @@ class Setup:
                     "the lock driver needs DISTJOB_HOOK_PLACEMENT=yes in distjob.conf"
                 )
             driver_files.plan_library(tree)
+        if not tree.locate(NAMES).is_dir():
+            tree.put(NAMES, FOLDER)
         units = [SERVICE, TIMER, *[AGENT] * lock_driver]
         for path in LAUNCHER, *units:
             self._plan_file(path)
