@@ -1,0 +1,118 @@
+"""A stock host in a container with systemd. Its disk survives a power-off."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import subprocess
+from pathlib import Path
+
+from compat.releases import Release
+from support.stock import images
+from support.stock.host import Host, until
+from support.stock.network import Network
+
+_BOOT = Path(__file__).with_name("boot-container.sh")
+_NAMESPACES = "--mount", "--uts", "--ipc", "--cgroup", "--pid"
+_CAPABILITIES = (
+    "--bounding-set=-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap"
+    ",+sys_chroot,+sys_admin"
+)
+_ENVIRONMENT = {"PATH": images.PATH, "HOME": "/root", "LIBVIRT_DEFAULT_URI": "qemu:///system"}
+
+
+class Container(Host):
+    """A booted host on which `setup` has not run, or a copy of the disk of ``clone_of``."""
+
+    def __init__(self, network: Network, name: str = "", clone_of: Container | None = None) -> None:
+        self._network, self._first_name = network, name
+        self.folder = network.new_folder()
+        cgroups = images.run("findmnt", "-fnt", "cgroup2", "-o", "TARGET")
+        self._cgroup = Path(cgroups, f"distjob-stock-{secrets.token_hex(4)}")
+        if clone_of:
+            images.run("cp", "-a", clone_of.folder / "disk", self.folder)
+        network.cleanup.callback(self._remove_cgroup)
+        self.power_on()
+        self.await_boot()
+        if not clone_of:
+            self.use_store("127.0.0.1")
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the host has power."""
+        return self._process.poll() is None
+
+    def execute(self, script: str) -> tuple[int, str]:
+        assert self.is_on, "the container is off"
+        enter = "nsenter", f"--target={self._init}", "--net", *_NAMESPACES
+        result = subprocess.run(
+            [*enter, "setpriv", _CAPABILITIES, "sh", "-ec", script],
+            env=_ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+            check=False,
+        )
+        return result.returncode, result.stdout.strip()
+
+    def power_on(self) -> None:
+        """Begin to boot; see `await_boot`."""
+        self._cgroup.mkdir()
+        self._process = self._network.spawn(
+            self.folder,
+            *("sh", "-ec", 'echo $$ >"$0/cgroup.procs"; exec "$@"', self._cgroup),
+            *("env", "-i", f"PATH={images.PATH}", "container=other"),
+            *("unshare", *_NAMESPACES, "--kill-child", "sh", _BOOT),
+            *(images.system(), images.product(), self._first_name, _CAPABILITIES),
+        )
+        children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
+        until(lambda: children.read_text() or not self.is_on)
+        self._init = int(children.read_text())
+        # Until then, a script would see the files of this machine.
+        until(lambda: Path(f"/proc/{self._init}/comm").read_text() == "systemd\n")
+
+    def cut_power(self) -> None:
+        """Kill all processes at once."""
+        self._process.kill()
+        self._process.wait()
+        self._remove_cgroup()
+
+    def shut_down(self) -> None:
+        """Power off as ``systemctl poweroff`` does."""
+        os.kill(self._init, signal.SIGRTMIN + 4)
+        self._process.wait()
+        self._remove_cgroup()
+
+    def reboot(self) -> None:
+        """Shut down, and boot again."""
+        self.shut_down()
+        self.power_on()
+        self.await_boot()
+
+    def install(self, release: Release | None = None) -> None:
+        """Replace the package in /opt/distjob with a release, or with the working tree."""
+        folder = f"/opt/{release.version if release else 'wheels'}"
+        if release:
+            release.check_out(source := self._network.new_folder())
+            wheel = images.build_wheel(source, source / "dist")
+            images.run("cp", "-rT", wheel.parent, f"/proc/{self._init}/root{folder}")
+        self.run(f"/opt/distjob/bin/pip install --no-deps --force-reinstall {folder}/distjob*.whl")
+
+    def migrate(self, guest: str, target: Container) -> None:
+        """Migrate a guest live. The target's daemon has a TCP port only meanwhile."""
+        target.run(
+            "systemd-run --collect --unit=incoming --socket-property=ListenStream=127.0.0.1:16509"
+            " /usr/lib/systemd/systemd-socket-proxyd /run/libvirt/libvirt-sock"
+        )
+        try:
+            self.run(f"virsh migrate --live {guest} qemu+tcp://127.0.0.1/system tcp://127.0.0.1")
+        finally:
+            target.run("systemctl stop 'incoming.*'")
+
+    def _remove_cgroup(self) -> None:
+        if self._cgroup.exists():
+            until(lambda: "populated 0" in (self._cgroup / "cgroup.events").read_text())
+            images.run("find", self._cgroup, "-depth", "-type", "d", "-delete")
