@@ -81,9 +81,6 @@ libvirt-newest:  ## run the lock driver's tests on the libvirt of Debian unstabl
 	DISTJOB_TEST_LIBVIRT_ROOT=$$root $(BIN)/python -m pytest -n 2 -q \
 		$(addprefix tests/fault/libvirt/test_,lock_driver.py driver_failures.py driver_upgrade.py)
 
-host-install:  ## install the wheel on two containers with systemd and libvirt; SUITE=unstable for the newest
-	tests/scripts/install_hosts.sh $(BIN)/python
-
 resume-cost:  ## measure what the lock driver adds to a resume and to a migration's downtime on STORE (needs root)
 	DISTJOB_RESUME_COST=$(or $(STORE),redis) $(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_resume_cost.py
 
@@ -111,4 +108,4 @@ package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test test-all paused docs links bench region worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest host-install resume-cost stale-call-campaign programs matrix newest package
+.PHONY: help venv lint types fast test test-all paused docs links bench region worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest resume-cost stale-call-campaign programs matrix newest package

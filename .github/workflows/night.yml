@@ -9,7 +9,7 @@ permissions: {contents: read}
 jobs:
   full:  # one job, because its last step checks that every test has run in some part
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
@@ -17,7 +17,7 @@ jobs:
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
-      - run: sudo env "PATH=$PATH" .ci/run full  # the tests of the libvirt hook need root
+      - run: sudo env "PATH=$PATH" .ci/run full  # the tests of the libvirt hook and of stock hosts need root
       - uses: actions/upload-artifact@v4
         if: always()
         with: {name: results, path: build/results.tsv}

@@ -25,7 +25,7 @@ from support.plugins.xdist_groups import names_used_by
 from support.servers import FIXTURES
 
 TESTS = Path(__file__).parents[2]
-PARTS = ("stores", "clusters", "libvirt", "other")
+PARTS = ("stores", "clusters", "libvirt", "hosts", "other")
 CLUSTERS = frozenset({"redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"})
 FAILOVER_FILES = (
     "fault/etcd/test_cluster.py",
@@ -141,6 +141,8 @@ def tier_of(item: pytest.Item, *, sampled: bool) -> int:
 
 def part_of(item: pytest.Item) -> str:
     file, names = file_of(item.path), names_used_by(item)
+    if file.startswith("fault/hosts/"):
+        return "hosts"
     if "libvirt/" in file:
         return "libvirt"
     if CLUSTERS & names or file == "fault/test_leader_campaign.py":
