@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import urlsplit
 
 import click
@@ -34,9 +34,10 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.client import connect
+from distjob.config import Settings
 from distjob.errors import DistjobError, RecordError
-from distjob.hypervisor import saves
-from distjob.hypervisor.daemons import name_of_uri, settings_folder
+from distjob.hypervisor import saves, stopped
+from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
 from distjob.hypervisor.identity import identify
@@ -44,6 +45,7 @@ from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variab
 from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
+from distjob.placement.rules import Placement
 from distjob.store import Guarantees
 
 if TYPE_CHECKING:
@@ -136,6 +138,9 @@ def sync(
     settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
     identity = Identity(host) if host and urlsplit(uri).hostname else identify(settings, host)
     store = settings.store(source)
+    _import_libvirt()  # first, so that the daemon has little time to stop after the next check
+    if stopped.must_not_connect(uri):
+        _sync_stopped(identity if settings.placement else None, store, metrics_file)
     with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
         from distjob.libvirt import Domains, orphans, placement
 
@@ -160,6 +165,40 @@ def sync(
     sys.exit(EX_DUPLICATED if has_conflict else EX_DATAERR if report.unreadable else 0)
 
 
+def _sync_stopped(identity: Identity | None, store: Settings, metrics: Path | None) -> NoReturn:
+    """Do the part of sync that needs no daemon. A host without an ``identity`` keeps no claims."""
+    from distjob.libvirt.placement import SyncReport
+
+    report, kept = SyncReport(), list[Placement]()
+    if identity is not None:
+        try:
+            with exit_on_signals(), connect(store) as client:
+                report.released, kept = stopped.release_ended(Host(client, identity, SYSTEM))
+        except DistjobError as error:
+            error.add_note("the claims of ended guests stay until this host's next sync")
+            raise
+        except OSError as error:
+            fail(f"cannot read {error.filename}: {error.strerror}", EX_IOERR)
+        _print_report(report, identity.name)
+    if kept:
+        names = ", ".join(repr(placement.name) for placement in kept)
+        fail(
+            f"libvirt's daemon is stopped, and these guests may still run: {names}. Their claims"
+            " stay until a later sync finds that they have ended",
+            EX_TEMPFAIL,
+        )
+    if metrics is not None:
+        _write_metrics(metrics, 0, report)
+    sys.exit(0)
+
+
+def _import_libvirt() -> None:
+    try:
+        import distjob.libvirt  # noqa: F401  its error says how to install libvirt-python
+    except ModuleNotFoundError as error:
+        fail(str(error), 1)
+
+
 def _record_saves(host: Host, conn: Any) -> None:
     """Record the managed saves that the hook could not, before their claims are released."""
     import libvirt as api
@@ -174,11 +213,7 @@ def _record_saves(host: Host, conn: Any) -> None:
 
 @contextmanager
 def _open_libvirt(uri: str) -> Iterator[Any]:
-    """Yield a connection. Exit with a message if libvirt-python is missing or libvirt fails."""
-    try:
-        import distjob.libvirt  # noqa: F401  its error says how to install libvirt-python
-    except ModuleNotFoundError as error:
-        fail(str(error), 1)
+    """Yield a connection. Exit with a message if libvirt fails."""
     import libvirt as api
 
     api.registerErrorHandler(lambda *_: None, None)  # by default, each error is printed too

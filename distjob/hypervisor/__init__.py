@@ -16,7 +16,11 @@ resumes.py      the agent's decisions, without I/O
 copies.py       what the agent knows about each QEMU process
 markers.py      what the lock driver knows about each QEMU process
 daemons.py      find and name the libvirt daemons of this machine
+stopped.py      release the claims of ended guests while the daemon is stopped
 setup.py        install a host, or remove the installation
+plan.py         the comparison of a host's files with the wanted ones, for setup and doctor
+units.py        the state of the units in systemd
+virconf.py      the syntax of qemu.conf
 files.py        the installed files, and their replacement
 driver_files.py the files that install the lock driver
 probe.py        test the installed hook through libvirt

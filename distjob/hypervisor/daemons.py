@@ -17,7 +17,8 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 SYSTEM = "system"
-_PROGRAMS = ("libvirtd", "virtqemud")
+PROGRAMS = ("libvirtd", "virtqemud")
+STATUS_FOLDER = Path("/run/libvirt/qemu")
 _CREDENTIALS = struct.Struct("iII")
 
 
@@ -99,7 +100,7 @@ def daemons_that_see(folder: Path) -> dict[int, str]:
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has ended, or belongs to another user
             program = (process / "comm").read_text(errors="replace").strip()
-            if program in _PROGRAMS and folder.samefile(seen_by(int(process.name), folder)):
+            if program in PROGRAMS and folder.samefile(seen_by(int(process.name), folder)):
                 found[int(process.name)] = program
     # A daemon's child has the daemon's name until it executes QEMU or a hook.
     return {pid: program for pid, program in found.items() if _parent(pid) not in found}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,30 +13,29 @@ from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, driver_files, probe
+from distjob.hypervisor import daemons, driver_files, probe, units
 from distjob.hypervisor.files import (
     LAUNCHER,
     LIBVIRT,
-    LINKS,
+    RUN_SETUP,
     SERVICE,
     TIMER,
+    UNITS,
     Tree,
-    is_edited,
-    template,
+    programs,
 )
+from distjob.hypervisor.identity import identify
+from distjob.hypervisor.plan import Plan
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source, read_variables
 from distjob.hypervisor.setup import (
     PRIVATE_STORE,
     check_mounts,
-    has_systemd,
     may_be_private,
-    systemctl,
     uses_store,
 )
 from distjob.placement.conflicts import WHEN_TO_DESTROY
+from distjob.placement.host import Host
 
-_SETUP = "run distjob libvirt setup"
-_STATUS_FOLDER = Path("/run/libvirt/qemu")
 _START_SECONDS = 1.0
 """How long a guest that is starting or stopping gets to finish, before it is checked again."""
 
@@ -47,7 +47,7 @@ def host_store(source: Source) -> tuple[HostSettings, Settings]:
         ConfigError: The settings are invalid, or the host has none.
     """
     if not LAUNCHER.exists():
-        raise ConfigError(f"this host is not protected, because {LAUNCHER} is missing; {_SETUP}")
+        raise ConfigError(f"this host is not protected, because {LAUNCHER} is missing; {RUN_SETUP}")
     if not os.access(SETTINGS_FILE, os.R_OK) and SETTINGS_FILE.exists():
         raise ConfigError(f"cannot read {SETTINGS_FILE}; run this command as root")
     settings = HostSettings(read_variables(SETTINGS_FILE, probe.ENVIRONMENT))
@@ -58,19 +58,15 @@ def check_installation(settings: HostSettings) -> Iterator[Finding]:
     """Yield the findings about the files, the units and the daemon."""
     tree, pids = Tree(Path("/")), daemons.daemons_that_see(LIBVIRT)
     if not settings.placement:
-        yield warning("the hook keeps no claims", "remove DISTJOB_HOOK_PLACEMENT=no")
+        level = warning if settings.require_job else danger
+        yield level("the hook keeps no claims", "remove DISTJOB_HOOK_PLACEMENT=no")
     if settings.allow_without_store:
         yield warning(
             "guests start unchecked while the store is unreachable",
             "remove DISTJOB_HOOK_NO_STORE=allow, unless you accept two copies of a guest then",
         )
-    if (launcher := tree.read(LAUNCHER) or b"") != template(LAUNCHER):
-        if is_edited(LAUNCHER, launcher):
-            yield warning(
-                f"{LAUNCHER} was edited", f"to get the current one, delete it and {_SETUP}"
-            )
-        else:
-            yield warning(f"{LAUNCHER} is from an earlier release", _SETUP)
+    plan = Plan(tree)
+    yield from dict.fromkeys((*plan.findings, *_differences(tree, plan)))
     try:
         check_mounts(tree, pids)
         probe.run_hook(LAUNCHER, with_store=uses_store(settings))
@@ -78,9 +74,12 @@ def check_installation(settings: HostSettings) -> Iterator[Finding]:
             yield _check_daemon()
     except ConfigError as error:
         yield danger(str(error))
-    yield _check_timer()
+    yield from _check_units(plan)
     try:
-        yield _check_driver(tree, pids)
+        if plan.unreadable:
+            raise plan.unreadable
+        if not plan.lock_driver or driver_files.lock_manager(tree) == driver_files.NAME:
+            yield _check_driver(tree, pids)
         yield from _check_library(tree, pids)
     except PermissionError as error:
         yield warning(f"cannot read {error.filename}", "run this command as root")
@@ -95,11 +94,13 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
             yield warning(*PRIVATE_STORE)
         if conn is None or not settings.placement:
             return
-        name = settings.host_name()
+        host = Host(client, identify(settings), daemons.SYSTEM)
         # A guest that starts or stops between the reads is missing from one of the two lists.
         before = probe.running_guests(conn)
-        placements = {one.vm: one for one in client.placements(host=name)}
+        named = host.placements(())
         guests = {vm: guest for vm, guest in probe.running_guests(conn).items() if vm in before}
+    yield from map(danger, host.namesakes(named.values()))
+    placements = {vm: one for vm, one in named.items() if not host.rival(one)}
     for vm, guest in guests.items():
         if vm not in placements:
             yield danger(f"guest {guest!r} runs without a claim", "run distjob libvirt sync")
@@ -108,7 +109,7 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
             advice = f"run distjob libvirt sync on each. {WHEN_TO_DESTROY}"
             yield danger(f"guest {guest!r} is on the hosts {hosts}", advice)
     claimed = len(guests.keys() & placements.keys())
-    yield ok(f"host {name!r} has claims on {claimed} of its {len(guests)} running guests")
+    yield ok(f"host {host.name!r} has claims on {claimed} of its {len(guests)} running guests")
 
 
 def _check_daemon() -> Finding:
@@ -120,17 +121,41 @@ def _check_daemon() -> Finding:
                 return ok("libvirt executes the hook, and the hook reaches the store")
         except probe.Inconclusive as error:
             return warning(str(error))
-    return danger("libvirt does not call the hook", f"{_SETUP}, which reloads the daemon")
+    return danger("libvirt does not call the hook", f"{RUN_SETUP}, which reloads the daemon")
 
 
-def _check_timer() -> Finding:
-    if not has_systemd():
-        return warning("systemd is not running", "run distjob libvirt sync every minute")
-    if systemctl("is-active", TIMER.name).returncode or not LINKS[TIMER].exists():
-        return danger(f"{TIMER.name} is stopped or disabled, so no claim is repaired", _SETUP)
-    if systemctl("is-failed", SERVICE.name).returncode == 0:
-        return danger("the last sync has failed", f"see journalctl -u {SERVICE.name}")
-    return ok(f"{TIMER.name} is active")
+def _differences(tree: Tree, plan: Plan) -> Iterator[Finding]:
+    """Yield a finding for each change that setup would make."""
+    if plan.former_command:
+        yield warning(f"this host uses {plan.former_command}, not {plan.command}", RUN_SETUP)
+    for path, file in tree.changes.items():
+        located = tree.locate(path)
+        if located == tree.locate(driver_files.QEMU_CONF).resolve():
+            yield danger(
+                "the lock driver is installed, but qemu.conf does not select it", RUN_SETUP
+            )
+        elif not located.exists():
+            is_unused = path.is_relative_to(UNITS) and not units.has_systemd()
+            yield (warning if is_unused else danger)(f"{path} is missing", RUN_SETUP)
+        elif lost := [one for one in programs(located.read_bytes()) if not shutil.which(one)]:
+            yield danger(f"{path} names {lost[0]}, which is missing", RUN_SETUP)
+        elif file and file.content == located.read_bytes():
+            yield warning(f"{path} should have the mode {file.mode:o}", RUN_SETUP)
+        else:
+            yield warning(f"{path} is from an earlier release or another installation", RUN_SETUP)
+
+
+def _check_units(plan: Plan) -> Iterator[Finding]:
+    if not units.has_systemd():
+        yield warning("systemd is not running", "run distjob libvirt sync every minute")
+    elif TIMER not in plan.units:
+        yield danger("no timer repairs the claims", f"unmask {TIMER.name}, and {RUN_SETUP}")
+    elif findings := [*units.check([unit for unit in plan.units if unit.exists()])]:
+        yield from findings
+    elif units.systemctl("is-failed", SERVICE.name).returncode == 0:
+        yield danger("the last sync has failed", f"see journalctl -u {SERVICE.name}")
+    elif TIMER.exists():
+        yield ok(f"{TIMER.name} is active")
 
 
 def _check_driver(tree: Tree, pids: dict[int, str]) -> Finding:
@@ -140,8 +165,8 @@ def _check_driver(tree: Tree, pids: dict[int, str]) -> Finding:
         if manager != "nop":
             return ok(f"libvirt's lock manager is {manager}")
         return ok("no lock driver: starts are checked, resumes are not (see setup --lock-driver)")
-    if is_selected and not ((path := driver_files.library(tree)) and path.exists()):
-        return danger("the lock driver's library is missing, so the daemon cannot start", _SETUP)
+    if is_selected and not driver_files.has_library(tree):
+        return danger("the lock driver's library is missing, so the daemon cannot start", RUN_SETUP)
     try:
         driver_files.check_agent(tree)
     except ConfigError as error:
@@ -164,15 +189,15 @@ def _check_library(tree: Tree, pids: dict[int, str]) -> Iterator[Finding]:
     try:
         knows = ctypes.CDLL(str(tree.locate(path)))[driver_files.STATUS_CHECK]
     except OSError as error:
-        yield danger(f"the lock driver's library cannot be loaded: {error}", _SETUP)
+        yield danger(f"the lock driver's library cannot be loaded: {error}", RUN_SETUP)
     except AttributeError:
         yield warning(
             "the lock driver is that of 0.5.0, with which an outage can pause or kill a guest",
-            f"{_SETUP}, and then restart libvirtd or virtqemud",
+            f"{RUN_SETUP}, and then restart libvirtd or virtqemud",
         )
     else:
         knows.argtypes = ctypes.c_char_p, ctypes.c_char_p
-        yield from _check_status_files(tree.locate(_STATUS_FOLDER), knows)
+        yield from _check_status_files(tree.locate(daemons.STATUS_FOLDER), knows)
 
 
 def _check_status_files(folder: Path, knows: Callable[[bytes, bytes], int]) -> Iterator[Finding]:

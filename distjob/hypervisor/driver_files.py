@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import shlex
@@ -12,7 +13,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons
+from distjob.hypervisor import daemons, virconf
 from distjob.hypervisor.files import AGENT, DATA, LIBVIRT, File, Tree, is_noexec
 from distjob.hypervisor.markers import Markers
 
@@ -25,24 +26,58 @@ STATUS_CHECK = "distjob_knows_status"
 _LIBRARY = Path("lock-driver/distjob.so")
 _LINE = f'lock_manager = "{NAME}"\n'.encode()
 _SOCKET_LINE = f'socket = "{SOCKET}"'
+_DRIVER_LINE = re.compile(
+    rb"""[ \t\r]*(?:socket[ \t\r]*=[ \t\r]*(["'])(/(?:(?!\1)[^\0]){0,106})\1[ \t\r]*)?(?:#.*)?"""
+)
+"""What read_setting in data/lock_driver.c accepts."""
 
 
-def _setting(key: bytes) -> re.Pattern[bytes]:
-    return re.compile(rb"""(?m)^(?:\xef\xbb\xbf)?[ \t]*%s\s*=\s*["']([^"']*)["'][^\n]*\n?""" % key)
-
-
-_LOCK_MANAGER, _SOCKET = _setting(b"lock_manager"), _setting(b"socket")
+def lock_managers(tree: Tree, file: Path = QEMU_CONF) -> list[str]:
+    """Return all lock managers that qemu.conf names."""
+    return [entry.string or "" for entry in _selections(tree.read(file) or b"")]
 
 
 def lock_manager(tree: Tree, file: Path = QEMU_CONF) -> str:
     """Return the lock manager that qemu.conf selects. libvirt uses the first of several lines."""
-    found = _LOCK_MANAGER.search(tree.read(file) or b"")
-    return os.fsdecode(found[1]) if found else "nop"
+    return next(iter(lock_managers(tree, file)), "nop")
+
+
+def _selections(text: bytes) -> list[virconf.Entry]:
+    return [entry for entry in virconf.entries(text) if entry.name == "lock_manager"]
+
+
+def check_qemu_conf(tree: Tree) -> None:
+    """Raise ConfigError if libvirt cannot parse qemu.conf."""
+    text = tree.read(QEMU_CONF) or b""
+    for entry in virconf.entries(text):
+        if not entry.name or (entry.name == "lock_manager" and entry.string is None):
+            line = text.count(b"\n", 0, entry.start) + 1
+            has_mark = text.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            advice = "save it as UTF-8 without a byte order mark" if has_mark else "correct it"
+            raise ConfigError(
+                f"libvirt's daemon would not start, because line {line} of"
+                f" {tree.locate(QEMU_CONF)} is invalid; {advice}"
+            )
 
 
 def socket_path(tree: Tree, file: Path = DRIVER_CONF) -> str:
     """Return the socket in the driver's settings, or "" if they name none. The last line counts."""
-    return os.fsdecode([b"", *_SOCKET.findall(tree.read(file) or b"")][-1])
+    paths = [line[2] for line in _driver_lines(tree.read(file) or b"") if line and line[2]]
+    return os.fsdecode(paths[-1]) if paths else ""
+
+
+def _driver_lines(text: bytes) -> list[re.Match[bytes] | None]:
+    return [*map(_DRIVER_LINE.fullmatch, text.removeprefix(codecs.BOM_UTF8).split(b"\n"))]
+
+
+def is_installed(tree: Tree) -> bool:
+    """Return whether the host has a part of the driver. An upgrade of libvirt can remove others."""
+    return has_library(tree) or bool(tree.read(AGENT)) or lock_manager(tree) == NAME
+
+
+def has_library(tree: Tree) -> bool:
+    """Return whether the driver's library is where libvirt loads it from."""
+    return (path := library(tree)) is not None and tree.locate(path).exists()
 
 
 def markers_of(uri: str) -> Markers | None:
@@ -106,38 +141,51 @@ def remove_markers(tree: Tree) -> None:
         markers.remove(key)
 
 
-def plan_library(tree: Tree) -> None:
-    """Plan the driver's library and settings.
-
-    Raises:
-        ConfigError: Another lock manager is configured, the driver cannot be compiled, or its
-            settings name no socket.
-    """
+def plan_settings(tree: Tree) -> None:
+    """Plan the driver's settings. Raise ConfigError if libvirt would not load the driver."""
     if (current := lock_manager(tree)) not in ("nop", NAME):
+        keep = "leave out --lock-driver"
+        if is_installed(tree):
+            keep = "run distjob libvirt setup with --remove and then without it"
         raise ConfigError(
             f"{tree.locate(QEMU_CONF)} selects the lock manager {current!r}, and libvirt loads only"
-            " one. Keep it and leave out --lock-driver, or remove that line first"
+            f" one. Remove that line to use distjob's lock driver, or else {keep}"
         )
     if (path := library(tree)) is None:
         raise ConfigError("libvirt's folder for drivers was not found; install its daemon first")
     if is_noexec(tree.locate(path)):
         raise ConfigError(f"libvirt could not load {path}, because its folder is mounted noexec")
-    tree.put(path, File(_compile()))
-    if tree.read(DRIVER_CONF) is None:
+    if (text := tree.read(DRIVER_CONF)) is None:
         tree.put(DRIVER_CONF, File(f"{_SOCKET_LINE}\n".encode()))
-    elif not socket_path(tree).startswith("/"):
+    elif None in (lines := _driver_lines(text)) or not socket_path(tree):
+        fault = f"an invalid line {lines.index(None) + 1}" if None in lines else "no socket"
         raise ConfigError(
-            f"libvirt's daemon would not start, because {tree.locate(DRIVER_CONF)} has no line such"
-            f" as {_SOCKET_LINE}; correct or delete that file"
+            f"libvirt's daemon would not start, because {tree.locate(DRIVER_CONF)} has {fault}."
+            f" Its only setting has the form {_SOCKET_LINE}; correct or delete that file"
         )
 
 
+def plan_library(tree: Tree) -> None:
+    """Compile the driver, and plan to write it first. Raise ConfigError if it does not compile."""
+    others, tree.changes = tree.changes, {}
+    if path := library(tree):
+        tree.put(path, File(_compile()))
+    tree.changes |= others
+
+
 def plan_selection(tree: Tree, *, selected: bool) -> None:
-    """Plan to add the driver's line to qemu.conf, or to remove it."""
-    if selected != (lock_manager(tree) == NAME):
-        text = _LOCK_MANAGER.sub(rb"" if not selected else rb"#\g<0>", tree.read(QEMU_CONF) or b"")
-        if selected:
-            text += b"\n" * bool(text.rpartition(b"\n")[2]) + _LINE
+    """Plan to add the driver's line to qemu.conf, or to remove it. Other lines stay as they are."""
+    text = old = tree.read(QEMU_CONF) or b""
+    entries = _selections(old)
+    if not selected:
+        for _, manager, start, end in reversed(entries):
+            if manager == NAME:
+                text = text[:start] + text[end:]
+    elif not entries:
+        text += b"\n" * bool(text.rpartition(b"\n")[2]) + _LINE
+    elif entries[0].string != NAME:
+        text = text[: entries[0].start] + _LINE + text[entries[0].start :]
+    if text != old:
         tree.edit(QEMU_CONF, text, 0o600)
 
 

@@ -22,12 +22,15 @@ UNITS = Path("/etc/systemd/system")
 SERVICE = UNITS / "distjob-libvirt-sync.service"
 TIMER = UNITS / "distjob-libvirt-sync.timer"
 AGENT = UNITS / "distjob-libvirt-agent.service"
+POWEROFF = UNITS / "distjob-libvirt-poweroff.service"
 LINKS = {
+    POWEROFF: UNITS / "multi-user.target.wants" / POWEROFF.name,
     TIMER: UNITS / "timers.target.wants" / TIMER.name,
     AGENT: UNITS / "multi-user.target.wants" / AGENT.name,
 }
 """The link that enables each unit, as ``systemctl enable`` makes it."""
-_PROGRAM = re.compile(rb'(?m)(?<=^ExecStart=)(\S*/distjob|".*?/distjob") ')
+RUN_SETUP = "run distjob libvirt setup"
+_PROGRAM = re.compile(rb'(?m)^([ \t]*Exec\w+ *= *[-+!]*)("[^\n]*?"|\S+)(?= +libvirt )')
 _RELEASED = frozenset(
     (
         "078748f68ea0f68d",  # the hook of 0.3.0
@@ -50,9 +53,35 @@ def template(path: Path) -> bytes:
 
 def render(path: Path, command: str) -> bytes:
     """Return `template` with ``command`` as the program of a unit."""
-    if not re.fullmatch(r"[\w/.+@-]+", command, re.ASCII):
-        command = '"' + re.sub(r'(["\\])', r"\\\1", command).replace("%", "%%") + '"'
-    return _PROGRAM.sub(lambda _: os.fsencode(command) + b" ", template(path))
+    return with_program(template(path), command)
+
+
+def programs(unit: bytes) -> list[str]:
+    """Return the programs that a unit runs as ``distjob``."""
+    return [_unquote(found[2]) for found in _PROGRAM.finditer(unit)]
+
+
+def with_program(unit: bytes, command: str, *, only: str | None = None) -> bytes:
+    """Replace the `programs` of a unit, or ``only`` one. Raise ConfigError for a bad path."""
+
+    def replace(found: re.Match[bytes]) -> bytes:
+        return found[1] + _quote(command) if only in (None, _unquote(found[2])) else found[0]
+
+    return _PROGRAM.sub(replace, unit)
+
+
+def _quote(command: str) -> bytes:
+    if re.search(r"""["'\\\x00-\x1f\x7f\udc80-\udcff]|^[^/]+/""", command):
+        raise ConfigError(
+            f"systemd would refuse the program {command!r}; use an absolute path in UTF-8 without"
+            " quotes, backslashes and control characters"
+        )
+    is_plain = re.fullmatch(r"[\w/.+@-]+", command, re.ASCII)
+    return os.fsencode(command if is_plain else f'"{command}"'.replace("%", "%%"))
+
+
+def _unquote(word: bytes) -> str:
+    return os.fsdecode(word).strip("\"'").replace("%%", "%")
 
 
 def is_edited(path: Path, content: bytes) -> bool:
@@ -61,7 +90,7 @@ def is_edited(path: Path, content: bytes) -> bool:
 
 
 def _digest(content: bytes) -> str:
-    return hashlib.sha256(_PROGRAM.sub(b"/usr/bin/distjob ", content)).hexdigest()[:16]
+    return hashlib.sha256(with_program(content, "/usr/bin/distjob")).hexdigest()[:16]
 
 
 def is_noexec(path: Path) -> bool:
@@ -71,7 +100,7 @@ def is_noexec(path: Path) -> bool:
 
 
 class File(NamedTuple):
-    """A file's content and permissions. The content of a symbolic link is its target."""
+    """A file's content and permissions. A link's content is its target, and a folder's None."""
 
     content: bytes | Path | None
     mode: int = 0o644
@@ -85,6 +114,7 @@ class Tree:
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
+        self.is_live = self.root == Path("/")
         self.changes: dict[Path, File | None] = {}
         """The new state of each path that changes, in order. None removes the file."""
         self._undo: list[tuple[Path, File | None]] = []
@@ -103,6 +133,10 @@ class Tree:
             return self.locate(path).read_bytes()
         except FileNotFoundError:
             return None
+
+    def is_masked(self, unit: Path) -> bool:
+        """Return whether the operator has masked a unit."""
+        return self.locate(unit).resolve() == Path(os.devnull)
 
     def put(self, path: Path, file: File | None) -> None:
         """Plan to make ``path`` equal to ``file``, if it differs."""

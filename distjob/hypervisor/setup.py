@@ -8,16 +8,10 @@ execute the hook kills every guest.
 from __future__ import annotations
 
 import os
-import re
-import shlex
-import shutil
 import signal
 import subprocess
-import sys
-import sysconfig
-import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -25,47 +19,37 @@ from urllib.parse import urlsplit
 
 from distjob._util import clock
 from distjob._util.libvirt_keepalive import keepalive_for
+from distjob.backend.findings import Finding
 from distjob.backend.transport import stays_here
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, driver_files, probe
+from distjob.hypervisor import daemons, driver_files, probe, units
 from distjob.hypervisor.files import (
     AGENT,
-    FOLDER,
     LAUNCHER,
     LIBVIRT,
     LINKS,
+    POWEROFF,
     SERVICE,
     TIMER,
     File,
     Tree,
     is_edited,
     is_noexec,
-    render,
 )
-from distjob.hypervisor.identity import NAMES
-from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source, read_variables
+from distjob.hypervisor.identity import check_name, fingerprint
+from distjob.hypervisor.plan import DEFAULT_CONFIG, Plan
+from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source
+from distjob.placement.machines import Identity
 from distjob.placement.rules import check_host
 
-DEFAULT_CONFIG = Path("/etc/distjob/distjob.yaml")
-_NEW_SETTINGS = b"""\
-# The settings of distjob's hook for libvirt. A shell reads this file at each call.
-# After a change, run: distjob doctor --host
-
-# yes: a guest starts only while a distjob job is held for it.
-DISTJOB_HOOK_REQUIRE_JOB=no
-# allow: guests start unchecked while the store is unreachable.
-#DISTJOB_HOOK_NO_STORE=refuse
-# This host's name in claims, by default its host name. It must be unique.
-#DISTJOB_HOST=
-
-"""
 PRIVATE_STORE = (
     "the store has a loopback address, so each host may have a store of its own",
     "give all hosts the same store_id; distjob init prints it",
 )
 """The warning if `may_be_private`, and its advice."""
+_UNITS = TIMER, SERVICE, POWEROFF, AGENT
 _RELOAD_SECONDS, _AGENT_SECONDS = 15.0, 20.0
 
 
@@ -77,8 +61,6 @@ class Setup:
 
     def __init__(self, root: Path | None, say: Callable[[str], None], *, dry_run: bool) -> None:
         self._tree, self._say, self._dry_run = Tree(root or Path("/")), say, dry_run
-        self._is_live = self._tree.root == Path("/")
-        self._command = ""
 
     def install(self, source: Source, *, lock_driver: bool) -> int:
         """Install or update the host, and return the exit code of ``sync``.
@@ -93,34 +75,30 @@ class Setup:
             OSError: A file cannot be read or written. Nothing was changed.
         """
         tree = self._tree
-        lock_driver |= driver_files.lock_manager(tree) == driver_files.NAME
-        settings, store = self._plan_settings(source)
-        if lock_driver:
-            if not settings.placement:
-                raise ConfigError(
-                    "the lock driver needs DISTJOB_HOOK_PLACEMENT=yes in distjob.conf"
-                )
+        plan = Plan(tree, source, lock_driver=lock_driver)
+        if plan.unreadable:
+            raise plan.unreadable
+        self._report(plan.findings)
+        store = self._load_store(plan)
+        if plan.lock_driver:
             driver_files.plan_library(tree)
-        if not tree.locate(NAMES).is_dir():
-            tree.put(NAMES, FOLDER)
-        units = [SERVICE, TIMER, *[AGENT] * lock_driver]
-        for path in LAUNCHER, *units:
-            self._plan_file(path)
-        if lock_driver:
-            driver_files.plan_selection(tree, selected=True)
-        is_active = self._is_live and not self._dry_run
+        is_active = self._tree.is_live and not self._dry_run
         # This connection starts an idle daemon before the hook exists.
         with probe.system_daemon() if is_active else nullcontext() as conn:
             check_mounts(tree, self._daemons())
+            if store is not None and self._tree.is_live:
+                self._check_name(plan.settings, store, conn)
             if not self._dry_run:
-                self._apply(conn, is_tested=store is not None and uses_store(settings), units=units)
+                self._apply(plan, conn, is_tested=store is not None and uses_store(plan.settings))
+            if plan.former_command:
+                self._say(f"{plan.command} takes the place of {plan.former_command}")
             self._report_changes()
-            code = self._sync(conn) if is_active else 0
-        if self._is_live and self._dry_run:
+            code = self._sync(plan.command, conn) if is_active else 0
+        if self._tree.is_live and self._dry_run:
             self._say("would reload libvirt's daemon, start the units and run distjob libvirt sync")
         if store is not None:
             self._say(_keepalive_advice(store.session.ttl))
-        if lock_driver:
+        if plan.lock_driver:
             self._advise_restart()
         return code
 
@@ -135,7 +113,7 @@ class Setup:
         # Without the agent, such a daemon would refuse every start and resume.
         is_possible = not any(map(driver_files.is_loaded, self._daemons()))
         if is_possible:
-            for path in LAUNCHER, SERVICE, TIMER, AGENT:
+            for path in LAUNCHER, *_UNITS:
                 content = tree.read(path)
                 if content and is_edited(path, content):
                     tree.put(SETTINGS_FILE.with_name(f"{path.name}.saved"), File(content, 0o600))
@@ -144,9 +122,6 @@ class Setup:
             for other in filter(None, others):
                 tree.put(other, None)
         if not self._dry_run:
-            removed = [path.name for path in (TIMER, SERVICE, AGENT) if path in tree.changes]
-            if removed:
-                self._systemctl("stop", *removed)
             if is_possible:
                 driver_files.remove_markers(tree)
             try:
@@ -154,8 +129,7 @@ class Setup:
             except BaseException:
                 tree.undo()
                 raise
-            if removed:
-                self._systemctl("daemon-reload")
+            self._follow_files(unit for unit in _UNITS if unit in tree.changes)
             if LAUNCHER in tree.changes:
                 self._reload()
         self._report_changes()
@@ -172,7 +146,7 @@ class Setup:
         is_loaded = any(map(driver_files.is_loaded, pids))
         if is_loaded and not is_new and not any(map(driver_files.is_replaced, pids)):
             return
-        if not (self._is_live and has_systemd()) or self._is_masked(AGENT):
+        if not (self._tree.is_live and units.has_systemd()) or self._tree.is_masked(AGENT):
             self._say(
                 "warning: start or restart distjob libvirt agent before libvirt's daemon, because"
                 " an agent of an earlier release refuses this lock driver"
@@ -182,54 +156,37 @@ class Setup:
             " virtqemud. Do that while no migration is in progress; the guests keep running"
         )
 
-    def _plan_settings(self, source: Source) -> tuple[HostSettings, Settings | None]:
-        """Plan distjob.conf, and check it and its store. A package's tree may have no store."""
-        tree = self._tree
-        old = tree.read(SETTINGS_FILE)
-        current = read_variables(tree.locate(SETTINGS_FILE), probe.ENVIRONMENT)
-        wanted = {}
-        if source is None and not current.get("DISTJOB_CONFIG"):
-            source = os.environ.get("DISTJOB_CONFIG") or tree.locate(DEFAULT_CONFIG)
-        if source is not None:
-            wanted["DISTJOB_CONFIG"] = self._as_seen_on_host(source)
-        if not current.get("DISTJOB"):
-            wanted["DISTJOB"] = self._as_seen_on_host(_own_command())
-        text = old or _NEW_SETTINGS
-        for name, value in wanted.items():
-            if current.get(name) != value:
-                text = _with_variable(text, name, value)
-        has_login = re.search("://.*(@|password)", wanted.get("DISTJOB_CONFIG", ""))
-        if has_login and text != old:
-            tree.put(SETTINGS_FILE, File(text, 0o600))
-        elif text != old:
-            tree.edit(SETTINGS_FILE, text, 0o644)
-        settings = HostSettings(variables := _variables_of(text))
-        command = variables["DISTJOB"]
-        self._command = shutil.which(command, path=variables["PATH"]) or command
-        if self._is_live:
-            check_host(settings.host_name())
-        source = source or variables["DISTJOB_CONFIG"]
-        if "://" not in str(source) and not self._is_live:
+    def _report(self, findings: Iterable[Finding]) -> None:
+        """Print the warnings, and raise ConfigError at the first danger."""
+        for finding in findings:
+            text = "; ".join(filter(None, (finding.what, finding.advice)))
+            if finding.level == "danger":
+                raise ConfigError(text)
+            self._say(f"warning: {text}")
+
+    def _load_store(self, plan: Plan) -> Settings | None:
+        """Return the store's settings after a check. A package's tree may have no store."""
+        tree, settings, variables = self._tree, plan.settings, plan.settings.variables
+        source = plan.source or variables["DISTJOB_CONFIG"]
+        if "://" not in str(source) and not self._tree.is_live:
             inside = tree.locate(Path("/", variables["DISTJOB_CONFIG"]))
             source = inside if inside.exists() else source
         if variables["DISTJOB_CONFIG"] == str(DEFAULT_CONFIG) and not Path(source).exists():
-            if self._is_live:
+            if self._tree.is_live:
                 raise ConfigError(f"{DEFAULT_CONFIG} does not exist; name the store with --config")
             self._say(f"did not check the store, because {tree.locate(DEFAULT_CONFIG)} is missing")
-            return settings, None
+            return None
         store = settings.store(source)
         self._check_store(store)
-        return settings, store
+        return store
 
-    def _as_seen_on_host(self, source: str | os.PathLike[str]) -> str:
-        """Return a URL as it is, and a path as an absolute one without the root."""
-        if isinstance(source, str) and "://" in source:
-            return source
-        path = Path(os.path.abspath(source))  # noqa: PTH100  a link may be redirected later
-        for each in path, path.parent.resolve() / path.name:
-            if each.is_relative_to(self._tree.root):
-                return str("/" / each.relative_to(self._tree.root))
-        return str(path)
+    def _check_name(self, settings: HostSettings, store: Settings, conn: Any) -> None:
+        """Refuse a name that is invalid, or that is new here and belongs to another machine."""
+        identity = Identity(check_host(settings.host_name()), fingerprint())
+        is_new = settings.placement and not LAUNCHER.exists()
+        with connect(store) as client:
+            running = probe.running_guests(conn) if conn else ()
+            check_name(client, identity, is_new=is_new, running=running)
 
     def _check_store(self, store: Settings) -> None:
         with connect(store) as client:
@@ -249,41 +206,25 @@ class Setup:
                 " twice until the next sync; see distjob doctor"
             )
 
-    def _plan_file(self, path: Path) -> None:
-        """Plan the launcher or a unit, unless the operator has edited it."""
-        tree, mode = self._tree, 0o755 if path == LAUNCHER else 0o644
-        old = tree.read(path)
-        if old is None or not is_edited(path, old):
-            tree.put(path, File(render(path, self._command), mode))
-        else:
-            self._say(f"kept {tree.locate(path)}, which was edited; delete it to get the new one")
-            if path == LAUNCHER and not os.access(tree.locate(path), os.X_OK):
-                tree.put(path, File(old, mode))
-        if path in LINKS and not self._is_masked(path):
-            tree.put(LINKS[path], File(path))
-
-    def _is_masked(self, unit: Path) -> bool:
-        return self._tree.locate(unit).resolve() == Path(os.devnull)
-
-    def _apply(self, conn: Any, *, is_tested: bool, units: list[Path]) -> None:
+    def _apply(self, plan: Plan, conn: Any, *, is_tested: bool) -> None:
         """Write the files, test the hook and start the units. Restore the files if that fails."""
         tree, library = self._tree, driver_files.library(self._tree)
         # A daemon can restart at any time, and an earlier agent would refuse the new driver. So a
         # library is replaced after the agent's restart. A first one must precede qemu.conf.
         last = [path for path in tree.changes if path == library and tree.locate(path).exists()]
-        if AGENT in units and not driver_files.keeps_markers(tree, self._daemons()):
+        if plan.lock_driver and not driver_files.keeps_markers(tree, self._daemons()):
             driver_files.remove_markers(tree)  # the driver was disabled or downgraded
         try:
             tree.apply(path for path in tree.changes if path not in last)
             # Under another root, the paths in the settings need not be valid yet.
-            probe.run_hook(tree.locate(LAUNCHER), with_store=is_tested and self._is_live)
-            if self._is_live:
+            probe.run_hook(tree.locate(LAUNCHER), with_store=is_tested and self._tree.is_live)
+            if self._tree.is_live:
                 self._activate(conn if is_tested else None)
-                self._start([unit for unit in units if unit in LINKS and not self._is_masked(unit)])
+                self._start(plan, conn)
             tree.apply(last)
         except BaseException as error:
             tree.undo()
-            self._restore_units(units)
+            self._follow_files(plan.units)
             error.add_note("no file was changed")
             raise
 
@@ -310,7 +251,7 @@ class Setup:
             self._say("libvirt executes the hook, and the hook reaches the store")
 
     def _daemons(self) -> dict[int, str]:
-        return daemons.daemons_that_see(LIBVIRT) if self._is_live else {}
+        return daemons.daemons_that_see(LIBVIRT) if self._tree.is_live else {}
 
     def _reload(self) -> None:
         for pid, program in self._daemons().items():
@@ -318,20 +259,40 @@ class Setup:
                 os.kill(pid, signal.SIGHUP)
                 self._say(f"reloaded {program} (pid {pid})")
 
-    def _start(self, units: list[Path]) -> None:
-        names = [unit.name for unit in units]
-        if not has_systemd():
+    def _start(self, plan: Plan, conn: Any) -> None:
+        if not units.has_systemd():
             self._say(
                 "warning: systemd is not running, so run distjob libvirt sync every minute"
-                + f", and distjob libvirt agent --socket {driver_files.SOCKET}" * (AGENT in units)
+                + f", and distjob libvirt agent --socket {driver_files.SOCKET}" * plan.lock_driver
             )
-        elif names:
-            self._systemctl("daemon-reload")
-            if AGENT in units:  # a running one may have an earlier release or store
-                self._systemctl("restart", AGENT.name)
-                self._await_agent()
+            return
+        self._systemctl("daemon-reload")
+        units.systemctl(
+            "reset-failed", *(unit.name for unit in plan.units)
+        )  # and their start limits
+        if AGENT in plan.units:  # a running one may have an earlier release or store
+            self._systemctl("restart", AGENT.name)
+        if plan.lock_driver:
+            self._await_agent()
+        if SERVICE in plan.units:
+            self._test_service(conn)
+        if names := [unit.name for unit in plan.units if unit in LINKS]:
             self._systemctl("start", *names)
+            self._report(units.check(plan.units))
             self._say(f"active: {', '.join(names)}")
+
+    def _test_service(self, conn: Any) -> None:
+        """Run sync in its unit, which can hide a file that the hook sees."""
+        # The unit waits for network-online.target, and the boot may be waiting for this command.
+        result = units.systemctl("restart", "--job-mode=ignore-dependencies", SERVICE.name)
+        self._report(units.check([SERVICE]))
+        status = units.show(SERVICE.name)["ExecMainStatus"]
+        about_guests = "3", "65", *["75"] * (conn is None)
+        if result.returncode and status not in about_guests:
+            raise ConfigError(
+                f"{SERVICE.name} fails, so no claim would be repaired; see journalctl -u"
+                f" {SERVICE.stem}"
+            )
 
     def _await_agent(self) -> None:
         """Wait for the agent. It can fail where the hook works, because its unit hides files."""
@@ -343,24 +304,33 @@ class Setup:
             time.sleep(0.2)
         driver_files.check_agent(self._tree)
 
-    def _restore_units(self, units: list[Path]) -> None:
-        """Make systemd agree with the files after they were restored."""
-        if self._is_live and has_systemd():
-            for unit in units:
-                if not unit.exists():
-                    systemctl("stop", unit.name)
-            systemctl("daemon-reload")
+    def _follow_files(self, paths: Iterable[Path]) -> None:
+        """Make systemd agree with the files of units that were restored or removed."""
+        if self._tree.is_live and units.has_systemd():
+            units.systemctl(
+                "daemon-reload"
+            )  # first, so that a removed unit does not run its ExecStop=
+            for unit in paths:
+                if not self._tree.locate(unit).exists():
+                    units.systemctl("stop", unit.name)
+                elif unit == AGENT:
+                    units.systemctl("try-restart", unit.name)
+                units.systemctl("reset-failed", unit.name)
 
     def _systemctl(self, *arguments: str) -> None:
-        if self._is_live and has_systemd() and (result := systemctl(*arguments)).returncode:
+        if (
+            self._tree.is_live
+            and units.has_systemd()
+            and (result := units.systemctl(*arguments)).returncode
+        ):
             raise ConfigError(f"systemctl {arguments[0]} failed: {' '.join(result.stderr.split())}")
 
-    def _sync(self, conn: Any) -> int:
+    def _sync(self, program: str, conn: Any) -> int:
         if conn is None:
             self._say(f"did not run distjob libvirt sync, because {probe.URI} is unreachable")
             return 0
         self._say("running distjob libvirt sync")
-        command = [self._command, "libvirt", "sync"]
+        command = [program, "libvirt", "sync"]
         return subprocess.run(command, env=probe.ENVIRONMENT, check=False).returncode  # noqa: S603
 
     def _report_changes(self) -> None:
@@ -393,40 +363,6 @@ def check_mounts(tree: Tree, pids: Mapping[int, str]) -> None:
     launcher = tree.locate(LAUNCHER)
     if any(map(is_noexec, (launcher, *(daemons.seen_by(pid, launcher) for pid in pids)))):
         raise probe.cannot_execute(launcher, "its folder is mounted noexec")
-
-
-def has_systemd() -> bool:
-    """Return whether systemd runs this machine, by the test of sd_booted(3)."""
-    return Path("/run/systemd/system").is_dir()
-
-
-def systemctl(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run systemctl and return its result."""
-    command = ["systemctl", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
-
-
-def _own_command() -> Path:
-    """Return the script ``distjob`` of this installation."""
-    scripts = sysconfig.get_path("scripts"), Path(sys.executable).parent
-    for path in Path(sys.argv[0]), *(Path(folder, "distjob") for folder in scripts):
-        if path.name == "distjob" and path.is_file() and os.access(path, os.X_OK):
-            return path
-    raise ConfigError(f"the command distjob was not found; set DISTJOB in {SETTINGS_FILE}")
-
-
-def _with_variable(text: bytes, name: str, value: str) -> bytes:
-    """Return ``text`` with a last line that sets ``name``. Earlier ones become comments."""
-    text = re.sub(rb"(?m)^(?=(export +)?%s *=[^;\n\\]*$)" % name.encode(), b"#", text)
-    line = os.fsencode(f"{name}={shlex.quote(value)}\n")
-    return text + b"\n" * (not text.endswith(b"\n")) + line
-
-
-def _variables_of(text: bytes) -> dict[str, str]:
-    with tempfile.NamedTemporaryFile(prefix="distjob-", suffix=".conf") as file:
-        file.write(text)
-        file.flush()
-        return read_variables(Path(file.name), probe.ENVIRONMENT)
 
 
 def _keepalive_advice(ttl: float) -> str:

@@ -94,7 +94,7 @@ def test_the_guides_command_protects_a_host_without_a_restart(host, url) -> None
     assert host.run(FILES).stdout == installed
 
     host.run("distjob libvirt setup --remove")
-    host.run(f"rm /etc/libvirt/hooks/distjob.conf; {create(xml)}; virsh destroy elsewhere")
+    host.run(f"rm -r /etc/libvirt/hooks/distjob.*; {create(xml)}; virsh destroy elsewhere")
     assert host.run(FILES).stdout == before
 
 

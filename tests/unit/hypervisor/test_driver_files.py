@@ -12,11 +12,11 @@ import pytest
 
 from compat.releases import ROOT, WITH_WORKERS
 from distjob import ConfigError
-from distjob.hypervisor import doctor, driver_files, files, probe, setup
-from distjob.hypervisor.settings import HostSettings
+from distjob.hypervisor import doctor, driver_files, files, plan, probe, setup, units
 from support.lock_driver import SETTING, SOURCE, compile_c
 
 OLD, NEW = "0.5.0", driver_files.STATUS_CHECK
+ACTIVE = "LoadState=loaded\nActiveState=active"
 STATUS = "<domstatus state='running' reason='booted' pid='7'>\n<domain type='qemu'>\n"
 
 
@@ -32,17 +32,16 @@ def host(tmp_path, monkeypatch):
 
     def new_setup(*, dry_run=False):
         run = setup.Setup(tmp_path, host.said.append, dry_run=dry_run)
-        run._is_live, run._command = True, "/usr/bin/distjob"
-        run._plan_settings = lambda _: (HostSettings({}), None)
+        run._tree.is_live, run._load_store = True, lambda _: None
         run._daemons, run._reload, run._await_agent = lambda: {0: "libvirtd"}, Mock(), host.agent
         return run
 
     write("usr/lib/libvirt/connection-driver/qemu.so", "")
-    write("etc/libvirt/qemu-distjob.conf", 'socket = "/run/agent"\n')
+    write("etc/libvirt/qemu-distjob.conf", 'socket = "/run/distjob-agent/socket"\n')
     host = SimpleNamespace(
         library=write("usr/lib/libvirt/lock-driver/distjob.so", NEW),
         conf=write("etc/libvirt/qemu.conf", SETTING),
-        marker=write("run/agent.state/vm_boot_1_2.marker", "pause.1"),
+        marker=write("run/distjob-agent/socket.state/vm_boot_1_2.marker", "pause.1"),
         loaded=True,
         replaced=False,
         systemd=True,
@@ -55,8 +54,9 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(driver_files, "_compile", NEW.encode)
     monkeypatch.setattr(driver_files, "is_loaded", lambda _: host.loaded)
     monkeypatch.setattr(driver_files, "is_replaced", lambda _: host.replaced)
-    monkeypatch.setattr(setup, "has_systemd", lambda: host.systemd)
-    monkeypatch.setattr(setup, "systemctl", lambda *_: Mock(returncode=0))
+    monkeypatch.setattr(units, "has_systemd", lambda: host.systemd)
+    monkeypatch.setattr(units, "systemctl", lambda *_: Mock(returncode=0, stdout=ACTIVE))
+    monkeypatch.setattr(plan.Plan, "_check_paths", Mock())
     monkeypatch.setattr(setup, "check_mounts", Mock())
     monkeypatch.setattr(probe, "run_hook", Mock())
     monkeypatch.setattr(probe, "system_daemon", nullcontext)

@@ -96,7 +96,14 @@ def test_redis_examples_sync_each_write_before_replying(file: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["distjob-serve", "controller", "distjob-libvirt-sync", "distjob-libvirt-agent"]
+    "name",
+    [
+        "distjob-serve",
+        "controller",
+        "distjob-libvirt-sync",
+        "distjob-libvirt-agent",
+        "distjob-libvirt-poweroff",
+    ],
 )
 def test_systemd_units_are_valid(name: str, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze") or skip_missing("no systemd-analyze")

@@ -1,0 +1,92 @@
+"""Release the claims of ended guests while the system daemon is stopped.
+
+A connection would make systemd start the daemon, which an operator or a power-off has stopped. So
+``sync`` asks the kernel instead: without a daemon, a guest that has no process is not starting
+either. As in distjob/libvirt/placement.py, the placements are read first and released only if they
+are unchanged, because a daemon can start at any time.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from distjob._util import clock
+from distjob.errors import RecordError
+from distjob.hypervisor import daemons, saves, units
+from distjob.placement.host import Host
+from distjob.placement.machines import check_one_machine
+from distjob.placement.rules import Placement
+
+_PROC = Path("/proc")
+_EXIT_SECONDS = 3.0
+"""How long guests get to end. Without the daemon, systemd stops them at the same time as sync."""
+
+
+def must_not_connect(uri: str) -> bool:
+    """Return whether a connection would start the daemon, although LIBVIRT_AUTOSTART forbids it."""
+    if uri != "qemu:///system" or os.environ.get("LIBVIRT_AUTOSTART") != "0" or os.geteuid():
+        return False
+    try:
+        # In a container or under hidepid, a guest that is not in /proc may still be running.
+        if (_PROC / "1/comm").read_bytes() != b"systemd\n":
+            return False
+        states = {units.show(f"{name}.service")["ActiveState"] for name in daemons.PROGRAMS}
+        return "deactivating" in states or not any(map(_is_daemon, _processes()))
+    except OSError:
+        return False
+
+
+def release_ended(host: Host) -> tuple[list[Placement], list[Placement]]:
+    """Release the claims of the guests without a process. Return those, and the ones that stay.
+
+    Raises:
+        DistjobError: The store is unreachable.
+        OSError: A process or a pid file cannot be read.
+    """
+    placements = host.placements(()).values()
+    if not host.identity.machine:
+        check_one_machine(placements, host.name)
+    kept = [one for one in placements if host.name in one.hosts and not host.rival(one)]
+    released, deadline = [], clock.monotonic() + _EXIT_SECONDS
+    while kept:
+        # A daemon that ends during one listing may have started a guest that the listing misses.
+        if any(map(_is_daemon, _processes())):
+            break
+        arguments = {word for _, words in _processes() for word in words}
+        for seen in [one for one in kept if one.vm not in arguments and not _has_pid(one.name)]:
+            with suppress(RecordError):  # the hook reports it at the next start
+                saves.record(host, saves.SYSTEM_FOLDER, seen.vm, seen.name)
+            if host.release_if_unchanged(seen):
+                released.append(seen)
+                kept.remove(seen)
+        if clock.monotonic() > deadline:
+            break
+        time.sleep(0.5 if kept else 0)
+    return released, kept
+
+
+def _processes() -> Iterator[tuple[int, list[str]]]:
+    """Yield the user and the arguments of each process. QEMU's include the UUID of its guest."""
+    for process in _PROC.iterdir():
+        if process.name.isdigit():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+                yield process.stat().st_uid, words
+
+
+def _is_daemon(process: tuple[int, list[str]]) -> bool:
+    uid, words = process
+    return uid == 0 and Path(words[0]).name in daemons.PROGRAMS
+
+
+def _has_pid(name: str) -> bool:
+    """Return whether the guest's pid exists. An exiting QEMU has no arguments, but can write."""
+    try:
+        pid = (daemons.STATUS_FOLDER / f"{name}.pid").read_text().strip()
+    except FileNotFoundError:
+        return False
+    return pid.isdigit() and (_PROC / pid).exists()
