@@ -27,14 +27,19 @@ from distjob.hypervisor import daemons
 from distjob.hypervisor.guest_xml import NAMESPACE, GuestXML
 
 
+def state_folder(settings: Mapping[str, str]) -> Path:
+    """Return the folder in which this user's hook keeps its files."""
+    default = "~/.cache/distjob-hook" if os.geteuid() else "/run/distjob-hook"
+    return Path(settings.get("DISTJOB_HOOK_STATE") or os.path.expanduser(default))  # noqa: PTH111
+
+
 class Caller:
     """The daemon that has called the hook, which is the file ``hook`` and the process ``pid``."""
 
     def __init__(self, hook: str, daemon: str, pid: str, settings: Mapping[str, str]) -> None:
         self.hook, self._daemon, self._pid = hook, Path("/proc", daemon), pid
         self._definitions = settings.get("DISTJOB_HOOK_DEFINITIONS")
-        default = "~/.cache/distjob-hook" if os.geteuid() else "/run/distjob-hook"
-        self.state = Path(settings.get("DISTJOB_HOOK_STATE") or os.path.expanduser(default))  # noqa: PTH111
+        self.state = state_folder(settings)
 
     def name(self) -> str | None:
         """Return the daemon's name in claims, or None if it is unknown."""
@@ -46,6 +51,10 @@ class Caller:
             status = Path("/proc", self._pid, "status").read_bytes()
             return f"\nPPid:\t{self._daemon.name}\n".encode() in status
         return False
+
+    def has_lock_driver(self) -> bool:
+        """Return whether the daemon has loaded distjob's lock driver."""
+        return daemons.has_loaded(int(self._daemon.name), Path("lock-driver/distjob.so"))
 
     def thread(self) -> str:
         """Return the id of the daemon's thread that waits for the hook."""

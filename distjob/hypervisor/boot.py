@@ -1,0 +1,59 @@
+"""The minutes after a boot, in which a start waits for the store beyond the host's patience.
+
+libvirt tries each autostart once, often before the network or the store works. The wait ends at the
+same time for all guests, and for the hook and the agent. No timeout of the daemon applies: it
+reports itself ready before the autostart, and does not count as idle during it.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from distjob._util import clock
+from distjob.errors import DistjobError
+from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
+
+SECONDS = 300.0
+_AUTOSTARTED = Path("/run/libvirt/qemu/autostarted")
+"""The system daemon creates this file once in each boot, just before the autostart."""
+
+
+def keeps_waiting(settings: HostSettings) -> bool:
+    """Return whether a start still waits for the store. Only those of the system daemon do.
+
+    Raises:
+        DistjobError: The host is shutting down, which the wait would delay.
+    """
+    is_installed = os.path.normpath(settings.variables.get("settings", "")) == str(SETTINGS_FILE)
+    if os.geteuid() or not is_installed or not _is_recent():
+        return False
+    if _is_shutting_down():
+        raise DistjobError("the store has not answered yet, and the host is shutting down")
+    return True
+
+
+def _is_recent() -> bool:
+    # The file's age covers a boot that was slow, and the uptime a clock that has been set since.
+    with suppress(FileNotFoundError):
+        if 0 <= clock.wall() - _AUTOSTARTED.stat().st_mtime < SECONDS:
+            return True
+    return _uptime() < SECONDS
+
+
+def _uptime() -> float:
+    """Return the age of init. In a container, /proc/uptime may be that of the whole machine."""
+    ticks = 0
+    with suppress(OSError):  # a security policy can hide the process
+        ticks = int(Path("/proc/1/stat").read_bytes().rpartition(b")")[2].split()[19])
+    return clock.monotonic() - ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _is_shutting_down() -> bool:
+    with suppress(OSError, subprocess.TimeoutExpired):  # the host has no systemd, or it is busy
+        command = "systemctl", "is-system-running"
+        result = subprocess.run(command, capture_output=True, timeout=5, check=False)  # noqa: S603
+        return result.stdout.strip() == b"stopping"
+    return False

@@ -1,0 +1,76 @@
+"""Remember refused starts, and find the autostart guests that are off because of one.
+
+libvirt tries an autostart only once. The hook leaves a *note* with the reason for a refusal, and
+the guest's next start removes it. So a guest that has run and was stopped has no note. The launcher
+writes the note if Python fails.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from distjob.errors import RecordError
+from distjob.hypervisor.daemons import SYSTEM
+from distjob.hypervisor.incoming import state_folder
+
+if TYPE_CHECKING:
+    from distjob.hypervisor.settings import HostSettings
+    from distjob.placement.host import Host
+
+_FOLDER = "kept-off"
+_INACTIVE, _AUTOSTART = 1 << 1, 1 << 10  # virConnectListAllDomainsFlags
+
+
+class Guest(NamedTuple):
+    """The report on one guest. It is no fault that a guest is off while another host has it."""
+
+    problem: str
+    remedy: str
+    is_fault: bool
+
+
+def note(state: Path, name: str, reason: str | None) -> None:
+    """Write or remove a guest's note in the hook's folder. A full disk must not prevent a start."""
+    file = state / _FOLDER / f"{name}.txt"
+    with suppress(OSError):
+        if reason is None:
+            file.unlink()
+        else:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(reason, "utf-8", "replace")
+
+
+def find(settings: HostSettings, host: Host, conn: Any) -> Iterator[Guest]:
+    """Yield the inactive autostart guests with a note. ``conn`` is a daemon of this machine."""
+    is_own_daemon = (host.daemon == SYSTEM) == (os.geteuid() == 0)
+    if not (is_own_daemon or settings.variables.get("DISTJOB_HOOK_STATE")):
+        return  # the notes are in another user's folder
+    # A start in progress has a note too, so the notes are read before libvirt is asked.
+    reasons = {}
+    for file in (state_folder(settings.variables) / _FOLDER).glob("*.txt"):
+        with suppress(FileNotFoundError):
+            reasons[file.stem] = file.read_text("utf-8", "replace").strip()
+    for domain in conn.listAllDomains(_INACTIVE | _AUTOSTART) if reasons else ():
+        if (name := domain.name()) in reasons:
+            yield _report(host, domain.UUIDString(), name, reasons[name])
+
+
+def _report(host: Host, vm: str, name: str, reason: str) -> Guest:
+    disable = f"virsh autostart --disable {vm}"
+    with suppress(RecordError):  # the reason says how to repair the record
+        placement = host.identity.renamed(host.client.placement(vm), host.daemon)
+        if claim := host.rival(placement) or next(iter(placement.others(host.name)), None):
+            return Guest(
+                f"autostart guest {name!r} was not started, because it is on host {claim.host!r}",
+                f"if it stays there, run {disable}",
+                is_fault=False,
+            )
+    return Guest(
+        f"autostart guest {name!r} was kept off ({reason})",
+        f"libvirt does not try again, so run virsh start {vm}, or {disable}",
+        is_fault=True,
+    )
