@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import os
 import subprocess
+import syslog
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from distjob._util import clock
@@ -32,7 +34,24 @@ def keeps_waiting(settings: HostSettings) -> bool:
         return False
     if _is_shutting_down():
         raise DistjobError("the store has not answered yet, and the host is shutting down")
+    _log_once()
     return True
+
+
+def pending_autostarts(definitions: Path) -> list[str]:
+    """Return the names of the system daemon's autostart guests that have no process."""
+    names = (link.stem for link in definitions.glob("autostart/*.xml"))
+    return [name for name in names if not _AUTOSTARTED.with_name(f"{name}.pid").exists()]
+
+
+@cache
+def _log_once() -> None:
+    """Say why libvirt does not answer. It shows a hook's stderr only after a failure."""
+    syslog.openlog("distjob")
+    syslog.syslog(
+        syslog.LOG_WARNING,
+        f"libvirt waits for the store to start a guest, until {SECONDS:g} s after the boot",
+    )
 
 
 def _is_recent() -> bool:

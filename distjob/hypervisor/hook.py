@@ -17,6 +17,7 @@ Every start waits for this module, so it does not import click, and ``migrate`` 
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import threading
@@ -29,8 +30,10 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from distjob._util import clock
 from distjob.errors import BadRequest, DistjobError, RecordError, WrongJob
+from distjob.hypervisor import kept_off
 from distjob.hypervisor.guest_xml import GuestXML
 from distjob.hypervisor.incoming import Caller, GuestState
+from distjob.hypervisor.launchers import is_spare
 from distjob.hypervisor.settings import HostSettings, Source
 
 if TYPE_CHECKING:
@@ -81,7 +84,7 @@ def main(arguments: Sequence[str], source: Source = None) -> NoReturn:
             "migrate" | "prepare" | "reconnect" | "release" as operation,
         ]:
             caller = Caller(hook, daemon, pid, os.environ)
-            allowed = _allows(lambda: _call(caller, operation, name, source))
+            allowed = _allows(lambda: _handle(caller, operation, name, source))
             code = _ALLOW if allowed else _REFUSE
         case ["start" | "incoming" | "reconnect" | "release" as action, vm, name]:
             allowed = _allows(lambda: _answer_shell_hook(_Request(action, vm, name), source))
@@ -98,12 +101,41 @@ def _allows(decide: Callable[[], bool]) -> bool:
     try:
         return decide()
     except Exception as error:  # noqa: BLE001  a bug must not pass for an outage
-        _print_error(str(error) if isinstance(error, DistjobError) else repr(error))
+        _print_error(_explain(error))
         return False
 
 
-def _call(caller: Caller, operation: str, name: str, source: Source) -> bool:
+def _handle(caller: Caller, operation: str, name: str, source: Source) -> bool:
     """Handle a call from libvirt, and return whether its operation may proceed."""
+    # A reconnect can be repeated, and any launcher's call may have to empty the queue.
+    if operation != "reconnect" and is_spare(Path(caller.hook)):
+        return True
+    if operation != "prepare":
+        return _call(caller, operation, name, source)
+    note = partial(kept_off.note, caller.state, name)
+    try:
+        allowed = _call(caller, operation, name, source)
+    except Exception as error:
+        note(_explain(error))
+        raise
+    if not allowed:
+        note("the store was unreachable")
+    elif _has_current_launcher() and caller.has_lock_driver():
+        note("by the lock driver, or by a failure of its start; see the log of libvirt's daemon")
+    else:
+        note(None)
+    return allowed
+
+
+def _has_current_launcher() -> bool:
+    """Return whether the launcher permits a long wait, and removes the note of a started guest.
+
+    That of 0.5.0 kills the hook 20 s after the patience, which refuses a start despite ``allow``.
+    """
+    return "watchdog" in os.environ
+
+
+def _call(caller: Caller, operation: str, name: str, source: Source) -> bool:
     settings = HostSettings(os.environ)
     if not (settings.placement or (operation == "prepare" and settings.require_job)):
         return True
@@ -128,6 +160,7 @@ def _call(caller: Caller, operation: str, name: str, source: Source) -> bool:
     _print_error(
         f"cannot read the state of {name} ({guest.uuid}) from the store;"
         f" DISTJOB_HOOK_NO_STORE={'allow' if settings.allow_without_store else 'refuse'}"
+        + ("" if settings.allow_without_store else ". Start it again when the store is reachable")
     )
     return settings.allow_without_store
 
@@ -197,12 +230,18 @@ class _Store:
             daemon = caller.name()
             image = Image(folder_of(daemon, caller.settings_folder()), request.vm, request.name)
             image.note(request.action, caller.state)
+        # Only a start is retried. sync repairs a missed stop or reconnect, and the hook of 0.3.0
+        # takes a slow refusal for an outage.
+        keeps_waiting = None
+        if caller and request.action in ("start", "incoming") and request.vm != PROBE_UUID:
+            keeps_waiting = partial(self._keeps_waiting, request, caller)
         try:
             ask(
                 self._settings,
                 self._connect,
                 request.vm,
                 partial(self._run, request, daemon, image),
+                keeps_waiting=keeps_waiting,
             )
         except Outage as error:
             if request.vm == PROBE_UUID:
@@ -223,6 +262,20 @@ class _Store:
             thread = threading.Thread(target=close, args=(self._client,), daemon=True)
             thread.start()
             thread.join(_CLOSE_SECONDS)
+
+    def _keeps_waiting(self, request: _Request, caller: Caller) -> bool:
+        from distjob.hypervisor import boot
+
+        gc.enable()  # the command disables it, but failed attempts leave garbage
+        may_wait = request.action == "start" and _has_current_launcher()
+        waits = may_wait and boot.keeps_waiting(self._settings)
+        if caller.is_waiting():
+            return waits
+        # The next daemon needs the guest's lock, and will not continue the autostart.
+        reason = "libvirt's daemon has ended while the hook waited for the store"
+        for name in boot.pending_autostarts(caller.settings_folder() / "qemu") if waits else ():
+            kept_off.note(caller.state, name, reason)
+        raise DistjobError(reason)
 
     def _connect(self) -> Client:
         from distjob.client import connect
@@ -269,6 +322,10 @@ def _allows_start(job: JobStatus) -> bool:
     """
     on_hold = job.job == "async maintenance" and job.left == "detached"
     return on_hold or (job.alive and job.job in _START_JOBS)
+
+
+def _explain(error: Exception) -> str:
+    return str(error) if isinstance(error, DistjobError) else repr(error)
 
 
 def _print_error(text: str) -> None:

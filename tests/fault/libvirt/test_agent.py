@@ -184,7 +184,7 @@ def test_an_unchecked_guest_gets_its_token_after_an_outage_of_several_attempts(
 ) -> None:
     attempts, settle = [], Agent._settle
     monkeypatch.setattr(Agent, "_settle", lambda *a: attempts.append(a) or settle(*a))
-    monkeypatch.setattr(agent_module, "SETTLE_PATIENCE", 0.0)
+    monkeypatch.setattr(agent_module, "SETTLE_PATIENCE", 0.2)
     rig.variables |= {"DISTJOB_HOOK_NO_STORE": "allow", "DISTJOB_HOOK_PATIENCE": "1"}
     rig.link.refuse()
     assert call("acquire", VM, rig.qemu().pid) == "+"

@@ -36,6 +36,7 @@ from support.wait import until
 pytestmark = pytest.mark.xdist_group("libvirt")
 COMMAND = Path(sys.executable).parent / "distjob"
 UNCHECKED = {"DISTJOB_HOOK_REQUIRE_JOB": "no", "DISTJOB_HOOK_NO_STORE": "allow"}
+BRIEF = {"DISTJOB_HOOK_PATIENCE": "3"}
 
 
 class HookRunner:
@@ -114,7 +115,7 @@ def test_unreachable_store_refuses_or_allows_the_start_as_configured(
     settings = tmp_path / "distjob.yaml"
     settings.write_text(f"backend: redis\nredis: {{url: 'unix://{tmp_path}/missing.sock'}}\n")
     choices = {"DISTJOB_CONFIG": str(settings), "DISTJOB_HOOK_NO_STORE": choice}
-    hook = HookRunner(libvirtd, tmp_path, **choices)
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_HOOK_PATIENCE="0.5", **choices)
     exit_status, stderr = hook.run("prepare begin")
     assert exit_status == status
     assert f"of test ({hook.vm}) from the store; DISTJOB_HOOK_NO_STORE={choice}" in stderr
@@ -493,7 +494,7 @@ def test_ordinary_spellings_of_the_settings_work(libvirtd, tmp_path, jobs, confi
 )
 def test_a_redis_that_refuses_is_not_unreachable(libvirtd, tmp_path, own_redis, command) -> None:
     config, admin = own_redis
-    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED, **BRIEF)
     admin.execute_command(*command.split())
     status, stderr = hook.run("prepare begin")
     assert (status, "NO_STORE" in stderr) == (1, False), stderr
@@ -531,7 +532,7 @@ def test_allow_does_not_apply_to_a_store_that_answers_with_an_error(
     libvirtd, tmp_path, refusing_store, cause
 ) -> None:
     (config := tmp_path / "distjob.yaml").write_text(json.dumps(refusing_store))
-    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=str(config), **UNCHECKED)
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=str(config), **UNCHECKED, **BRIEF)
     status, stderr = hook.run("prepare begin")
     assert (status, "NO_STORE" in stderr, cause in stderr) == (1, False, True), stderr
 

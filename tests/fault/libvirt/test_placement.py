@@ -52,6 +52,7 @@ class Lab:
     @contextmanager
     def without_store(self, host: HookedHost, **variables: str) -> Iterator[None]:
         missing = f"unix://{host.daemon.folder}/missing.sock"
+        variables["DISTJOB_HOOK_PATIENCE"] = "0.2"
         host.configure({"backend": "redis", "redis": {"url": missing}}, **variables)
         yield
         host.configure(self.store)

@@ -59,10 +59,10 @@ class Rig:
         self.qemu = self._stack.enter_context(qemu)
         qemu.stdout.readline()
 
-    def ask(self, settings, *arguments):
+    def ask(self, settings, *arguments, **options):
         if self.store != "down":
             settings.patience = 0
-            outage.ask(settings, *arguments)
+            outage.ask(settings, *arguments, **options)
         if self.store != "up":
             raise Outage("no reply")
 
@@ -169,7 +169,7 @@ def test_run_of_a_target_is_recorded_once(rig, monkeypatch):
     rig.mark("run")
     rig.settle("down", "up")
     assert rig.jobs.placement(VM).outdated == ("a",)
-    monkeypatch.setattr(agent_module, "ask", lambda *_: pytest.fail("a request"))
+    monkeypatch.setattr(agent_module, "ask", lambda *_, **__: pytest.fail("a request"))
     rig.settle("up")
 
 
@@ -202,7 +202,7 @@ def test_source_waits_for_the_report_of_its_target(rig, monkeypatch):
     target._update(VM, lambda old: tokens.accept(old, "a", ""))
     assert "may have run there" in rig.call("resume", "unknown", version=NEW)
 
-    def ask_and_report(*arguments):
+    def ask_and_report(*arguments, **_):
         try:
             rig.ask(*arguments)
         finally:
@@ -306,10 +306,29 @@ def test_outage_refuses_a_resume_but_neither_a_pause_nor_a_new_disk(rig):
     assert "DISTJOB_HOOK_NO_STORE=refuse" in rig.call("resume", state[1:])
 
 
-def test_resume_is_retried_within_the_patience(rig, monkeypatch):
-    rig.variables["DISTJOB_HOOK_PATIENCE"] = "1h"
-    fail_once(monkeypatch, agent_module, "ask", Outage())
+@pytest.mark.parametrize("no_store", ["allow", "refuse"])
+def test_resume_is_retried_within_the_patience(rig, monkeypatch, no_store):
+    rig.variables |= {"DISTJOB_HOOK_PATIENCE": "1h", "DISTJOB_HOOK_NO_STORE": no_store}
+    monkeypatch.setattr(agent_module, "ask", outage.ask)
+    fail_once(monkeypatch, agent_module._Store, "client", BackendUnavailable("down"))
     assert (rig.resumes(), rig.holder()) == (True, "b")
+
+
+@pytest.mark.parametrize(
+    ("verb", "marker", "reply"),
+    [
+        ("start", "new", "+"),
+        ("resume", "new", "+"),
+        ("resume", "", "-"),
+        ("receive", "new", "-"),
+        ("migrate", "run", "-"),
+    ],
+)
+def test_only_a_start_waits_longer_after_a_boot(rig, monkeypatch, verb, marker, reply):
+    monkeypatch.setattr(agent_module.boot, "keeps_waiting", lambda _: True)
+    fail_once(monkeypatch, agent_module._Store, "client", BackendUnavailable("down"))
+    rig.mark(marker)
+    assert rig.call(verb, version=NEW)[0] == reply
 
 
 @pytest.mark.parametrize("case", ["boot", "restore", "restore with a state", "unknown state"])
@@ -380,7 +399,7 @@ def test_token_that_the_driver_no_longer_awaits_is_given_back(rig):
 
 
 def test_token_is_given_back_if_the_retry_of_its_change_is_refused(rig, monkeypatch):
-    def ask_and_refuse(*arguments):
+    def ask_and_refuse(*arguments, **_):
         monkeypatch.setattr(agent_module, "ask", rig.ask)
         rig.ask(*arguments)
         raise WrongHost("refused", vm=VM, hosts=("a",))
@@ -392,7 +411,7 @@ def test_token_is_given_back_if_the_retry_of_its_change_is_refused(rig, monkeypa
 
 
 def test_token_is_not_given_back_during_its_call(rig, monkeypatch):
-    def ask_and_settle(*arguments):
+    def ask_and_settle(*arguments, **_):
         monkeypatch.setattr(agent_module, "ask", rig.ask)
         rig.ask(*arguments)
         rig.settle("up")
@@ -404,7 +423,7 @@ def test_token_is_not_given_back_during_its_call(rig, monkeypatch):
 def test_change_that_begins_after_its_refusal_sends_no_request(rig, monkeypatch):
     late = []
 
-    def time_out(_settings, _connect, _vm, request):
+    def time_out(_settings, _connect, _vm, request, **_):
         late.append(request)
         raise Outage
 
@@ -422,7 +441,7 @@ def test_change_that_outlasts_its_refusal_blocks_the_next_and_takes_no_token(rig
         with before_request(rig.jobs, lambda: (reading.set(), refused.wait(WAIT))):
             request(rig.jobs)
 
-    def time_out(_settings, _connect, _vm, request):
+    def time_out(_settings, _connect, _vm, request, **_):
         late.append(pool.submit(read_slowly, request))
         reading.wait(WAIT)
         raise Outage

@@ -17,7 +17,8 @@ from types import SimpleNamespace
 import pytest
 
 from distjob import BackendUnavailable, Client, ConfigError
-from distjob.hypervisor import daemons, hook
+from distjob.hypervisor import boot, daemons, hook
+from distjob.hypervisor.files import DATA
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.placement.host import Host
 from distjob.testing import crash
@@ -40,6 +41,7 @@ class Daemon:
     def __init__(self, folder, launchers, capsys):
         self.launcher, self.other_launcher = launchers
         self.folder, self._capsys = folder, capsys
+        self.file = folder / "hooks/qemu"
         self.environment = {
             "DISTJOB_CONFIG": f"sqlite:///{folder}/unused.db",
             "DISTJOB_HOST": "b",
@@ -55,7 +57,7 @@ class Daemon:
 
     def call(self, operation, xml=None, launcher=None):
         pids = os.getpid(), launcher or self.launcher
-        arguments = "call", self.folder / "hooks/qemu", *pids, "web", operation
+        arguments = "call", self.file, *pids, "web", operation
         return self.run(*map(str, arguments), xml=xml or xml_of(VM))
 
     def migrate(self, launcher=None):
@@ -230,6 +232,35 @@ def test_migration_admits_one_start_even_after_a_refused_one(daemon, jobs, incom
     assert daemon.call("prepare", incoming) == REFUSE
 
 
+def install_launchers(daemon, *names):
+    (folder := daemon.folder / "hooks/qemu.d").mkdir(parents=True)
+    for name in names:
+        (folder / name).write_bytes((DATA / "distjob-hook").read_bytes())
+        (folder / name).chmod(0o755)
+    return [folder / name for name in names]
+
+
+@pytest.mark.parametrize("names", ["distjob distjob~", "a distjob", "50-lock", "lock lock.bak"])
+def test_copies_of_the_launcher_refuse_a_start_and_admit_a_migration(daemon, jobs, names):
+    Host(jobs, "a").start(VM, "web")
+    files, xml, verdicts = install_launchers(daemon, *names.split()), None, []
+    for operation in "prepare", "migrate", "prepare":
+        for daemon.file in files:
+            verdicts.append(daemon.call(operation, xml))
+            xml = daemon.out.encode() or xml
+        assert verdicts.count(REFUSE) == 1
+    assert jobs.placement(VM).hosts == ("a", "b")
+
+
+@pytest.mark.parametrize("problem", ["not executable", "libvirt hook call", "distjob.conf"])
+def test_copy_protects_the_host_if_the_original_does_not(daemon, jobs, problem):
+    Host(jobs, "a").start(VM, "web")
+    original, daemon.file = install_launchers(daemon, "distjob", "distjob.bak")
+    original.write_text(original.read_text().replace(problem, "other"))
+    original.chmod(0o644 if problem == "not executable" else 0o755)
+    assert daemon.call("prepare") == REFUSE
+
+
 def test_start_without_the_mark_is_refused_and_ends_the_migration(daemon, incoming):
     assert [daemon.call("prepare"), daemon.call("prepare", incoming)] == [REFUSE, REFUSE]
 
@@ -318,6 +349,31 @@ def test_allow_covers_only_a_start_in_an_outage(
     daemon.set(no_store=no_store)
     monkeypatch.setattr("distjob.client.connect", raises(error))
     assert (daemon.call(operation), str(error) in daemon.err) == (verdict, True)
+
+
+@pytest.mark.parametrize("no_store", ["allow", "refuse"])
+@pytest.mark.parametrize("wait", ["patience", "boot", "boot with the launcher of 0.5.0"])
+@pytest.mark.parametrize("call", ["start", "incoming", "probe", "release", "reconnect"])
+def test_only_a_start_is_retried(daemon, monkeypatch, no_store, wait, call):
+    daemon.set(no_store=no_store, patience="1h" if wait == "patience" else "0")
+    daemon.environment |= {"watchdog": "yes"} if wait == "boot" else {}
+    monkeypatch.setattr(boot, "keeps_waiting", lambda _: wait != "patience")
+    fail_once(monkeypatch, hook._Store, "_connect", DOWN)
+    xml = xml_of(hook.PROBE_UUID if call == "probe" else VM)
+    operation = call if call in ("release", "reconnect") else "prepare"
+    daemon.call(operation, daemon.migrate() if call == "incoming" else xml)
+    retried = {"patience": ("start", "incoming"), "boot": ("start",)}.get(wait, ())
+    assert ("down" not in daemon.err) == (call in retried)
+
+
+def test_wait_ends_with_its_daemon(daemon, monkeypatch):
+    def connect(_settings):
+        monkeypatch.setattr(Caller, "is_waiting", lambda _: False)
+        raise DOWN
+
+    daemon.set(no_store="allow", patience="0.3")
+    monkeypatch.setattr("distjob.client.connect", connect)
+    assert (daemon.call("prepare"), "has ended" in daemon.err) == (REFUSE, True)
 
 
 def test_release_needs_no_store_without_placements(daemon, monkeypatch):
