@@ -225,15 +225,15 @@ def test_allow_does_not_cover_a_copy_that_the_store_has_refused(rig: Rig, call: 
 
 
 def test_a_slow_guest_does_not_delay_another(rig: Rig, call: Caller, monkeypatch) -> None:
-    entered, proceed, run = threading.Event(), threading.Event(), agent_module.run_on_shard_of
+    entered, proceed, run = threading.Event(), threading.Event(), Host.change
 
-    def slow_for_one(client, vm, operation):
+    def slow_for_one(host, vm, edit):
         if vm == VM:
             entered.set()
             proceed.wait(WAIT)
-        return run(client, vm, operation)
+        return run(host, vm, edit)
 
-    monkeypatch.setattr(agent_module, "run_on_shard_of", slow_for_one)
+    monkeypatch.setattr(Host, "change", slow_for_one)
     with ThreadPoolExecutor() as pool:
         slow = pool.submit(call, "acquire", VM, pid := rig.qemu().pid)
         assert entered.wait(WAIT)
