@@ -186,7 +186,7 @@ def plan_selection(tree: Tree, *, selected: bool) -> None:
     elif entries[0].string != NAME:
         text = text[: entries[0].start] + _LINE + text[entries[0].start :]
     if text != old:
-        tree.edit(QEMU_CONF, text, 0o600)
+        tree.edit(QEMU_CONF, b"" if text.isspace() else text, 0o600)
 
 
 def _compile() -> bytes:

@@ -78,7 +78,11 @@ class Setup:
         plan = Plan(tree, source, lock_driver=lock_driver)
         if plan.unreadable:
             raise plan.unreadable
-        self._report(plan.findings)
+        try:
+            self._report(plan.findings)
+        except ConfigError as error:
+            error.add_note("no file was changed")
+            raise
         store = self._load_store(plan)
         if plan.lock_driver:
             driver_files.plan_library(tree)

@@ -29,6 +29,8 @@ class Entry(NamedTuple):
 
 def entries(text: bytes) -> Iterator[Entry]:
     """Yield the assignments and the invalid parts of a file. libvirt uses a name's first value."""
+    if text.isspace():  # libvirt accepts an empty file, but not a blank one
+        yield Entry("", None, 0, len(text))
     for token in _TOKEN.finditer(text):
         if token["name"] or token["invalid"]:
             quoted = re.fullmatch(rb'''(?s)("""|"|')(.*)\1''', token["value"] or b"")

@@ -1,0 +1,87 @@
+"""Without a daemon, ``sync`` releases only the claims of guests that have no process."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from distjob.hypervisor import daemons, saves, stopped, units
+from distjob.placement.host import Host
+from distjob.placement.machines import Identity
+
+DAEMON = 0, ["/usr/sbin/virtqemud"]
+
+
+@pytest.fixture
+def host(jobs, tmp_path, monkeypatch):
+    monkeypatch.setattr(stopped, "_EXIT_SECONDS", -1)
+    monkeypatch.setattr(stopped, "_processes", list)
+    monkeypatch.setattr(daemons, "STATUS_FOLDER", tmp_path)
+    monkeypatch.setattr(saves, "SYSTEM_FOLDER", tmp_path)
+    (host := Host(jobs, Identity("a", "os:1"), daemons.SYSTEM)).start("vm", "web")
+    return host
+
+
+@pytest.mark.parametrize(
+    ("process", "is_kept"),
+    [
+        ((107, ["qemu-kvm", "-uuid", "vm"]), True),
+        (DAEMON, True),
+        ((0, ["libvirtd", "--timeout"]), True),
+        ((1000, ["libvirtd"]), False),
+        ((107, ["qemu-kvm", "-uuid", "other"]), False),
+    ],
+)
+def test_claim_stays_while_its_qemu_or_the_daemon_lives(host, jobs, monkeypatch, process, is_kept):
+    monkeypatch.setattr(stopped, "_processes", lambda: [process])
+    assert len(stopped.release_ended(host)[1]) == len(jobs.placement("vm").claims) == is_kept
+
+
+def test_claim_stays_while_its_pid_exists(host, tmp_path):
+    (tmp_path / "web.pid").write_text(str(os.getpid()))
+    assert stopped.release_ended(host)[0] == []
+
+
+def test_claim_of_a_start_after_the_listing_stays(host, jobs, monkeypatch):
+    monkeypatch.setattr(stopped, "_has_pid", lambda _: host.start("vm", "web"))
+    stopped.release_ended(host)
+    assert jobs.placement("vm").hosts == ("a",)
+
+
+def test_claims_of_other_machines_and_daemons_are_ignored(host, jobs):
+    Host(jobs, Identity("a", "os:2"), daemons.SYSTEM).start("clone's", "b")
+    Host(jobs, host.identity, "/run/user/1/libvirt").start("session's", "c")
+    released, kept = stopped.release_ended(host)
+    assert ([one.vm for one in released], kept) == (["vm"], [])
+
+
+def test_managed_save_is_recorded_before_the_release(host, jobs, monkeypatch):
+    seen = []
+    monkeypatch.setattr(saves, "record", lambda *_: seen.append(jobs.placement("vm").hosts))
+    stopped.release_ended(host)
+    assert seen == [("a",)]
+
+
+@pytest.mark.parametrize(
+    ("autostart", "init", "state", "processes", "expected"),
+    [
+        ("0", "systemd", "inactive", [], True),
+        ("0", "systemd", "deactivating", [DAEMON], True),
+        ("0", "systemd", "inactive", [DAEMON], False),
+        ("0", "sh", "inactive", [], False),
+        ("1", "systemd", "inactive", [], False),
+    ],
+)
+def test_daemon_counts_as_stopped_only_where_all_processes_are_visible(
+    tmp_path, monkeypatch, autostart, init, state, processes, expected
+):
+    (tmp_path / "1").mkdir()
+    (tmp_path / "1/comm").write_text(f"{init}\n")
+    monkeypatch.setenv("LIBVIRT_AUTOSTART", autostart)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(stopped, "_PROC", tmp_path)
+    monkeypatch.setattr(stopped, "_processes", lambda: processes)
+    monkeypatch.setattr(units, "show", lambda _: {"ActiveState": state})
+    assert stopped.must_not_connect("qemu:///system") is expected
+    assert not stopped.must_not_connect("qemu+ssh://b/system")
