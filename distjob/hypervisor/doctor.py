@@ -13,7 +13,7 @@ from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, driver_files, probe, units
+from distjob.hypervisor import daemons, driver_files, kept_off, probe, units
 from distjob.hypervisor.files import (
     LAUNCHER,
     LIBVIRT,
@@ -99,6 +99,8 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
         before = probe.running_guests(conn)
         named = host.placements(())
         guests = {vm: guest for vm, guest in probe.running_guests(conn).items() if vm in before}
+        for off in kept_off.find(settings, host, conn):
+            yield danger(off.problem, off.remedy) if off.is_fault else ok(off.problem)
     yield from map(danger, host.namesakes(named.values()))
     placements = {vm: one for vm, one in named.items() if not host.rival(one)}
     for vm, guest in guests.items():

@@ -21,7 +21,7 @@ from pathlib import Path
 from distjob._util.extras import missing_extra
 from distjob.backend.findings import Finding, danger, warning
 from distjob.errors import ConfigError
-from distjob.hypervisor import driver_files, files, probe, units
+from distjob.hypervisor import driver_files, files, launchers, probe, units
 from distjob.hypervisor.files import AGENT, LAUNCHER, LINKS, POWEROFF, SERVICE, TIMER, File, Tree
 from distjob.hypervisor.identity import NAMES
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source, read_variables
@@ -87,6 +87,7 @@ class Plan:
                 self._plan_driver()
         with self._collecting():
             self._check_paths()
+            self._check_other_hooks()
 
     @contextmanager
     def _collecting(self) -> Iterator[None]:
@@ -172,7 +173,10 @@ class Plan:
             tree.put(path, File(files.render(path, self.command), mode))
         else:
             advice = f"to get the current one, delete it and {files.RUN_SETUP}"
-            self.findings.append(warning(f"kept {tree.locate(path)}, which was edited", advice))
+            what = f"kept {tree.locate(path)}, which was edited"
+            if path == LAUNCHER and b"watchdog=yes" not in old:
+                what += ", and does not wait for a store that is late after a boot"
+            self.findings.append(warning(what, advice))
             if path != LAUNCHER:
                 edited.insert(0, path)
                 if not re.search(rb"(?ms)^\s*\[(Service|Timer)\].*^\s*(ExecSt|On)\w+\s*=", old):
@@ -229,6 +233,20 @@ class Plan:
                     f"the units cannot see {path}, because it is in a temporary folder",
                     "move it to /etc or /opt",
                 )
+
+    def _check_other_hooks(self) -> None:
+        """Report the copies of the hook that would handle each call a second time."""
+        launcher = self._tree.locate(LAUNCHER)
+        for file in launcher.parent.with_name("qemu"), *sorted(launcher.parent.glob("*")):
+            if file == launcher or not (file.is_file() and os.access(file, os.X_OK)):
+                continue
+            call = re.search(rb"(?mi)^[^#\n]*distjob\S* libvirt hook (call )?", file.read_bytes())
+            if not call or launchers.is_spare(file):
+                continue
+            will_be_spare = call[1] and file.parent == launcher.parent
+            if not will_be_spare or os.access(launcher, os.X_OK):
+                what = f"{file} is a second hook of distjob, which can refuse incoming migrations"
+                self.findings.append(danger(what, "delete it, or run chmod -x on it"))
 
     def _check_program(self, program: str, file: Path) -> None:
         places = program, self._tree.root / program.lstrip("/")

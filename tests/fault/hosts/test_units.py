@@ -79,7 +79,11 @@ def test_setup_repairs_or_refuses_what_doctor_reports(boot: Callable[..., Contai
         " sed -i s,/usr/local/bin/,/opt/distjob/bin/, /etc/libvirt/hooks/distjob.conf"
     )
     assert "does not work" in host.fails(DOCTOR)
-    host.run(f"'{new}/bin/distjob' libvirt setup; systemctl restart libvirtd; virsh start web-1")
+    host.fails("virsh autostart web-1; virsh start web-1")
+    host.execute(f"'{new}/bin/distjob' libvirt setup")
+    assert "'web-1' was kept off" in host.fails(DOCTOR)
+    host.run(f"virsh start web-1; systemctl restart libvirtd; {SYNC}")
+    assert host.running() == {"web-1"}
     assert "its agent is listening" in host.run(DOCTOR)
 
     host.run(f"printf '[Service]\\nType=simple\\n' >>{UNITS}/{POWEROFF}.service")

@@ -11,7 +11,7 @@ from distjob.placement.host import Host
 
 
 def test_missing_and_second_claims_are_reported_unless_the_guest_starts_or_stops(
-    connect, jobs, monkeypatch
+    connect, jobs, monkeypatch, tmp_path
 ):
     for host, vm in ("b", "fine"), ("a", "unclaimed"), ("a", "twice"), ("b", "twice"):
         Host(jobs, host).confirm(vm, vm)
@@ -19,7 +19,8 @@ def test_missing_and_second_claims_are_reported_unless_the_guest_starts_or_stops
     monkeypatch.setattr(doctor, "connect", connect)
     monkeypatch.setattr(probe, "system_daemon", lambda: nullcontext("connection"))
     monkeypatch.setattr(probe, "running_guests", lambda _: {vm: vm for vm in next(listings)})
-    found = doctor.check_claims(HostSettings({"DISTJOB_HOST": "b"}), load({"backend": "memory"}))
+    settings = HostSettings({"DISTJOB_HOST": "b", "DISTJOB_HOOK_STATE": str(tmp_path)})
+    found = doctor.check_claims(settings, load({"backend": "memory"}))
     assert [each.what for each in found] == [
         "other hosts cannot see this store",
         "guest 'unclaimed' runs without a claim",

@@ -170,3 +170,16 @@ def test_what_an_image_may_still_get_is_a_danger_on_a_live_host(image, monkeypat
     dangers = str([one.what for one in plan.Plan(image.tree).findings if one.level == "danger"])
     for part in "/missing/distjob", "a libvirt host", "temporary folder":
         assert (part in said, part in dangers) == (True, True)
+
+
+@pytest.mark.parametrize("name", ["qemu", "qemu.d/distjob.old"])
+def test_only_a_harmful_copy_of_the_hook_is_refused(image, name):
+    launcher = files.template(files.LAUNCHER).decode()
+    image.write(f"{files.LAUNCHER}.bak", launcher)
+    assert "second hook" not in image.install() + image.install()
+    shell_hook = 'timeout 10 "${DISTJOB:-distjob}" libvirt hook "$action" "$uuid"'
+    copy = image.write(f"/etc/libvirt/hooks/{name}", launcher if name == "qemu" else shell_hook)
+    with pytest.raises(ConfigError, match=f"{name} is a second hook"):
+        image.install()
+    copy.chmod(0o644)
+    image.install()
