@@ -116,6 +116,20 @@ tests:
               summary: a migration has left a guest of host-a paused
               what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
       - {eval_time: 8m, alertname: DistjobGuestStranded, exp_alerts: []}
+  - name: an autostart is refused, and an operator starts the guest
+    interval: 1m
+    input_series:
+      - series: 'distjob_placement_kept_off_guests{instance="host-a"}'
+        values: 0 1x5 0x5
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: DistjobGuestKeptOff
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: host-a}
+            exp_annotations:
+              summary: distjob has refused the autostart of a guest of host-a
+              what_to_do: Run distjob doctor --host on that host. It prints the reason and the command that starts the guest.
+      - {eval_time: 8m, alertname: DistjobGuestKeptOff, exp_alerts: []}
   - name: the target of a migration dies, and its claim is released later
     interval: 1m
     input_series:

@@ -126,6 +126,12 @@ groups:
         annotations:
           summary: "a migration has left a guest of {{ $labels.instance }} paused"
           what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
+      - alert: DistjobGuestKeptOff
+        expr: distjob_placement_kept_off_guests > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "distjob has refused the autostart of a guest of {{ $labels.instance }}"
+          what_to_do: Run distjob doctor --host on that host. It prints the reason and the command that starts the guest.
       - alert: DistjobLeftoverClaim
         expr: distjob_placement_leftover_claims > 0
         for: 3m

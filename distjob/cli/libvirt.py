@@ -36,7 +36,7 @@ from distjob.cli.output import (
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import DistjobError, RecordError
-from distjob.hypervisor import saves, stopped
+from distjob.hypervisor import kept_off, saves, stopped
 from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
@@ -60,6 +60,9 @@ distjob_placement_duplicated_guests {duplicated}
 # HELP distjob_placement_leftover_claims Guests of this host with a claim that a migration has left.
 # TYPE distjob_placement_leftover_claims gauge
 distjob_placement_leftover_claims {leftover}
+# HELP distjob_placement_kept_off_guests Autostart guests that are off after a refused start.
+# TYPE distjob_placement_kept_off_guests gauge
+distjob_placement_kept_off_guests {kept_off}
 # HELP distjob_placement_sync_timestamp_seconds When distjob libvirt sync last finished.
 # TYPE distjob_placement_sync_timestamp_seconds gauge
 distjob_placement_sync_timestamp_seconds {now:.0f}
@@ -127,9 +130,9 @@ def sync(
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
-    Exit codes: 0 on success; 3 if a guest of this host is stranded, or another host also claims it,
-    or has the same name; 65 if the placement of a guest is unreadable;
-    75 if the store or libvirt is unreachable.
+    Exit codes: 0 on success; 3 if a guest of this host is stranded or was kept off at its
+    autostart, or another host also claims it, or has the same name; 65 if the placement of a guest
+    is unreadable; 75 if the store or libvirt is unreachable.
     """
     if host is None and urlsplit(uri).hostname:
         raise click.UsageError("--connect names a remote host, so --host is needed")
@@ -147,21 +150,25 @@ def sync(
         with _open_markers(conn, metrics_file) as markers:
             client = stack.enter_context(connect(store))
             _warn_about_store(client.guarantees)
+            own = Host(client, identity, name_of_uri(conn.getURI()))
             if not settings.placement:  # no hook would release the claims
                 report = placement.SyncReport()
             else:
-                own = Host(client, identity, name_of_uri(conn.getURI()))
                 _record_saves(own, conn)
                 report = placement.sync(own, conn, markers)
+            guests = [] if urlsplit(uri).hostname else list(kept_off.find(settings, own, conn))
         _print_report(report, identity.name)
+        for guest in guests:
+            print_message(f"{guest.problem}; {guest.remedy}")
+        off = sum(guest.is_fault for guest in guests)
         if metrics_file is not None:
-            _write_metrics(metrics_file, len(report.stranded), report)
+            _write_metrics(metrics_file, len(report.stranded), report, off)
         for orphan in orphans.reconcile_host(Domains(client)._settings, conn):  # noqa: SLF001
             verb = "ended" if orphan.ended else "kept"
             name = orphan.job.labels.get("name") or guest_name(client, orphan.vm)
             text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"
             click.echo(printable(text))
-    has_conflict = report.duplicated or report.leftover or report.stranded or report.errors
+    has_conflict = report.duplicated or report.leftover or report.stranded or report.errors or off
     sys.exit(EX_DUPLICATED if has_conflict else EX_DATAERR if report.unreadable else 0)
 
 
@@ -313,7 +320,9 @@ def _print_report(report: SyncReport, host: str) -> None:
         print_message(conflict.message)
 
 
-def _write_metrics(file: Path, stranded: int, report: SyncReport | None = None) -> None:
+def _write_metrics(
+    file: Path, stranded: int, report: SyncReport | None = None, off: int = 0
+) -> None:
     """Replace ``file`` atomically, so that a scrape never reads a part of it.
 
     Without a ``report``, the other metrics keep their values, so that the timestamp still ages.
@@ -322,7 +331,11 @@ def _write_metrics(file: Path, stranded: int, report: SyncReport | None = None) 
     try:
         duplicated, leftover = (len(report.duplicated), len(report.leftover)) if report else (0, 0)
         text = METRICS.format(
-            duplicated=duplicated, leftover=leftover, stranded=stranded, now=clock.wall()
+            duplicated=duplicated,
+            leftover=leftover,
+            kept_off=off,
+            stranded=stranded,
+            now=clock.wall(),
         )
         if report is None:
             last = "# HELP distjob_placement_stranded_guests"

@@ -250,6 +250,26 @@ def test_a_restarted_daemon_claims_its_guests_even_if_another_host_has_a_claim(l
     assert lab.a.conn.lookupByUUIDString(vm).state()[0] == lab.libvirt.VIR_DOMAIN_RUNNING
 
 
+def test_sync_reports_an_autostart_guest_only_while_a_refusal_keeps_it_off(lab, tmp_path) -> None:
+    state = {"DISTJOB_HOOK_STATE": str(lab.a.daemon.folder / "hook-state")}
+    (on_a, on_b), metrics = lab.define(), tmp_path / "distjob.prom"
+    with lab.without_store(lab.a, **state):
+        lab.refusal(on_a)
+    lab.a.configure(lab.store, **state)
+    assert lab.a.sync().returncode == 0
+    on_a.setAutostart(1)
+    result = lab.a.sync("--metrics-file", metrics)
+    assert (result.returncode, f"virsh start {on_a.UUIDString()}" in result.stderr) == (3, True)
+    assert "\ndistjob_placement_kept_off_guests 1\n" in metrics.read_text()
+    on_b.create()
+    result = lab.a.sync()
+    assert (result.returncode, "is on host 'host-b'" in result.stderr) == (0, True)
+    on_b.destroy()
+    on_a.create()
+    on_a.destroy()
+    assert lab.a.sync().returncode == 0
+
+
 def test_sync_repairs_a_start_and_a_stop_that_the_store_has_missed(lab: Lab) -> None:
     (stopped, stopped_on_b), (started, _) = lab.define("stopped"), lab.define("started")
     stopped.create()

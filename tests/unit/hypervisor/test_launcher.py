@@ -64,6 +64,20 @@ def test_command_gets_the_settings_the_daemon_and_the_xml(launch, operation):
     assert output == f"b {os.getpid()} <domain/>"
 
 
+@pytest.mark.parametrize("settings", ["", "DISTJOB_HOST: a"])
+def test_failed_hook_leaves_a_note_until_the_guest_has_started(launch, tmp_path, settings):
+    launch("prepare", "exit 1", settings)
+    assert "the hook has failed" in (note := tmp_path / "state/kept-off/web.txt").read_text()
+    assert launch("started", settings=settings)[0]
+    assert (launch("started")[0], note.exists()) == (True, False)
+
+
+@pytest.mark.third_tier
+def test_command_that_keeps_running_is_not_killed(launch):
+    command = "for second in $(seq 30); do sleep 1; done; exit 10"
+    assert launch("prepare", command, "DISTJOB_HOOK_PATIENCE=0.1")[0]
+
+
 def test_reconnect_holds_the_lock_of_the_queue(launch):
     assert launch("reconnect", "flock -ns state/reconnect/lock true || echo held")[1] == "held"
 
