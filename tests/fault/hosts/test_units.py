@@ -65,8 +65,8 @@ def test_setup_repairs_or_refuses_what_doctor_reports(boot: Callable[..., Contai
     assert host.run(FILES) == before
     host.fails("systemctl list-units | grep distjob")
 
-    host.run(f"cp /etc/libvirt/qemu.conf /root; {SETUP} --lock-driver")
-    host.run(f"cp /root/qemu.conf /etc/libvirt; systemctl disable --now {POWEROFF}")
+    host.run(f"cp /etc/libvirt/qemu.conf /run; {SETUP} --lock-driver")
+    host.run(f"cp /run/qemu.conf /etc/libvirt; systemctl disable --now {POWEROFF}")
     findings = host.fails(DOCTOR)
     for part in "does not select it", "poweroff.service is missing", "poweroff.service is stopped":
         assert part in findings
