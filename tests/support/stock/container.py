@@ -94,12 +94,13 @@ class Container(Host):
 
     def install(self, release: Release | None = None) -> None:
         """Replace the package in /opt/distjob with a release, or with the working tree."""
-        folder = f"/opt/{release.version if release else 'wheels'}"
+        folder = f"/opt/{release.version if release else 'packages'}"
         if release:
             release.check_out(source := self._network.new_folder())
             wheel = images.build_wheel(source, source / "dist")
             images.run("cp", "-rT", wheel.parent, f"/proc/{self._init}/root{folder}")
-        self.run(f"/opt/distjob/bin/pip install --no-deps --force-reinstall {folder}/distjob*.whl")
+        options = f"--no-index --no-deps --force-reinstall -f {folder}"
+        self.run(f"/opt/distjob/bin/pip install distjob-vm {options}")
 
     def migrate(self, guest: str, target: Container) -> None:
         """Migrate a guest live. The target's daemon has a TCP port only meanwhile."""

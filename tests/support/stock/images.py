@@ -45,7 +45,7 @@ systemctl mask apt-daily.timer apt-daily-upgrade.timer
 """
 _INSTALL = """
 python3 -m venv --system-site-packages /opt/distjob
-/opt/distjob/bin/pip install -q --no-index -f /opt/wheels 'distjob-vm[cli,libvirt,redis]'
+/opt/distjob/bin/pip install -q --no-index -f /opt/packages 'distjob-vm[cli,libvirt,redis]'
 """
 
 
@@ -81,19 +81,19 @@ def system(*more_packages: str) -> Path:
 
 @functools.cache
 def product() -> Path:
-    """Return a folder for /opt, with the working tree's venv in distjob/ and its wheels/."""
+    """Return a folder for /opt, with the working tree's venv and its packages."""
 
     def build(opt: Path) -> None:
         version = run("chroot", root, "/usr/bin/python3", "-V").split()[1]
         run(
             *(sys.executable, "-m", "pip", "download", "-q", "--only-binary=:all:"),
-            *("--python-version", version, "-d", opt / "wheels", f"{wheel}[cli,redis]"),
+            *("--python-version", version, "-d", opt / "packages", f"{wheel}[cli,redis]"),
         )
         run(*in_system(root, opt, _INSTALL))
 
     with tempfile.TemporaryDirectory() as folder:
         root, wheel = system(), build_wheel(ROOT, Path(folder))
-        return _cached("product", wheel.read_bytes(), build)
+        return _cached("product", wheel.read_bytes() + _INSTALL.encode(), build)
 
 
 def build_wheel(source: Path, folder: Path) -> Path:
