@@ -27,6 +27,7 @@ virconf.py      the syntax of qemu.conf
 files.py        the installed files, and their replacement
 driver_files.py the files that install the lock driver
 probe.py        test the installed hook through libvirt
+selinux.py      the labels of new files, and what the policy denies
 doctor.py       the checks of ``distjob doctor --host``
 data/           the launcher, the lock driver's source and the systemd units
 """

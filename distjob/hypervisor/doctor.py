@@ -13,7 +13,7 @@ from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, driver_files, kept_off, probe, units
+from distjob.hypervisor import daemons, driver_files, kept_off, probe, selinux, units
 from distjob.hypervisor.files import (
     LAUNCHER,
     LIBVIRT,
@@ -65,6 +65,7 @@ def check_installation(settings: HostSettings) -> Iterator[Finding]:
             "guests start unchecked while the store is unreachable",
             "remove DISTJOB_HOOK_NO_STORE=allow, unless you accept two copies of a guest then",
         )
+    yield from selinux.check_mode()
     plan = Plan(tree)
     yield from dict.fromkeys((*plan.findings, *_differences(tree, plan)))
     try:
@@ -122,7 +123,7 @@ def _check_daemon() -> Finding:
             if probe.is_called_by(conn):
                 return ok("libvirt executes the hook, and the hook reaches the store")
         except probe.Inconclusive as error:
-            return warning(str(error))
+            return selinux.unverified(str(error))
     return danger("libvirt does not call the hook", f"{RUN_SETUP}, which reloads the daemon")
 
 

@@ -13,7 +13,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, virconf
+from distjob.hypervisor import daemons, selinux, virconf
 from distjob.hypervisor.files import AGENT, DATA, LIBVIRT, File, Tree, is_noexec
 from distjob.hypervisor.markers import Markers
 
@@ -99,6 +99,7 @@ def check_agent(tree: Tree) -> None:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
             agent.connect(path)
+            selinux.check_driver(Path(path), agent)
     except OSError as error:
         raise ConfigError(
             f"the lock driver cannot reach its agent at {path!r} ({error.strerror}), so no guest"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from distjob.errors import ConfigError
+from distjob.hypervisor import selinux
 
 DATA = Path(__file__).with_name("data")
 LIBVIRT = Path("/etc/libvirt")
@@ -160,15 +161,17 @@ class Tree:
                     folder.mkdir()
                     folder.chmod(0o755)
                     self._folders.append(folder)
+                    if self.is_live:
+                        selinux.label(folder, folder)
             if file != FOLDER:
                 old = _state(located)
-                _replace(located, file)
+                _replace(located, file, is_live=self.is_live)
                 self._undo.append((located, old))
 
     def undo(self) -> None:
         """Restore what `apply` has changed."""
         while self._undo:
-            _replace(*self._undo.pop())
+            _replace(*self._undo.pop(), is_live=self.is_live)
         while self._folders:
             folder = self._folders.pop()
             with suppress(OSError):  # another program has put a file there
@@ -184,7 +187,7 @@ def _state(path: Path) -> File | None:
     return File(path.read_bytes(), stat.S_IMODE(path.stat().st_mode)) if path.exists() else None
 
 
-def _replace(path: Path, file: File | None) -> None:
+def _replace(path: Path, file: File | None, *, is_live: bool) -> None:
     """Replace ``path`` atomically, because a daemon may be reading or executing it."""
     if file is None:
         path.unlink(missing_ok=True)
@@ -202,4 +205,6 @@ def _replace(path: Path, file: File | None) -> None:
             if path.exists() and os.geteuid() == 0:
                 shutil.chown(new, path.lstat().st_uid, path.lstat().st_gid)
             new.chmod(file.mode)
+        if is_live:
+            selinux.label(new, path)
         new.replace(path)

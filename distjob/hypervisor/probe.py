@@ -113,7 +113,7 @@ def is_called_by(conn: Any) -> bool:
     if PROBE_REPLY in text:
         return True
     if found := re.search(rf"{LAUNCHER} {_NAME} prepare begin -\) (.*)", text):
-        if "distjob: " in found[1]:
+        if " distjob: " in found[1]:  # the path of the launcher ends with that word, too
             raise ConfigError(f"the hook {LAUNCHER} fails when libvirt runs it: {found[1]}")
         raise cannot_execute(LAUNCHER, found[1])
     if _DISK in text:

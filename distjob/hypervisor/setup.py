@@ -24,7 +24,7 @@ from distjob.backend.transport import stays_here
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, driver_files, probe, units
+from distjob.hypervisor import daemons, driver_files, probe, selinux, units
 from distjob.hypervisor.files import (
     AGENT,
     LAUNCHER,
@@ -219,6 +219,7 @@ class Setup:
         if plan.lock_driver and not driver_files.keeps_markers(tree, self._daemons()):
             driver_files.remove_markers(tree)  # the driver was disabled or downgraded
         try:
+            self._report(selinux.check_mode() if tree.is_live else ())
             tree.apply(path for path in tree.changes if path not in last)
             # Under another root, the paths in the settings need not be valid yet.
             probe.run_hook(tree.locate(LAUNCHER), with_store=is_tested and self._tree.is_live)
@@ -238,7 +239,8 @@ class Setup:
             if conn is None or LAUNCHER in self._tree.changes or not probe.is_called_by(conn):
                 self._reload()
             if conn is None:
-                self._say(f"warning: could not verify that {probe.URI} can execute the hook")
+                cause = f"could not verify that {probe.URI} can execute the hook"
+                self._report([selinux.unverified(cause)])
                 return
             deadline = clock.monotonic() + _RELOAD_SECONDS
             while not probe.is_called_by(conn):  # the daemon reloads in the background
@@ -250,7 +252,7 @@ class Setup:
                 time.sleep(0.2)
         except probe.Inconclusive as error:
             self._reload()
-            self._say(f"warning: {error}")
+            self._report([selinux.unverified(str(error))])
         else:
             self._say("libvirt executes the hook, and the hook reaches the store")
 
