@@ -50,7 +50,7 @@ def identify(settings: HostSettings, name: str | None = None, root: Path = Path(
                 return identify(settings, root=root)
         return Identity(check_host(name))
     machine, folder = fingerprint(root), root / NAMES.relative_to("/")
-    if not (machine and _names_the_machine(settings)):
+    if not (machine and _names_the_machine(settings, root)):
         return Identity(check_host(settings.host_name()), machine)
     own, inherited = _read_names(folder, machine)
     try:
@@ -114,14 +114,15 @@ def _read(file: Path) -> str:
     return ""
 
 
-def _names_the_machine(settings: HostSettings) -> bool:
+def _names_the_machine(settings: HostSettings, root: Path) -> bool:
     """Return False if other daemons may use `NAMES` at the same time, under other names."""
     variables = settings.variables
     if os.path.normpath(variables.get("settings", "")) != str(SETTINGS_FILE):
         return False
-    name = variables.get("DISTJOB_HOST")
-    constant = rf"""(?m)^(export +)?DISTJOB_HOST=["']?{re.escape(name or "")}["']?\s*(#.*)?$"""
-    return not name or re.search(constant, variables.get("lines", "")) is not None
+    if not (name := variables.get("DISTJOB_HOST")):  # containers can mount the same settings
+        return not any((root / file).exists() for file in (".dockerenv", "run/.containerenv"))
+    constant = rf"""(?m)^(export +)?DISTJOB_HOST=["']?{re.escape(name)}["']?\s*(#.*)?$"""
+    return re.search(constant, variables.get("lines", "")) is not None
 
 
 def _read_names(folder: Path, machine: str) -> tuple[list[str], set[str]]:

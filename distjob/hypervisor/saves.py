@@ -88,7 +88,7 @@ class Image:
         if save is None or not save.outdated:
             return
         hosts = (save.started_on,) if save.started_on else ()
-        event = f"host {hosts[0]!r} has started it" if hosts else "its claim was released"
+        event = f"host {hosts[0]!r} has started it" if hosts else "another host may have run it"
         raise WrongHost(
             f"guest {self._name!r} has a managed save here, but {event} since, so its disks may be"
             f" newer. If it has not run there, run touch -c {quote(str(self._file))} and start it"

@@ -386,7 +386,7 @@ def test_managed_save_in_an_outage_is_refused_only_if_its_claim_was_taken(lab: L
     with lab.without_store(lab.a):
         guest.managedSave()
     lab.client.release_claims("host-a", powered_off=True)
-    Path(re.search(r"claim was released.*touch -c (\S+)", lab.refusal(guest))[1]).touch()
+    Path(re.search(r"may have run it.*touch -c (\S+)", lab.refusal(guest))[1]).touch()
     guest.create()
     assert guest.state()[1] == lab.libvirt.VIR_DOMAIN_RUNNING_RESTORED
 

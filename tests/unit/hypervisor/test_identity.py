@@ -90,6 +90,12 @@ def test_daemons_that_share_the_folder_do_not_get_each_others_names(named, varia
     assert not named("a").former
 
 
+def test_containers_that_share_the_folder_do_not_get_each_others_host_names(root, named):
+    (root / ".dockerenv").touch()
+    named("a")
+    assert not named("b").former
+
+
 def test_clone_knows_that_its_name_is_inherited(root, named):
     assert not named("a").is_name_inherited
     write(root, {BOARD: 2})
