@@ -7,6 +7,7 @@ claims: entries in the store that say that this host runs a guest.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -321,14 +322,19 @@ def _print_report(report: SyncReport, host: str) -> None:
 
 
 def _write_metrics(
-    file: Path, stranded: int, report: SyncReport | None = None, off: int = 0
+    file: Path, stranded: int, report: SyncReport | None = None, off: int | None = None
 ) -> None:
     """Replace ``file`` atomically, so that a scrape never reads a part of it.
 
     Without a ``report``, the other metrics keep their values, so that the timestamp still ages.
+    So does the count of kept-off guests without ``off``: a daemon without guests exits when idle.
     """
     temporary = file.with_name(f"{file.name}.{os.getpid()}")
     try:
+        old = file.read_text(errors="replace") if file.exists() else ""
+        if off is None:
+            found = re.search(r"(?m)^distjob_placement_kept_off_guests (\d+)$", old)
+            off = int(found[1]) if found else 0
         duplicated, leftover = (len(report.duplicated), len(report.leftover)) if report else (0, 0)
         text = METRICS.format(
             duplicated=duplicated,
@@ -339,7 +345,6 @@ def _write_metrics(
         )
         if report is None:
             last = "# HELP distjob_placement_stranded_guests"
-            old = file.read_text() if file.exists() else ""
             text = old.partition(last)[0] + text[text.index(last) :]
         temporary.write_text(text)
         temporary.replace(file)

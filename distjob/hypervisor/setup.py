@@ -140,7 +140,8 @@ class Setup:
         if LAUNCHER in tree.changes:
             self._say(
                 f"kept {tree.locate(SETTINGS_FILE)} and this host's claims. When its guests have"
-                " stopped or left, run: distjob placement release --host NAME --all --powered-off"
+                " stopped or left, and if no other machine has its name, run:"
+                " distjob placement release --host NAME --all --powered-off"
             )
         return is_possible
 

@@ -162,3 +162,11 @@ def test_remote_sync_refuses_a_name_that_two_machines_use(env, sync):
     with pytest.raises(BadRequest, match="several machines"):
         sync()
     assert len(env.jobs.placements()) == 2
+
+
+def test_sync_without_a_daemon_keeps_the_count_of_kept_off_guests(env, tmp_path):
+    command, file = import_module("distjob.cli.libvirt"), tmp_path / "distjob.prom"
+    file.write_text("distjob_placement_kept_off_guests 2\n")
+    with pytest.raises(SystemExit):
+        command._sync_stopped(None, None, file)
+    assert "\ndistjob_placement_kept_off_guests 2\n" in file.read_text()
