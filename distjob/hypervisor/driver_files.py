@@ -29,7 +29,7 @@ _SOCKET_LINE = f'socket = "{SOCKET}"'
 _DRIVER_LINE = re.compile(
     rb"""[ \t\r]*(?:socket[ \t\r]*=[ \t\r]*(["'])(/(?:(?!\1)[^\0]){0,106})\1[ \t\r]*)?(?:#.*)?"""
 )
-"""What read_setting in data/lock_driver.c accepts."""
+"""The syntax that read_setting in data/lock_driver.c accepts."""
 
 
 def lock_managers(tree: Tree, file: Path = QEMU_CONF) -> list[str]:

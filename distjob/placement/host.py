@@ -86,7 +86,7 @@ class Host:
         self._update(vm, lambda old: rules.release(old, self.name, self.daemon))
 
     def change(self, vm: str, edit: ops.Edit) -> ops.Change:
-        """Apply an edit that may add the missing claim of a process that exists."""
+        """Apply ``edit``. If it adds this host's claim, mark the guest's saves as outdated."""
         adds_claim = False
 
         def watched(old: Placement) -> Placement | None:

@@ -71,7 +71,7 @@ class Identity(NamedTuple):
         old: Placement,
         daemon: str | None = None,
     ) -> Placement | None:
-        """Run an edit that knows only the name. Return None if there is a `foreign_claim`."""
+        """Apply ``edit`` and add the fingerprint. Return None if there is a `foreign_claim`."""
         if self.foreign_claim(old) or (new := edit(self.renamed(old, daemon))) is None:
             return None
         claims = (

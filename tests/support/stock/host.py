@@ -1,4 +1,4 @@
-"""What a test can do on a container and on a virtual machine."""
+"""The operations that containers and virtual machines share."""
 
 from __future__ import annotations
 
