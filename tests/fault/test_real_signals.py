@@ -60,6 +60,7 @@ with distjob.connect(load(settings | {"session": {"ttl": 20}})) as jobs:
                 armed = False
         except KeyboardInterrupt:
             caught += 1
+    signal.setitimer(signal.ITIMER_REAL, 0)  # Python removes the handler when it exits
     give_up_at = time.monotonic() + 50
     while left := [*jobs.list(), *jobs.resources(), *jobs._state.holdings.by_key]:
         interrupted = [stack for vm, stack in stacks.items() if f"{vm}'" in repr(left)]
