@@ -5,6 +5,9 @@ libvirt restores the image whenever it starts a guest that has one, and then del
 If the store is unreachable at the save, the claim stays and protects the image until ``sync``
 records it. An operator can release that claim first, for a fail-over. So the hook leaves a *note*
 beside a new image until it is recorded. An image with a note but without the claim is outdated.
+
+``virsh managedsave-edit`` changes an image's id. Only a host with the claim can save the guest, so
+without the claim, an image with a new id keeps the record of the earlier one.
 """
 
 from __future__ import annotations
@@ -56,13 +59,14 @@ class Image:
             return None
         placement = host.identity.renamed(host.client.placement(self._vm), host.daemon)
         own = None if host.rival(placement) else placement.claim_of(host.name)
-        is_unprotected = not (own or self._is_new) and _read(self._note) == self.id
-        save = Save(_owner(host), outdated=is_unprotected)
+        may_be_new = bool(own) or self._is_new
+        save = Save(_owner(host), outdated=not may_be_new and _read(self._note) == self.id)
         # A host of 0.5.0 marks no images. An older claim may be left over from a migration.
         later = [one.host for one in placement.claims if one != own and one.since > self._time]
 
         def edit(old: Saves) -> Saves:
-            new = saves.recorded(old, self.id, save)
+            earlier = (one for one in old.values() if one.owner == save.owner and one.outdated)
+            new = saves.recorded(old, self.id, save if may_be_new else next(earlier, save))
             return new | saves.started({self.id: new[self.id]}, later[0]) if later else new
 
         result = host.update_saves(self._vm, edit).get(self.id)
@@ -91,8 +95,8 @@ class Image:
         event = f"host {hosts[0]!r} has started it" if hosts else "another host may have run it"
         raise WrongHost(
             f"guest {self._name!r} has a managed save here, but {event} since, so its disks may be"
-            f" newer. If it has not run there, run touch -c {quote(str(self._file))} and start it"
-            f" again. Otherwise discard the save: virsh managedsave-remove {self._vm}",
+            f" newer. If it has not run there, keep a copy of {quote(str(self._file))} for virsh"
+            f" restore. Then discard the save: virsh managedsave-remove {self._vm}",
             vm=self._vm,
             hosts=hosts,
         )

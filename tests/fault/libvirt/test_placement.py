@@ -370,6 +370,8 @@ def test_managed_save_is_refused_after_the_guest_has_run_elsewhere(lab: Lab) -> 
     for _ in range(2):
         message = lab.refusal(on_a)
         assert "host 'host-b' has started it since" in message
+        xml = on_a.managedSaveGetXMLDesc(lab.libvirt.VIR_DOMAIN_XML_SECURE)
+        on_a.managedSaveDefineXML(xml, lab.libvirt.VIR_DOMAIN_SAVE_PAUSED)
     assert f"virsh managedsave-remove {on_a.UUIDString()}" in message
     assert lab.hosts_of(on_a) == ()
     on_a.managedSaveRemove(), on_a.create()
@@ -386,8 +388,10 @@ def test_managed_save_in_an_outage_is_refused_only_if_its_claim_was_taken(lab: L
     with lab.without_store(lab.a):
         guest.managedSave()
     lab.client.release_claims("host-a", powered_off=True)
-    Path(re.search(r"may have run it.*touch -c (\S+)", lab.refusal(guest))[1]).touch()
-    guest.create()
+    image = Path(re.search(r"may have run it.*keep a copy of (\S+)", lab.refusal(guest))[1])
+    (copy := image.with_name("copy")).hardlink_to(image)
+    guest.managedSaveRemove()
+    lab.a.conn.restore(str(copy))
     assert guest.state()[1] == lab.libvirt.VIR_DOMAIN_RUNNING_RESTORED
 
 

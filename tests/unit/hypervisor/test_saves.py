@@ -105,3 +105,16 @@ def test_image_without_a_record_is_restored_after_a_refusal_in_an_outage(b, jobs
 def test_new_image_is_current_even_if_its_claim_was_lost(a, jobs):
     a.host.release("vm"), a.stop(), a.start()
     assert jobs.placement("vm").hosts == ("a",)
+
+
+def test_edited_image_stays_outdated(a, b):
+    a.stop(), b.start(), b.stop(), a.write_image()
+    for _ in range(2):
+        with pytest.raises(WrongHost, match="host 'b' has started it"):
+            a.start()
+        a.stop()
+
+
+def test_new_save_replaces_an_outdated_one(a, b, jobs):
+    a.stop(), b.start(), b.stop(), a.host.confirm("vm", "web"), a.write_image(), a.stop(), a.start()
+    assert jobs.placement("vm").hosts == ("a",)
