@@ -16,7 +16,8 @@ from pathlib import Path
 
 from distjob._util import clock
 from distjob.errors import DistjobError
-from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
+from distjob.hypervisor import daemons
+from distjob.hypervisor.settings import HostSettings
 
 SECONDS = 300.0
 _AUTOSTARTED = Path("/run/libvirt/qemu/autostarted")
@@ -29,8 +30,7 @@ def keeps_waiting(settings: HostSettings) -> bool:
     Raises:
         DistjobError: The host is shutting down, which the wait would delay.
     """
-    is_installed = os.path.normpath(settings.variables.get("settings", "")) == str(SETTINGS_FILE)
-    if os.geteuid() or not is_installed or not _is_recent():
+    if os.geteuid() or not settings.is_installed or not _is_recent():
         return False
     if _is_shutting_down():
         raise DistjobError("the store has not answered yet, and the host is shutting down")
@@ -64,10 +64,9 @@ def _is_recent() -> bool:
 
 def _uptime() -> float:
     """Return the age of init. In a container, /proc/uptime may be that of the whole machine."""
-    ticks = 0
     with suppress(OSError):  # a security policy can hide the process
-        ticks = int(Path("/proc/1/stat").read_bytes().rpartition(b")")[2].split()[19])
-    return clock.monotonic() - ticks / os.sysconf("SC_CLK_TCK")
+        return clock.monotonic() - daemons.start_time(1)
+    return clock.monotonic()
 
 
 def _is_shutting_down() -> bool:

@@ -123,7 +123,25 @@ def has_replaced(pid: int, library: Path) -> bool:
     return has_loaded(pid, library.with_name(f"{library.name} (deleted)"))
 
 
+def start_time(pid: int) -> float:
+    """Return when a process began, in seconds since the boot. Raises OSError."""
+    return _stat_field(pid, 22) / os.sysconf("SC_CLK_TCK")
+
+
+def is_ancestor(pid: int) -> bool:
+    """Return whether the current process descends from ``pid``."""
+    current = os.getppid()
+    while current not in (0, pid):
+        current = _parent(current)
+    return current == pid
+
+
 def _parent(pid: int) -> int:
     with suppress(OSError):
-        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+        return _stat_field(pid, 4)
     return 0
+
+
+def _stat_field(pid: int, number: int) -> int:
+    """Return a field by its number in proc_pid_stat(5)."""
+    return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[number - 3])

@@ -267,7 +267,7 @@ class _Store:
         from distjob.hypervisor import boot
 
         gc.enable()  # the command disables it, but failed attempts leave garbage
-        may_wait = request.action == "start" and _has_current_launcher()
+        may_wait = request.action == "start" and _has_current_launcher() and caller.is_watching()
         waits = may_wait and boot.keeps_waiting(self._settings)
         if caller.is_waiting():
             return waits

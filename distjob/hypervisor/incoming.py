@@ -52,6 +52,14 @@ class Caller:
             return f"\nPPid:\t{self._daemon.name}\n".encode() in status
         return False
 
+    def is_watching(self) -> bool:
+        """Return whether the launcher sees this process run. Behind ``docker exec`` it does not."""
+        return daemons.is_ancestor(int(self._pid))
+
+    def call_time(self) -> float:
+        """Return when the daemon called the hook. On a busy host, Python starts much later."""
+        return daemons.start_time(int(self._pid))
+
     def has_lock_driver(self) -> bool:
         """Return whether the daemon has loaded distjob's lock driver."""
         return daemons.has_loaded(int(self._daemon.name), Path("lock-driver/distjob.so"))
@@ -155,7 +163,7 @@ class GuestState:
                 f"the XML lacks its element of the namespace {NAMESPACE}. Either that"
                 " migration has failed, or another hook removes the element and must keep it"
             )
-        elif age > timeout:
+        elif self._caller.call_time() - int(milliseconds) / 1000 > timeout:
             return False, (
                 f"{began}, but DISTJOB_HOOK_MIGRATION_TIMEOUT is {timeout:g} s. If other hooks take"
                 " that long, raise it in the hook's distjob.conf"

@@ -70,6 +70,11 @@ class HostSettings:
         """Seconds after which a silent store counts as unreachable. 0 means no limit."""
         self.migration_timeout = self._seconds("DISTJOB_HOOK_MIGRATION_TIMEOUT")
 
+    @property
+    def is_installed(self) -> bool:
+        """Whether the variables are those of `SETTINGS_FILE`."""
+        return os.path.normpath(self.variables.get("settings", "")) == str(SETTINGS_FILE)
+
     def host_name(self) -> str:
         """Return the name under which this host claims guests.
 

@@ -229,6 +229,15 @@ def test_a_slow_migration_is_admitted_within_the_timeout(
     assert jobs.placement(hook.vm).hosts == ("host-a", "host-b")
 
 
+@pytest.mark.third_tier
+def test_the_hooks_own_slowness_does_not_time_a_migration_out(libvirtd, tmp_path, config, jobs):
+    text = f'#!/bin/sh\ncase $* in *prepare) sleep 11; esac\nexec {COMMAND} "$@"\n'
+    slow = script(tmp_path / "slow", text)
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, DISTJOB=slow, **UNCHECKED)
+    Host(jobs, "host-a").start(hook.vm, "test")
+    assert (hook.run("migrate begin"), hook.run("prepare begin")) == ((0, ""), (0, ""))
+
+
 @pytest.mark.parametrize(
     ("command", "cause"),
     [

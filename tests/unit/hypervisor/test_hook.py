@@ -292,6 +292,7 @@ def test_start_after_the_definition_was_saved_is_refused(daemon, incoming):
 def test_start_outside_the_timeout_of_a_migration_is_refused(daemon, incoming, monkeypatch, age):
     now = hook.clock.monotonic() + age
     monkeypatch.setattr("distjob.hypervisor.incoming.clock", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(daemons, "start_time", lambda _: now)
     assert (daemon.call("prepare", incoming), "is on host 'a'" in daemon.err) == (REFUSE, True)
 
 
@@ -352,11 +353,13 @@ def test_allow_covers_only_a_start_in_an_outage(
 
 
 @pytest.mark.parametrize("no_store", ["allow", "refuse"])
-@pytest.mark.parametrize("wait", ["patience", "boot", "boot with the launcher of 0.5.0"])
+@pytest.mark.parametrize("wait", ["patience", "boot", "boot, 0.5.0", "boot, docker exec"])
 @pytest.mark.parametrize("call", ["start", "incoming", "probe", "release", "reconnect"])
 def test_only_a_start_is_retried(daemon, monkeypatch, no_store, wait, call):
     daemon.set(no_store=no_store, patience="1h" if wait == "patience" else "0")
-    daemon.environment |= {"watchdog": "yes"} if wait == "boot" else {}
+    daemon.environment |= {} if wait == "boot, 0.5.0" else {"watchdog": "yes"}
+    if wait != "boot, docker exec":
+        monkeypatch.setattr(Caller, "is_watching", lambda _: True)
     monkeypatch.setattr(boot, "keeps_waiting", lambda _: wait != "patience")
     fail_once(monkeypatch, hook._Store, "_connect", DOWN)
     xml = xml_of(hook.PROBE_UUID if call == "probe" else VM)
