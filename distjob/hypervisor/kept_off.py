@@ -63,7 +63,9 @@ def _report(host: Host, vm: str, name: str, reason: str) -> Guest:
     disable = f"virsh autostart --disable {vm}"
     with suppress(RecordError):  # the reason says how to repair the record
         placement = host.identity.renamed(host.client.placement(vm), host.daemon)
-        if claim := host.rival(placement) or next(iter(placement.others(host.name)), None):
+        claim = host.rival(placement) or next(iter(placement.others(host.name)), None)
+        # A claim of another machine with this name may be from before a reinstallation.
+        if claim and not host.identity.foreign_claim(placement):
             return Guest(
                 f"autostart guest {name!r} was not started, because it is on host {claim.host!r}",
                 f"if it stays there, run {disable}",

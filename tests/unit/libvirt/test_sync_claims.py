@@ -8,6 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from distjob import BadRequest
+from distjob.hypervisor import kept_off
+from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
 from support.libvirt_guest import RUNNING, STOPPED, STRANDED, place
@@ -154,6 +156,16 @@ def test_machine_with_the_same_name_is_reported_and_keeps_its_claim(env, host, s
     assert sync() == ["duplicated", "errors"]
     env.raw.destroy()
     assert (sync(), hosts(env)) == (["errors"], "a")
+
+
+def test_guest_that_a_machine_with_the_same_name_keeps_off_is_a_fault(env, host, tmp_path):
+    Host(env.jobs, Identity("a", "os:1"), "system").start(env.vm, "test")
+    host.identity = Identity("a", "os:2")
+    env.raw.setAutostart(1)
+    env.raw.destroy()
+    kept_off.note(tmp_path, env.raw.name(), "refused")
+    settings = HostSettings({"DISTJOB_HOOK_STATE": str(tmp_path)})
+    assert [guest.is_fault for guest in kept_off.find(settings, host, env.conn)] == [True]
 
 
 def test_remote_sync_refuses_a_name_that_two_machines_use(env, sync):
