@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import urlsplit
@@ -41,7 +42,7 @@ from distjob.hypervisor import kept_off, saves, stopped
 from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
-from distjob.hypervisor.identity import identify
+from distjob.hypervisor.identity import check_remote, identify
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
 from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
@@ -135,12 +136,13 @@ def sync(
     autostart, or another host also claims it, or has the same name; 65 if the placement of a guest
     is unreadable; 75 if the store or libvirt is unreachable.
     """
-    if host is None and urlsplit(uri).hostname:
+    remote = urlsplit(uri).hostname
+    if host is None and remote:
         raise click.UsageError("--connect names a remote host, so --host is needed")
     mute_controller_warnings()
     mute_evictions()
     settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
-    identity = Identity(host) if host and urlsplit(uri).hostname else identify(settings, host)
+    identity = Identity(host) if host and remote else identify(settings, host)
     store = settings.store(source)
     _import_libvirt()  # first, so that the daemon has little time to stop after the next check
     if stopped.must_not_connect(uri):
@@ -156,8 +158,9 @@ def sync(
                 report = placement.SyncReport()
             else:
                 _record_saves(own, conn)
-                report = placement.sync(own, conn, markers)
-            guests = [] if urlsplit(uri).hostname else list(kept_off.find(settings, own, conn))
+                check = partial(check_remote, conn, remote, own.name) if remote else None
+                report = placement.sync(own, conn, markers, check)
+            guests = [] if remote else list(kept_off.find(settings, own, conn))
         _print_report(report, identity.name)
         for guest in guests:
             print_message(f"{guest.problem}; {guest.remedy}")

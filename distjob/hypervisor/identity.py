@@ -10,23 +10,24 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from distjob.errors import ConfigError
+from distjob.errors import BadRequest, ConfigError
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
 from distjob.placement.host import Host
-from distjob.placement.machines import Identity, differ
-from distjob.placement.rules import check_host
+from distjob.placement.machines import Identity, by_machine, differ
+from distjob.placement.rules import Placement, check_host
 
 if TYPE_CHECKING:
     from distjob.client import Client
 
 NAMES = SETTINGS_FILE.with_name("distjob.names")
+_LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -81,14 +82,35 @@ def check_name(
             raise ConfigError(errors[0])
 
 
+def check_remote(
+    conn: Any, address: str, name: str, placements: Iterable[Placement], active: Collection[str]
+) -> None:
+    """Raise BadRequest unless the claims of ``name`` belong to the machine of a remote daemon.
+
+    They do if one of their guests is ``active`` there, or if the daemon has that machine's UUID.
+    """
+    for machine, claimed in by_machine(placements, name).items():
+        if not machine or any(one.vm in active for one in claimed):
+            continue
+        # By default, libvirt takes the host's UUID from the board, which containers share.
+        uuid = conn.getCapabilities().partition("<uuid>")[2].partition("<")[0]
+        has_board = _hashed("board", uuid) in machine and "root:" not in machine
+        is_local = address in _LOOPBACK and not differ(machine, fingerprint())
+        if not (has_board or is_local):
+            raise BadRequest(
+                f"the claim on guest {claimed[0].name!r} may belong to another machine named"
+                f" {name!r}. Run distjob libvirt sync on {address!r} itself"
+            )
+
+
 def fingerprint(root: Path = Path("/")) -> str:
     """Return this machine's fingerprint. The parts are hashed, as machine-id(5) requires."""
-    parts = {
-        f"{kind}:{hashlib.sha256(f'distjob {value}'.encode()).hexdigest()[:10]}"
-        for kind, value in _parts(root)
-        if value.strip("0:-")
-    }
+    parts = {_hashed(kind, value) for kind, value in _parts(root) if value.strip("0:-")}
     return ",".join(sorted(parts))
+
+
+def _hashed(kind: str, value: str) -> str:
+    return f"{kind}:{hashlib.sha256(f'distjob {value}'.encode()).hexdigest()[:10]}"
 
 
 def _parts(root: Path) -> Iterator[tuple[str, str]]:
@@ -117,7 +139,7 @@ def _read(file: Path) -> str:
 def _names_the_machine(settings: HostSettings, root: Path) -> bool:
     """Return False if other daemons may use `NAMES` at the same time, under other names."""
     variables = settings.variables
-    if os.path.normpath(variables.get("settings", "")) != str(SETTINGS_FILE):
+    if not settings.is_installed:
         return False
     if not (name := variables.get("DISTJOB_HOST")):  # containers can mount the same settings
         return not any((root / file).exists() for file in (".dockerenv", "run/.containerenv"))

@@ -17,7 +17,7 @@ def machines(host: Machine) -> dict[str, str]:
     return {one["name"]: claim["machine"] for one in host.placements() for claim in one["claims"]}
 
 
-def test_confined_host_is_the_same_machine_after_a_power_cut(network: Network) -> None:
+def test_confined_host_is_the_same_machine_after_a_power_cut(network: Network, boot) -> None:
     host = Machine(network, "apparmor")
     host.define("by-sync", "by-hook")
     host.run(f"virsh start by-sync; {SETUP} --lock-driver; systemctl restart libvirtd")
@@ -35,6 +35,23 @@ def test_confined_host_is_the_same_machine_after_a_power_cut(network: Network) -
     assert machines(host) == {"by-hook": before["by-hook"]}
     assert host.run("cat /proc/$(pgrep -ox libvirtd)/attr/current") == "libvirtd (enforce)"
 
+    # A remote sync recognises the machine by its board.
+    host.run("systemctl stop 'distjob-libvirt-sync.*'")
+    network.stop_store()
+    host.run("virsh destroy by-hook")
+    network.start_store()
+    with host.listening() as uri:
+        assert "released 'by-hook'" in host.run(
+            f"distjob libvirt sync --host debian --connect {uri}"
+        )
+    host.run("virsh start by-hook")
+
     # The profile lets the daemon execute /usr/bin/timeout, but nothing in a venv.
     host.write(str(LAUNCHER), "#!/bin/sh\n/opt/distjob/bin/distjob --version\n")
     assert "/opt/distjob/bin/distjob: Permission denied" in host.fails("virsh start by-sync")
+
+    # This hook releases nothing, so the unit must do it before the network stops.
+    host.run("echo SHUTDOWN_TIMEOUT=1 >>/etc/default/libvirt-guests")
+    assert host.claims() == {"by-hook": ["debian"]}
+    host.shut_down()
+    assert boot().claims() == {}

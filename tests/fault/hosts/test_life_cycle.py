@@ -139,6 +139,12 @@ def clone(a: Container, b: Container, boot: Callable[..., Container]) -> None:
     assert copy.run(identity) == a.run(identity)
     for command in f"virsh start {WEB}", "distjob libvirt sync", DOCTOR:
         assert "another machine named 'new-a'" in " ".join(copy.fails(command).split())
+    with copy.listening() as uri:
+        assert "may belong to another" in a.fails(
+            f"distjob libvirt sync --host new-a --connect {uri}"
+        )
+    with a.listening() as uri:
+        b.run(f"distjob libvirt sync --host new-a --connect {uri}")
     assert not copy.running()
     copy.shut_down()
     assert b.claims() == claims

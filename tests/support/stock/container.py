@@ -103,15 +103,9 @@ class Container(Host):
         self.run(f"/opt/distjob/bin/pip install distjob-vm {options}")
 
     def migrate(self, guest: str, target: Container) -> None:
-        """Migrate a guest live. The target's daemon has a TCP port only meanwhile."""
-        target.run(
-            "systemd-run --collect --unit=incoming --socket-property=ListenStream=127.0.0.1:16509"
-            " /usr/lib/systemd/systemd-socket-proxyd /run/libvirt/libvirt-sock"
-        )
-        try:
-            self.run(f"virsh migrate --live {guest} qemu+tcp://127.0.0.1/system tcp://127.0.0.1")
-        finally:
-            target.run("systemctl stop 'incoming.*'")
+        """Migrate a guest live."""
+        with target.listening() as uri:
+            self.run(f"virsh migrate --live {guest} {uri} tcp://127.0.0.1")
 
     def _remove_cgroup(self) -> None:
         if self._cgroup.exists():

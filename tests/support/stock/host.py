@@ -7,7 +7,8 @@ import shlex
 import time
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from distjob._util import clock
@@ -73,6 +74,18 @@ class Host(ABC):
         for name in guests:
             self.write("/tmp/guest.xml", _GUEST.format(name, uuid.uuid5(uuid.NAMESPACE_DNS, name)))
             self.run("virsh define /tmp/guest.xml")
+
+    @contextmanager
+    def listening(self) -> Iterator[str]:
+        """Give the daemon a TCP port, and yield its URI."""
+        self.run(
+            "systemd-run --collect --unit=incoming --socket-property=ListenStream=127.0.0.2:16509"
+            " /usr/lib/systemd/systemd-socket-proxyd /run/libvirt/libvirt-sock"
+        )
+        try:
+            yield "qemu+tcp://127.0.0.2/system"
+        finally:
+            self.run("systemctl stop 'incoming.*'")
 
     def running(self) -> set[str]:
         """Return the names of the guests that are running, and not paused."""

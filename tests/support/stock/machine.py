@@ -83,6 +83,11 @@ class Machine(Host):
         self._process.kill()
         self._process.wait()
 
+    def shut_down(self) -> None:
+        """Power off in order."""
+        self.run("systemd-run --on-active=2 --timer-property=AccuracySec=1 systemctl poweroff")
+        self._process.wait()
+
     def _make_disk(self, system: Path, script: str) -> None:
         root = self._folder / "root"
         images.run("cp", "-a", system, root)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import shutil
 import socket
+from types import SimpleNamespace
 
 import pytest
 
-from distjob import ConfigError
-from distjob.hypervisor.identity import NAMES, check_name, fingerprint, identify
+from distjob import BadRequest, ConfigError
+from distjob.hypervisor.identity import NAMES, check_name, check_remote, fingerprint, identify
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity, differ
@@ -126,3 +127,22 @@ def test_new_installation_does_not_take_a_name_that_has_claims(jobs, machine):
         check_name(jobs, Identity("a", "os:2"), is_new=True)
     check_name(jobs, Identity("a", "os:2"), is_new=False)
     check_name(jobs, Identity("a", "os:1"), is_new=True, running=["vm"])
+
+
+def test_remote_daemon_is_recognised_by_its_board_or_a_guest(jobs, root):
+    def check(board, *active, address="remote"):
+        conn = SimpleNamespace(getCapabilities=lambda: f"<host><uuid>{board}</uuid></host>")
+        check_remote(conn, address, "a", jobs.placements(), active)
+
+    Host(jobs, "a").start("of 0.5.0", "db")
+    Host(jobs, Identity("a", fingerprint(root))).start("vm", "web")
+    check(1), check(2, "vm")
+    with pytest.raises(BadRequest, match="Run distjob libvirt sync on 'remote' itself"):
+        check(2)
+    write(root, {"run/systemd/container": "lxc"})
+    Host(jobs, Identity("a", fingerprint(root))).start("vm", "web")
+    with pytest.raises(BadRequest):
+        check(1)
+    jobs.release_claim("vm", "a", powered_off=True)
+    Host(jobs, Identity("a", fingerprint())).start("vm", "web")
+    check(2, address="localhost")
