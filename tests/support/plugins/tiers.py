@@ -141,7 +141,7 @@ def tier_of(item: pytest.Item, *, sampled: bool) -> int:
 
 def part_of(item: pytest.Item) -> str:
     file, names = file_of(item.path), names_used_by(item)
-    if file.startswith("fault/hosts/"):
+    if file.startswith("fault/hosts/") or file == "fault/test_hook_burst.py":
         return "hosts"
     if "libvirt/" in file:
         return "libvirt"
