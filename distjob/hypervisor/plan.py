@@ -273,8 +273,18 @@ def _own_command() -> Path | None:
 
 
 def _with_variable(text: bytes, name: str, value: str) -> bytes:
-    """Return ``text`` with a last line that sets ``name``. Earlier ones become comments."""
-    text = re.sub(rb"(?m)^(?=(export +)?%s *=[^;\n\\]*$)" % name.encode(), b"#", text)
+    """Return ``text`` with a last line that sets ``name``.
+
+    Earlier ones become comments, unless that would change another variable or break the file.
+    """
+    commented = re.sub(rb"(?m)^(?=(export +)?%s *=[^;\n\\]*$)" % name.encode(), b"#", text)
+    ignored = dict.fromkeys((name, "lines", "settings"), "")  # the launcher sets the last two
+    with suppress(ConfigError):
+        if (
+            commented != text
+            and _variables_of(commented) | ignored == _variables_of(text) | ignored
+        ):
+            text = commented
     line = os.fsencode(f"{name}={shlex.quote(value)}\n")
     return text + b"\n" * (not text.endswith(b"\n")) + line
 

@@ -66,7 +66,7 @@ def test_new_installation_takes_over_the_settings_the_units_and_their_edits(imag
     if is_deleted:
         image.tree.locate(Path(OLD)).unlink()
     image.install(NEW)
-    assert image.read(SETTINGS_FILE).endswith(f"\nDISTJOB='{NEW}'\n")
+    assert image.read(SETTINGS_FILE).endswith(f"\n#DISTJOB={OLD}\nDISTJOB='{NEW}'\n")
     assert image.read(POWEROFF).endswith("# mine\n")
     for path in SERVICE, POWEROFF, drop_in:
         assert files.programs(image.tree.read(path)) == [NEW]
@@ -183,3 +183,20 @@ def test_only_a_harmful_copy_of_the_hook_is_refused(image, name):
         image.install()
     copy.chmod(0o644)
     image.install()
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        f"export DISTJOB={OLD} DISTJOB_HOST=a",
+        f"DISTJOB={OLD} && DISTJOB_HOST=a",
+        f"if true; then\nDISTJOB={OLD}\nfi\nDISTJOB_HOST=a",
+        f"DISTJOB={OLD}\nPATH=$PATH:${{DISTJOB%/*}}\nDISTJOB_HOST=a",
+    ],
+)
+def test_new_installation_keeps_a_line_that_other_settings_need(image, lines):
+    image.write(SETTINGS_FILE, lines)
+    image.install()
+    image.install(NEW)
+    variables = plan.Plan(image.tree).settings.variables
+    assert (variables["DISTJOB"], variables.get("DISTJOB_HOST")) == (NEW, "a")
