@@ -24,7 +24,7 @@ from distjob.backend.transport import stays_here
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
-from distjob.hypervisor import daemons, driver_files, probe, selinux, units
+from distjob.hypervisor import daemons, driver_files, launchers, probe, selinux, units
 from distjob.hypervisor.files import (
     AGENT,
     LAUNCHER,
@@ -117,12 +117,16 @@ class Setup:
         # Without the agent, such a daemon would refuse every start and resume.
         is_possible = not any(map(driver_files.is_loaded, self._daemons()))
         if is_possible:
-            for path in LAUNCHER, *_UNITS:
+            for copy in filter(launchers.is_spare, tree.locate(LAUNCHER).parent.glob("*")):
+                # It would take the launcher's place, and no timer would repair its claims.
+                disabled = File(copy.read_bytes(), copy.stat().st_mode & 0o666)
+                tree.put(LAUNCHER.with_name(copy.name), disabled)
+            for path in LAUNCHER, *_UNITS, driver_files.DRIVER_CONF:
                 content = tree.read(path)
-                if content and is_edited(path, content):
+                if content and _has_edits(path, content):
                     tree.put(SETTINGS_FILE.with_name(f"{path.name}.saved"), File(content, 0o600))
                 tree.put(path, None)
-            others = *LINKS.values(), driver_files.DRIVER_CONF, driver_files.library(tree)
+            others = *LINKS.values(), driver_files.library(tree)
             for other in filter(None, others):
                 tree.put(other, None)
         if not self._dry_run:
@@ -370,6 +374,12 @@ def check_mounts(tree: Tree, pids: Mapping[int, str]) -> None:
     launcher = tree.locate(LAUNCHER)
     if any(map(is_noexec, (launcher, *(daemons.seen_by(pid, launcher) for pid in pids)))):
         raise probe.cannot_execute(launcher, "its folder is mounted noexec")
+
+
+def _has_edits(path: Path, content: bytes) -> bool:
+    if path == driver_files.DRIVER_CONF:
+        return content != f'socket = "{driver_files.SOCKET}"\n'.encode()
+    return is_edited(path, content)
 
 
 def _keepalive_advice(ttl: float) -> str:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from compat.releases import ROOT, WITH_WORKERS
 from distjob import ConfigError
 from distjob.hypervisor import driver_files, files, plan
 from distjob.hypervisor.driver_files import DRIVER_CONF, QEMU_CONF, SOCKET
@@ -23,6 +26,14 @@ if __name__ == '__main__':
     sys.exit(main())
 """
 OURS, LOCKD = 'lock_manager = "distjob"\n', 'lock_manager = "lockd"\n'
+
+
+def released(name):
+    """Return a data file of 0.5.0."""
+    if not (release := WITH_WORKERS[0]).is_in_clone():
+        pytest.skip("the clone lacks the release")
+    command = ["git", "show", f"{release.commit}:distjob/hypervisor/data/{name}"]
+    return subprocess.check_output(command, cwd=ROOT, text=True)
 
 
 class Image:
@@ -200,3 +211,20 @@ def test_new_installation_keeps_a_line_that_other_settings_need(image, lines):
     image.install(NEW)
     variables = plan.Plan(image.tree).settings.variables
     assert (variables["DISTJOB"], variables.get("DISTJOB_HOST")) == (NEW, "a")
+
+
+def test_removal_disables_the_backups_of_the_launcher(image):
+    image.install()
+    backup = image.write(f"{files.LAUNCHER}.bak", text := released("distjob-hook"))
+    other = image.write(files.LAUNCHER.with_name("other"), "#!/bin/sh\n")
+    Setup(image.root, print, dry_run=False).remove()
+    assert [file for file in backup.parent.iterdir() if os.access(file, os.X_OK)] == [other]
+    assert backup.read_text() == text
+
+
+@pytest.mark.parametrize("edit", ["", "# mine\n"])
+def test_removal_saves_the_drivers_settings_only_if_they_were_edited(image, edit):
+    image.install(lock_driver=True)
+    image.write(DRIVER_CONF, text := image.read(DRIVER_CONF) + edit)
+    Setup(image.root, print, dry_run=False).remove()
+    assert [file.read_text() for file in image.root.rglob("*.saved")] == [text] * bool(edit)
