@@ -15,11 +15,14 @@ from pathlib import Path
 _LAUNCHER = re.compile(rb'(?ms)^settings=([^\n]+).*^[^#\n]* libvirt hook call "\$0" ')
 
 
-def is_spare(file: Path) -> bool:
-    """Return whether ``file`` is a launcher whose calls another one, with its settings, handles."""
+def is_spare(file: Path, planned: bytes = b"") -> bool:
+    """Return whether ``file`` is a launcher whose calls another one, with its settings, handles.
+
+    ``planned`` is the content of the launcher that setup is about to install beside it.
+    """
     if file.parent.name != "qemu.d" or not (settings := _settings_of(file)):
         return False
-    return any(
+    return settings in _LAUNCHER.findall(planned) or any(
         _rank(other) < _rank(file) and _settings_of(other) == settings
         for other in file.parent.iterdir()
     )

@@ -236,17 +236,18 @@ class Plan:
 
     def _check_other_hooks(self) -> None:
         """Report the copies of the hook that would handle each call a second time."""
-        launcher = self._tree.locate(LAUNCHER)
+        launcher, advice = self._tree.locate(LAUNCHER), "delete it, or run chmod -x on it"
+        old = self._tree.read(LAUNCHER)
+        planned = old if old and files.is_edited(LAUNCHER, old) else files.template(LAUNCHER)
         for file in launcher.parent.with_name("qemu"), *sorted(launcher.parent.glob("*")):
             if file == launcher or not (file.is_file() and os.access(file, os.X_OK)):
                 continue
-            call = re.search(rb"(?mi)^[^#\n]*distjob\S* libvirt hook (call )?", file.read_bytes())
-            if not call or launchers.is_spare(file):
-                continue
-            will_be_spare = call[1] and file.parent == launcher.parent
-            if not will_be_spare or os.access(launcher, os.X_OK):
+            if launchers.is_spare(file, planned):
+                what = f"{file} is a copy of the hook, which delays each start"
+                self.findings.append(warning(what, advice))
+            elif re.search(rb"(?mi)^[^#\n]*distjob\S* libvirt hook ", file.read_bytes()):
                 what = f"{file} is a second hook of distjob, which can refuse incoming migrations"
-                self.findings.append(danger(what, "delete it, or run chmod -x on it"))
+                self.findings.append(danger(what, advice))
 
     def _check_program(self, program: str, file: Path) -> None:
         places = program, self._tree.root / program.lstrip("/")

@@ -228,3 +228,16 @@ def test_removal_saves_the_drivers_settings_only_if_they_were_edited(image, edit
     image.write(DRIVER_CONF, text := image.read(DRIVER_CONF) + edit)
     Setup(image.root, print, dry_run=False).remove()
     assert [file.read_text() for file in image.root.rglob("*.saved")] == [text] * bool(edit)
+
+
+def test_backup_of_0_5_0_is_reported_before_and_after_the_installation(image):
+    image.write(f"{files.LAUNCHER}.bak", released("distjob-hook"))
+    for _ in range(2):
+        assert "distjob.bak is a copy of the hook" in image.install()
+
+
+def test_backup_with_other_settings_is_refused_before_the_launcher_exists(image):
+    text = released("distjob-hook").replace("/../distjob.conf", "/../mine.conf")
+    image.write(f"{files.LAUNCHER}.bak", text)
+    with pytest.raises(ConfigError, match="is a second hook"):
+        image.install()
