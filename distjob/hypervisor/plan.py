@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
 import tempfile
@@ -18,6 +19,7 @@ from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from distjob import __version__
 from distjob._util.extras import missing_extra
 from distjob.backend.findings import Finding, danger, warning
 from distjob.errors import ConfigError
@@ -45,6 +47,7 @@ _ENTRY_POINT = re.compile(
 )
 """The script that pip, uv and their like write. Any other program is the operator's wrapper."""
 _TEMPORARY = "/tmp", "/var/tmp"  # noqa: S108
+_VERSION_SECONDS = 30.0
 
 
 class Plan:
@@ -254,6 +257,10 @@ class Plan:
         if not any(shutil.which(each, path=probe.ENVIRONMENT["PATH"]) for each in places):
             what = f"{self._tree.locate(file)} names {program}, which is missing or not executable"
             self._report_missing(what, "correct that file")
+        elif self._tree.is_live and (other := _other_version(program, self.settings)):
+            # The tests of setup would pass, although an earlier agent refuses this lock driver.
+            what = f"{file} names {program}, which runs distjob {other} and not {__version__}"
+            self.findings.append(danger(what, "make that file or program use this installation"))
 
     def _report_missing(self, what: str, advice: str = "") -> None:
         """Add a finding about something that a tree under another root may still get."""
@@ -270,6 +277,23 @@ def _own_command() -> Path | None:
     for path in Path(sys.argv[0]), *(Path(folder, "distjob") for folder in scripts):
         if path.name == "distjob" and path.is_file() and os.access(path, os.X_OK):
             return path
+    return None
+
+
+def _other_version(program: str, settings: HostSettings) -> str | None:
+    """Return the version of distjob that ``program`` runs, if it is known to be another one."""
+    if Path(program) != _own_command():
+        with suppress(OSError, subprocess.SubprocessError):
+            output = subprocess.check_output(  # noqa: S603  the program is the administrator's
+                [program, "--version"],
+                stdin=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env=settings.variables,
+                errors="replace",
+                timeout=_VERSION_SECONDS,
+            )
+            if (found := re.search(r"distjob, version (\S+)", output)) and found[1] != __version__:
+                return found[1]
     return None
 
 

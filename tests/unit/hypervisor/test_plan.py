@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from compat.releases import ROOT, WITH_WORKERS
-from distjob import ConfigError
+from distjob import ConfigError, __version__
 from distjob.hypervisor import driver_files, files, plan
 from distjob.hypervisor.driver_files import DRIVER_CONF, QEMU_CONF, SOCKET
 from distjob.hypervisor.files import POWEROFF, SERVICE, TIMER, Tree
@@ -241,3 +241,16 @@ def test_backup_with_other_settings_is_refused_before_the_launcher_exists(image)
     image.write(f"{files.LAUNCHER}.bak", text)
     with pytest.raises(ConfigError, match="is a second hook"):
         image.install()
+
+
+@pytest.mark.parametrize("version", ["0.5.0", __version__])
+@pytest.mark.parametrize(
+    ("path", "line"),
+    [(SETTINGS_FILE, "DISTJOB={}"), (f"{SERVICE}.d/a.conf", "ExecStart={} libvirt sync")],
+)
+def test_program_of_another_release_is_a_danger(image, path, line, version):
+    wrapper = image.write("/opt/wrap", f"#!/bin/sh\necho distjob, version {version}\n")
+    image.write(path, line.format(wrapper))
+    image.tree.is_live = True
+    found = [one.level for one in plan.Plan(image.tree).findings if "runs distjob" in one.what]
+    assert found == ["danger"] * (version != __version__)
