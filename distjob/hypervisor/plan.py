@@ -179,6 +179,8 @@ class Plan:
             what = f"kept {tree.locate(path)}, which was edited"
             if path == LAUNCHER and b"watchdog=yes" not in old:
                 what += ", and does not wait for a store that is late after a boot"
+            if missing := self._missing_lines(path, edited):
+                what += f", and lacks {', '.join(missing)}"
             self.findings.append(warning(what, advice))
             if path != LAUNCHER:
                 edited.insert(0, path)
@@ -189,6 +191,16 @@ class Plan:
         self._plan_programs(edited)
         if path in LINKS:
             tree.put(LINKS[path], File(path))
+
+    def _missing_lines(self, unit: Path, drop_ins: list[Path]) -> list[str]:
+        """Return the variables and the writable paths that an edited unit needs and lacks."""
+        text = b"\n".join(self._tree.read(path) or b"" for path in (unit, *drop_ins))
+        needed = re.finditer(rb"(?m)^(Environment|ReadWritePaths)=-?(.+)", files.template(unit))
+        return [
+            line[0].decode()
+            for line in needed
+            if not re.search(rb"(?m)^\s*%s\b.*%s" % (line[1], re.escape(line[2])), text)
+        ]
 
     def _drop_ins(self, unit: Path) -> list[Path]:
         folder = unit.with_name(f"{unit.name}.d")

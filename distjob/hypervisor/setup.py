@@ -83,6 +83,8 @@ class Setup:
         except ConfigError as error:
             error.add_note("no file was changed")
             raise
+        if not plan.settings.placement:
+            self._say("warning: the hook keeps no claims; remove DISTJOB_HOOK_PLACEMENT=no")
         store = self._load_store(plan)
         if plan.lock_driver:
             driver_files.plan_library(tree)

@@ -254,3 +254,19 @@ def test_program_of_another_release_is_a_danger(image, path, line, version):
     image.tree.is_live = True
     found = [one.level for one in plan.Plan(image.tree).findings if "runs distjob" in one.what]
     assert found == ["danger"] * (version != __version__)
+
+
+def test_edited_files_of_0_5_0_are_kept_and_their_gaps_are_named(image):
+    image.write(files.LAUNCHER, launcher := released("distjob-hook") + "# mine\n")
+    image.write(SERVICE, released(SERVICE.name) + "# mine\n")
+    said = image.install()
+    assert image.read(files.LAUNCHER) == launcher
+    for part in "late after a boot", "LIBVIRT_AUTOSTART=0", "ReadWritePaths=-/run/distjob-agent":
+        assert part in said
+    image.write(f"{SERVICE}.d/a.conf", "[Service]\nEnvironment=A=1 LIBVIRT_AUTOSTART=0\n")
+    assert "LIBVIRT_AUTOSTART" not in image.install()
+
+
+def test_hook_without_claims_is_reported(image):
+    image.write(SETTINGS_FILE, "DISTJOB_HOOK_PLACEMENT=no\nDISTJOB_HOOK_REQUIRE_JOB=no\n")
+    assert "warning: the hook keeps no claims" in image.install()
