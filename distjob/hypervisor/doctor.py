@@ -93,9 +93,12 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
             yield danger("other hosts cannot see this store", "use Redis, etcd or ZooKeeper")
         elif may_be_private(store):
             yield warning(*PRIVATE_STORE)
-        if conn is None or not settings.placement:
+        if not settings.placement:
             return
         host = Host(client, identify(settings), daemons.SYSTEM)
+        if conn is None:
+            yield from map(danger, host.namesakes(host.placements(()).values()))
+            return
         # A guest that starts or stops between the reads is missing from one of the two lists.
         before = probe.running_guests(conn)
         named = host.placements(())

@@ -8,6 +8,7 @@ execute the hook kills every guest.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import time
@@ -194,10 +195,18 @@ class Setup:
     def _check_name(self, settings: HostSettings, store: Settings, conn: Any) -> None:
         """Refuse a name that is invalid, or that is new here and belongs to another machine."""
         identity = Identity(check_host(settings.host_name()), fingerprint())
-        is_new = settings.placement and not LAUNCHER.exists()
+        is_new = settings.placement and not self._tree.locate(LAUNCHER).exists()
         with connect(store) as client:
-            running = probe.running_guests(conn) if conn else ()
+            running = probe.running_guests(conn) if conn else self._guests_with_status()
             check_name(client, identity, is_new=is_new, running=running)
+
+    def _guests_with_status(self) -> list[str]:
+        """Return the UUIDs in libvirt's status files, which exist for the active guests."""
+        found = []
+        for file in self._tree.locate(daemons.STATUS_FOLDER).glob("*.xml"):
+            with suppress(OSError):  # the guest has stopped, or this user is not root
+                found += re.findall("<uuid>(.+?)</uuid>", file.read_text(errors="replace"))
+        return found
 
     def _check_store(self, store: Settings) -> None:
         with connect(store) as client:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 
+import pytest
+
 from distjob.config import load
 from distjob.hypervisor import doctor, probe
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 
 
 def test_missing_and_second_claims_are_reported_unless_the_guest_starts_or_stops(
@@ -27,3 +30,15 @@ def test_missing_and_second_claims_are_reported_unless_the_guest_starts_or_stops
         "guest 'twice' is on the hosts 'a' and 'b'",
         "host 'b' has claims on 2 of its 3 running guests",
     ]
+
+
+@pytest.mark.parametrize("conn", ["connection", None])
+def test_another_machine_with_the_same_name_is_a_danger(conn, connect, jobs, monkeypatch, tmp_path):
+    Host(jobs, Identity("a", "os:1")).start("vm", "web")
+    monkeypatch.setattr(doctor, "connect", connect)
+    monkeypatch.setattr(doctor, "identify", lambda _: Identity("a", "os:2"))
+    monkeypatch.setattr(probe, "system_daemon", lambda: nullcontext(conn))
+    monkeypatch.setattr(probe, "running_guests", lambda _: {})
+    settings = HostSettings({"DISTJOB_HOOK_STATE": str(tmp_path)})
+    found = doctor.check_claims(settings, load({"backend": "memory"}))
+    assert [each.level for each in found if "another machine named 'a'" in each.what] == ["danger"]

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import uuid
+from unittest.mock import Mock
 
 import pytest
 
 from distjob import ConfigError
 from distjob.config import load
+from distjob.hypervisor import plan, setup
 from distjob.hypervisor.setup import Setup, may_be_private
+from distjob.placement.host import Host
+from distjob.placement.machines import Identity
 
 
 @pytest.mark.parametrize(
@@ -45,3 +49,38 @@ def test_a_host_that_would_be_unprotected_is_refused(tmp_path, monkeypatch, path
     file.write_text(text)
     with pytest.raises(ConfigError, match=error):
         Setup(tmp_path, print, dry_run=True).install(None, lock_driver=True)
+
+
+@pytest.fixture
+def dry_run(tmp_path, monkeypatch, connect):
+    """Provide a function that checks a new installation on a live host named ``a``."""
+    (hooks := tmp_path / "etc/libvirt/hooks").mkdir(parents=True)
+    (hooks / "distjob.conf").write_text("DISTJOB_HOST=a\n")
+    monkeypatch.setattr(setup, "connect", connect)
+    monkeypatch.setattr(setup, "fingerprint", lambda: "os:2")
+    monkeypatch.setattr(plan.Plan, "_check_paths", Mock())
+    run = Setup(tmp_path, print, dry_run=True)
+    run._tree.is_live, run._daemons = True, dict
+    run._load_store = lambda _: load({"backend": "memory"})
+    return lambda: run.install(None, lock_driver=False)
+
+
+@pytest.mark.parametrize("machine", ["os:1", ""])
+def test_only_a_new_installation_refuses_the_name_of_another_machine(
+    dry_run, jobs, tmp_path, machine
+):
+    Host(jobs, Identity("a", machine)).start("vm", "web")
+    with pytest.raises(ConfigError, match="another machine named 'a' claims guest 'web'"):
+        dry_run()
+    (folder := tmp_path / "etc/libvirt/hooks/qemu.d").mkdir()
+    (folder / "distjob").touch()
+    assert dry_run() == 0
+
+
+def test_claim_of_0_5_0_on_a_running_guest_is_recognized_without_the_daemon(
+    dry_run, jobs, tmp_path
+):
+    Host(jobs, "a").start(vm := str(uuid.UUID(int=1)), "web")
+    (folder := tmp_path / "run/libvirt/qemu").mkdir(parents=True)
+    (folder / "web.xml").write_text(f"<domstatus><domain><uuid>{vm}</uuid></domain></domstatus>")
+    assert dry_run() == 0
