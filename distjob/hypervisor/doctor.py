@@ -121,7 +121,8 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
 def _check_daemon() -> Finding:
     with probe.system_daemon() as conn:
         if conn is None:
-            return warning(f"{probe.URI} is unreachable", "start the daemon, and run this as root")
+            level = danger if selinux.is_enforcing() else warning  # as for setup
+            return level(f"{probe.URI} is unreachable", "start the daemon, and run this as root")
         try:
             if probe.is_called_by(conn):
                 return ok("libvirt executes the hook, and the hook reaches the store")

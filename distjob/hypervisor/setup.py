@@ -81,6 +81,7 @@ class Setup:
             raise plan.unreadable
         try:
             self._report(plan.findings)
+            self._report(selinux.check_mode() if tree.is_live else ())
         except ConfigError as error:
             error.add_note("no file was changed")
             raise
@@ -235,7 +236,6 @@ class Setup:
         if plan.lock_driver and not driver_files.keeps_markers(tree, self._daemons()):
             driver_files.remove_markers(tree)  # the driver was disabled or downgraded
         try:
-            self._report(selinux.check_mode() if tree.is_live else ())
             tree.apply(path for path in tree.changes if path not in last)
             # Under another root, the paths in the settings need not be valid yet.
             probe.run_hook(tree.locate(LAUNCHER), with_store=is_tested and self._tree.is_live)

@@ -42,3 +42,10 @@ def test_another_machine_with_the_same_name_is_a_danger(conn, connect, jobs, mon
     settings = HostSettings({"DISTJOB_HOOK_STATE": str(tmp_path)})
     found = doctor.check_claims(settings, load({"backend": "memory"}))
     assert [each.level for each in found if "another machine named 'a'" in each.what] == ["danger"]
+
+
+@pytest.mark.parametrize(("is_enforcing", "level"), [(True, "danger"), (False, "warning")])
+def test_unreachable_daemon_is_a_danger_under_selinux(monkeypatch, is_enforcing, level):
+    monkeypatch.setattr(probe, "system_daemon", nullcontext)
+    monkeypatch.setattr(doctor.selinux, "is_enforcing", lambda: is_enforcing)
+    assert doctor._check_daemon().level == level

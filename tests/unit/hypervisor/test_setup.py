@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from distjob import ConfigError
+from distjob.backend.findings import danger
 from distjob.config import load
 from distjob.hypervisor import plan, setup
 from distjob.hypervisor.setup import Setup, may_be_private
@@ -84,3 +85,9 @@ def test_claim_of_0_5_0_on_a_running_guest_is_recognized_without_the_daemon(
     (folder := tmp_path / "run/libvirt/qemu").mkdir(parents=True)
     (folder / "web.xml").write_text(f"<domstatus><domain><uuid>{vm}</uuid></domain></domstatus>")
     assert dry_run() == 0
+
+
+def test_dry_run_refuses_the_selinux_mode_that_setup_refuses(dry_run, monkeypatch):
+    monkeypatch.setattr(setup.selinux, "check_mode", lambda: [danger("SELinux is permissive")])
+    with pytest.raises(ConfigError, match="permissive"):
+        dry_run()
