@@ -213,6 +213,7 @@ def test_new_installation_keeps_a_line_that_other_settings_need(image, lines):
     assert (variables["DISTJOB"], variables.get("DISTJOB_HOST")) == (NEW, "a")
 
 
+@pytest.mark.second_tier
 def test_removal_disables_the_backups_of_the_launcher(image):
     image.install()
     backup = image.write(f"{files.LAUNCHER}.bak", text := released("distjob-hook"))
@@ -230,12 +231,14 @@ def test_removal_saves_the_drivers_settings_only_if_they_were_edited(image, edit
     assert [file.read_text() for file in image.root.rglob("*.saved")] == [text] * bool(edit)
 
 
+@pytest.mark.second_tier
 def test_backup_of_0_5_0_is_reported_before_and_after_the_installation(image):
     image.write(f"{files.LAUNCHER}.bak", released("distjob-hook"))
     for _ in range(2):
         assert "distjob.bak is a copy of the hook" in image.install()
 
 
+@pytest.mark.second_tier
 def test_backup_with_other_settings_is_refused_before_the_launcher_exists(image):
     text = released("distjob-hook").replace("/../distjob.conf", "/../mine.conf")
     image.write(f"{files.LAUNCHER}.bak", text)
@@ -256,6 +259,7 @@ def test_program_of_another_release_is_a_danger(image, path, line, version):
     assert found == ["danger"] * (version != __version__)
 
 
+@pytest.mark.second_tier
 def test_edited_files_of_0_5_0_are_kept_and_their_gaps_are_named(image):
     image.write(files.LAUNCHER, launcher := released("distjob-hook") + "# mine\n")
     image.write(SERVICE, released(SERVICE.name) + "# mine\n")
