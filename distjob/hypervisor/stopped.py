@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from distjob._util import clock
 from distjob.errors import RecordError
 from distjob.hypervisor import daemons, saves, units
 from distjob.placement.host import Host
@@ -22,8 +21,8 @@ from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement
 
 _PROC = Path("/proc")
-_EXIT_SECONDS = 3.0
-"""How long guests get to end. Without the daemon, systemd stops them at the same time as sync."""
+_DELAYS = (0.0, 0.5, 0.5, 1.0, 1.0)
+"""Seconds before each round. Without the daemon, systemd stops guests at the same time as sync."""
 
 
 def must_not_connect(uri: str) -> bool:
@@ -47,15 +46,17 @@ def release_ended(host: Host) -> tuple[list[Placement], list[Placement]]:
         DistjobError: The store is unreachable.
         OSError: A process or a pid file cannot be read.
     """
-    placements = host.placements(()).values()
-    if not host.identity.machine:
-        check_one_machine(placements, host.name)
-    kept = [one for one in placements if host.name in one.hosts and not host.rival(one)]
-    released, deadline = [], clock.monotonic() + _EXIT_SECONDS
-    while kept:
+    released, kept = [], []
+    for delay in _DELAYS:
+        time.sleep(delay)
+        # Each round reads again, because the agent also changes the placement of an ended guest.
+        placements = host.placements(()).values()
+        if not host.identity.machine:
+            check_one_machine(placements, host.name)
+        kept = [one for one in placements if host.name in one.hosts and not host.rival(one)]
         # A daemon that ends during one listing may have started a guest that the listing misses.
-        if any(map(_is_daemon, _processes())):
-            break
+        if kept and any(map(_is_daemon, _processes())):
+            continue
         arguments = {word for _, words in _processes() for word in words}
         for seen in [one for one in kept if one.vm not in arguments and not _has_pid(one.name)]:
             with suppress(RecordError):  # the hook reports it at the next start
@@ -63,9 +64,8 @@ def release_ended(host: Host) -> tuple[list[Placement], list[Placement]]:
             if host.release_if_unchanged(seen):
                 released.append(seen)
                 kept.remove(seen)
-        if clock.monotonic() > deadline:
+        if not kept:
             break
-        time.sleep(0.5 if kept else 0)
     return released, kept
 
 

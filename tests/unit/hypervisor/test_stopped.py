@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 
 import pytest
+from msgspec.structs import replace
 
 from distjob.hypervisor import daemons, saves, stopped, units
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
+from distjob.placement.rules import Token
 
 DAEMON = 0, ["/usr/sbin/virtqemud"]
 
 
 @pytest.fixture
 def host(jobs, tmp_path, monkeypatch):
-    monkeypatch.setattr(stopped, "_EXIT_SECONDS", -1)
+    monkeypatch.setattr(stopped, "_DELAYS", (0, 0))
     monkeypatch.setattr(stopped, "_processes", list)
     monkeypatch.setattr(daemons, "STATUS_FOLDER", tmp_path)
     monkeypatch.setattr(saves, "SYSTEM_FOLDER", tmp_path)
@@ -47,6 +49,17 @@ def test_claim_of_a_start_after_the_listing_stays(host, jobs, monkeypatch):
     monkeypatch.setattr(stopped, "_has_pid", lambda _: host.start("vm", "web"))
     stopped.release_ended(host)
     assert jobs.placement("vm").hosts == ("a",)
+
+
+def test_claim_is_released_after_the_agent_has_changed_its_placement(host, jobs, monkeypatch):
+    changes = [lambda old: replace(old, token=Token("a", "1"))]
+
+    def has_pid(_name):
+        if changes:
+            host.change("vm", changes.pop())
+
+    monkeypatch.setattr(stopped, "_has_pid", has_pid)
+    assert (stopped.release_ended(host)[1], jobs.placements()) == ([], [])
 
 
 def test_claims_of_other_machines_and_daemons_are_ignored(host, jobs):
