@@ -129,7 +129,7 @@ def test_new_installation_does_not_take_a_name_that_has_claims(jobs, machine):
     check_name(jobs, Identity("a", "os:1"), is_new=True, running=["vm"])
 
 
-def test_remote_daemon_is_recognised_by_its_board_or_a_guest(jobs, root):
+def test_remote_daemon_is_recognised_by_its_board_or_a_guest(jobs, root, monkeypatch):
     def check(board, *active, address="remote"):
         conn = SimpleNamespace(getCapabilities=lambda: f"<host><uuid>{board}</uuid></host>")
         check_remote(conn, address, "a", jobs.placements(), active)
@@ -143,6 +143,8 @@ def test_remote_daemon_is_recognised_by_its_board_or_a_guest(jobs, root):
     Host(jobs, Identity("a", fingerprint(root))).start("vm", "web")
     with pytest.raises(BadRequest):
         check(1)
-    jobs.release_claim("vm", "a", powered_off=True)
-    Host(jobs, Identity("a", fingerprint())).start("vm", "web")
+    monkeypatch.setattr("distjob.hypervisor.identity.fingerprint", lambda: fingerprint(root))
     check(2, address="localhost")
+    write(root, {ID: 2})
+    with pytest.raises(BadRequest):  # the port is a tunnel to another machine
+        check(2, address="localhost")

@@ -8,9 +8,10 @@ from functools import partial
 
 import pytest
 
-from distjob import WrongHost
+from distjob import BackendUnavailable, WrongHost
 from distjob.hypervisor.saves import Image
 from distjob.placement.host import Host
+from support.store_requests import fail_once
 
 
 class Daemon:
@@ -118,3 +119,24 @@ def test_edited_image_stays_outdated(a, b):
 def test_new_save_replaces_an_outdated_one(a, b, jobs):
     a.stop(), b.start(), b.stop(), a.host.confirm("vm", "web"), a.write_image(), a.stop(), a.start()
     assert jobs.placement("vm").hosts == ("a",)
+
+
+def test_image_stays_outdated_after_an_incoming_migration(a, b):
+    a.stop(), b.host.start("vm", "web"), a.host.start("vm", "web", incoming=True), b.stop()
+    a.image("incoming").supersede(a.host), a.stop()
+    with pytest.raises(WrongHost, match="host 'a' has started it"):
+        a.start()
+
+
+def test_image_from_an_outage_is_outdated_after_its_claim_was_taken(a, jobs):
+    a.image("release"), jobs.release_claim("vm", "a", powered_off=True)
+    with pytest.raises(WrongHost, match="may have run it"):
+        a.start()
+
+
+def test_unanswered_record_is_settled_so_that_it_cannot_arrive_late(a, jobs, monkeypatch):
+    settled, lost = [], BackendUnavailable("no reply", unanswered=True)
+    fail_once(monkeypatch, jobs._store, "commit_range", lost)
+    monkeypatch.setattr(jobs._store, "settle", settled.append)
+    a.stop()
+    assert settled

@@ -73,8 +73,9 @@ def test_renamed_machine_takes_no_other_claim(client, owner, daemon):
         host.start("vm", "web")
 
 
-def test_rename_does_not_merge_the_claims_of_two_machines():
-    both = Placement(vm="vm", claims=(Claim("a", 1, machine=FIRST.machine), Claim("new", 2)))
+@pytest.mark.parametrize(("own", "other"), [("a", "new"), ("new", "a")])
+def test_rename_does_not_merge_the_claims_of_two_machines(own, other):
+    both = Placement(vm="vm", claims=(Claim(own, 1, machine=FIRST.machine), Claim(other, 2)))
     assert RENAMED.renamed(both) == both
 
 
