@@ -6,8 +6,8 @@ If the store is unreachable at the save, the claim stays and protects the image 
 records it. An operator can release that claim first, for a fail-over. So the hook leaves a *note*
 beside a new image until it is recorded. An image with a note but without the claim is outdated.
 
-``virsh managedsave-edit`` changes an image's id. Only a host with the claim can save the guest, so
-without the claim, an image with a new id keeps the record of the earlier one.
+``virsh managedsave-edit`` changes an image's time, but not its size. Only a host with the claim can
+save the guest, so without the claim, an unknown image counts as an edit of one with the same size.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from shlex import quote
+
+from msgspec.structs import replace
 
 from distjob.errors import WrongHost
 from distjob.hypervisor.daemons import SYSTEM
@@ -59,14 +61,16 @@ class Image:
             return None
         placement = host.identity.renamed(host.client.placement(self._vm), host.daemon)
         own = None if host.rival(placement) else placement.claim_of(host.name)
-        may_be_new = bool(own) or self._is_new
-        save = Save(_owner(host), outdated=not may_be_new and _read(self._note) == self.id)
+        noted = _read(self._note)
+        is_unprotected = not (own or self._is_new) and self._has_size_of(noted)
         # A host of 0.5.0 marks no images. An older claim may be left over from a migration.
         later = [one.host for one in placement.claims if one != own and one.since > self._time]
 
         def edit(old: Saves) -> Saves:
-            earlier = (one for one in old.values() if one.owner == save.owner and one.outdated)
-            new = saves.recorded(old, self.id, save if may_be_new else next(earlier, save))
+            alike = [one for key, one in old.items() if not own and self._has_size_of(key)]
+            fresh = Save(_owner(host), outdated=is_unprotected and noted not in old)
+            save = next((replace(one, owner=fresh.owner) for one in alike if one.outdated), fresh)
+            new = saves.recorded(old, self.id, save)
             return new | saves.started({self.id: new[self.id]}, later[0]) if later else new
 
         result = host.update_saves(self._vm, edit).get(self.id)
@@ -88,6 +92,9 @@ class Image:
         self.record(host)
         host.update_saves(self._vm, lambda old: saves.started(old, host.name))
 
+    def _has_size_of(self, image: str) -> bool:
+        return image.rpartition("-")[2] == self.id.rpartition("-")[2]
+
     def _check(self, save: Save | None) -> None:
         if save is None or not save.outdated:
             return
@@ -95,8 +102,8 @@ class Image:
         event = f"host {hosts[0]!r} has started it" if hosts else "another host may have run it"
         raise WrongHost(
             f"guest {self._name!r} has a managed save here, but {event} since, so its disks may be"
-            f" newer. If it has not run there, keep a copy of {quote(str(self._file))} for virsh"
-            f" restore. Then discard the save: virsh managedsave-remove {self._vm}",
+            f" newer. If it has not run since this save, copy {quote(str(self._file))} now, and use"
+            f" virsh restore later. In either case, run: virsh managedsave-remove {self._vm}",
             vm=self._vm,
             hosts=hosts,
         )

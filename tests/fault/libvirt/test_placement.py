@@ -388,7 +388,7 @@ def test_managed_save_in_an_outage_is_refused_only_if_its_claim_was_taken(lab: L
     with lab.without_store(lab.a):
         guest.managedSave()
     lab.client.release_claims("host-a", powered_off=True)
-    image = Path(re.search(r"may have run it.*keep a copy of (\S+)", lab.refusal(guest))[1])
+    image = Path(re.search(r"may have run it.*, copy (\S+)", lab.refusal(guest))[1])
     (copy := image.with_name("copy")).hardlink_to(image)
     guest.managedSaveRemove()
     lab.a.conn.restore(str(copy))

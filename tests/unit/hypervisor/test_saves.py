@@ -108,8 +108,18 @@ def test_new_image_is_current_even_if_its_claim_was_lost(a, jobs):
     assert jobs.placement("vm").hosts == ("a",)
 
 
-def test_edited_image_stays_outdated(a, b):
+def test_current_image_can_be_copied_to_the_host_of_an_outdated_one(a, b, jobs):
+    a.stop(), b.start(), b.file.write_text("later"), b.stop(), a.file.write_text("later"), a.start()
+    assert jobs.placement("vm").hosts == ("a",)
+
+
+@pytest.mark.parametrize("then", ["nothing", "rename", "failed start"])
+def test_edited_image_stays_outdated(a, b, jobs, then):
     a.stop(), b.start(), b.stop(), a.write_image()
+    if then == "rename":
+        a.host = Host(jobs, "new")
+    elif then == "failed start":
+        a.stop()
     for _ in range(2):
         with pytest.raises(WrongHost, match="host 'b' has started it"):
             a.start()
@@ -128,8 +138,9 @@ def test_image_stays_outdated_after_an_incoming_migration(a, b):
         a.start()
 
 
-def test_image_from_an_outage_is_outdated_after_its_claim_was_taken(a, jobs):
-    a.image("release"), jobs.release_claim("vm", "a", powered_off=True)
+def test_image_from_an_outage_is_outdated_after_its_claim_was_taken(a, b, jobs):
+    a.image("release"), jobs.release_claim("vm", "a", powered_off=True), a.write_image()
+    b.start(), b.write_image(), b.stop()
     with pytest.raises(WrongHost, match="may have run it"):
         a.start()
 
