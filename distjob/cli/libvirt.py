@@ -42,7 +42,7 @@ from distjob.hypervisor import kept_off, saves, stopped
 from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
-from distjob.hypervisor.identity import check_remote, identify
+from distjob.hypervisor.identity import identify, is_machine_of
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
 from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
@@ -158,8 +158,8 @@ def sync(
                 report = placement.SyncReport()
             else:
                 _record_saves(own, conn)
-                check = partial(check_remote, conn, remote, own.name) if remote else None
-                report = placement.sync(own, conn, markers, check)
+                is_own = partial(is_machine_of, conn, remote) if remote else None
+                report = placement.sync(own, conn, markers, is_own)
             guests = [] if remote else list(kept_off.find(settings, own, conn))
         _print_report(report, identity.name)
         for guest in guests:

@@ -10,18 +10,18 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from distjob.errors import BadRequest, ConfigError
+from distjob.errors import ConfigError
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
 from distjob.placement.host import Host
-from distjob.placement.machines import Identity, by_machine, differ
-from distjob.placement.rules import Placement, check_host
+from distjob.placement.machines import Identity, differ
+from distjob.placement.rules import check_host
 
 if TYPE_CHECKING:
     from distjob.client import Client
@@ -82,25 +82,19 @@ def check_name(
             raise ConfigError(errors[0])
 
 
-def check_remote(
-    conn: Any, address: str, name: str, placements: Iterable[Placement], active: Collection[str]
-) -> None:
-    """Raise BadRequest unless the claims of ``name`` belong to the machine of a remote daemon.
+def is_machine_of(conn: Any, address: str, machine: str, has_guest: bool) -> bool:
+    """Return whether a remote daemon appears to be on the machine with a given fingerprint.
 
-    They do if one of their guests is ``active`` there, or if the daemon has that machine's UUID.
+    ``has_guest`` says whether one of that machine's guests is active there. A clone can run it too,
+    so that counts only for a machine without a board of its own.
     """
-    for machine, claimed in by_machine(placements, name).items():
-        if not machine or any(one.vm in active for one in claimed):
-            continue
-        # By default, libvirt takes the host's UUID from the board, which containers share.
-        uuid = conn.getCapabilities().partition("<uuid>")[2].partition("<")[0]
-        has_board = _hashed("board", uuid) in machine and "root:" not in machine
-        is_local = address in _LOOPBACK and not differ(machine, fingerprint())
-        if not (has_board or is_local):
-            raise BadRequest(
-                f"the claim on guest {claimed[0].name!r} may belong to another machine named"
-                f" {name!r}. Run distjob libvirt sync on {address!r} itself"
-            )
+    if address in _LOOPBACK and not differ(machine, fingerprint()):
+        return True
+    if "board:" not in machine or "root:" in machine:
+        return has_guest
+    # By default, libvirt takes the host's UUID from the board.
+    uuid = conn.getCapabilities().partition("<uuid>")[2].partition("<")[0]
+    return _hashed("board", uuid) in machine
 
 
 def fingerprint(root: Path = Path("/")) -> str:

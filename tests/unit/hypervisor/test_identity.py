@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from distjob import BadRequest, ConfigError
-from distjob.hypervisor.identity import NAMES, check_name, check_remote, fingerprint, identify
+from distjob import ConfigError
+from distjob.hypervisor.identity import NAMES, check_name, fingerprint, identify, is_machine_of
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity, differ
@@ -129,22 +129,19 @@ def test_new_installation_does_not_take_a_name_that_has_claims(jobs, machine):
     check_name(jobs, Identity("a", "os:1"), is_new=True, running=["vm"])
 
 
-def test_remote_daemon_is_recognised_by_its_board_or_a_guest(jobs, root, monkeypatch):
-    def check(board, *active, address="remote"):
+@pytest.mark.parametrize("has_guest", [False, True])
+def test_remote_daemon_is_recognised_by_its_board_or_else_by_a_guest(root, has_guest):
+    def is_own(board):
         conn = SimpleNamespace(getCapabilities=lambda: f"<host><uuid>{board}</uuid></host>")
-        check_remote(conn, address, "a", jobs.placements(), active)
+        return is_machine_of(conn, "remote", fingerprint(root), has_guest)
 
-    Host(jobs, "a").start("of 0.5.0", "db")
-    Host(jobs, Identity("a", fingerprint(root))).start("vm", "web")
-    check(1), check(2, "vm")
-    with pytest.raises(BadRequest, match="Run distjob libvirt sync on 'remote' itself"):
-        check(2)
+    assert (is_own(1), is_own(2)) == (True, False)
     write(root, {"run/systemd/container": "lxc"})
-    Host(jobs, Identity("a", fingerprint(root))).start("vm", "web")
-    with pytest.raises(BadRequest):
-        check(1)
-    monkeypatch.setattr("distjob.hypervisor.identity.fingerprint", lambda: fingerprint(root))
-    check(2, address="localhost")
-    write(root, {ID: 2})
-    with pytest.raises(BadRequest):  # the port is a tunnel to another machine
-        check(2, address="localhost")
+    assert is_own(1) is has_guest
+
+
+def test_daemon_on_loopback_is_recognised_only_as_this_machine(monkeypatch):
+    monkeypatch.setattr("distjob.hypervisor.identity.fingerprint", lambda: "os:1")
+    assert is_machine_of(None, "localhost", "os:1", has_guest=False)
+    assert not is_machine_of(None, "localhost", "os:2", has_guest=False)
+    assert not is_machine_of(None, "remote", "os:1", has_guest=False)

@@ -30,7 +30,7 @@ def sync(env, guest, host, monkeypatch):
     """
     module = import_module("distjob.libvirt.placement")
 
-    def sync(*after_listing, in_delay=lambda: None):
+    def sync(*after_listing, in_delay=lambda: None, is_own=None):
         steps = iter(after_listing)
 
         def list_domains(flags):
@@ -40,7 +40,7 @@ def sync(env, guest, host, monkeypatch):
             return domains
 
         monkeypatch.setattr(module, "time", SimpleNamespace(sleep=lambda _: in_delay()))
-        report = module.sync(host, SimpleNamespace(listAllDomains=list_domains))
+        report = module.sync(host, SimpleNamespace(listAllDomains=list_domains), None, is_own)
         return [name for name, found in vars(report).items() for _ in found]
 
     return sync
@@ -166,6 +166,13 @@ def test_guest_that_a_machine_with_the_same_name_keeps_off_is_a_fault(env, host,
     kept_off.note(tmp_path, env.raw.name(), "refused")
     settings = HostSettings({"DISTJOB_HOOK_STATE": str(tmp_path)})
     assert [guest.is_fault for guest in kept_off.find(settings, host, env.conn)] == [True]
+
+
+def test_remote_sync_of_an_unrecognised_machine_adds_claims_but_releases_none(env, sync):
+    Host(env.jobs, Identity("a", "os:1"), "system").start("stopped", "db")
+    Host(env.jobs, Identity("a", "os:1"), "session").start("other", "web")
+    assert sync(is_own=lambda *_: False) == ["claimed", "errors"]
+    assert sync(is_own=lambda *_: True) == ["released"]
 
 
 def test_remote_sync_refuses_a_name_that_two_machines_use(env, sync):
