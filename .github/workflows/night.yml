@@ -9,7 +9,7 @@ permissions: {contents: read}
 jobs:
   full:  # one job, because its last step checks that every test has run in some part
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
