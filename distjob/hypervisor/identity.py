@@ -90,7 +90,7 @@ def is_machine_of(conn: Any, address: str, machine: str, has_guest: bool) -> boo
     """
     if address in _LOOPBACK and not differ(machine, fingerprint()):
         return True
-    if "board:" not in machine or "root:" in machine:
+    if "board:" not in machine or "root:" in machine:  # a container shares its host's board
         return has_guest
     # By default, libvirt takes the host's UUID from the board.
     uuid = conn.getCapabilities().partition("<uuid>")[2].partition("<")[0]

@@ -7,7 +7,8 @@ records it. An operator can release that claim first, for a fail-over. So the ho
 beside a new image until it is recorded. An image with a note but without the claim is outdated.
 
 ``virsh managedsave-edit`` changes an image's time, but not its size. Only a host with the claim can
-save the guest, so without the claim, an unknown image counts as an edit of one with the same size.
+save the guest. So on a host without the claim, an unknown image is outdated if it has the size of
+an outdated one.
 """
 
 from __future__ import annotations

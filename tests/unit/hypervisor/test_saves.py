@@ -151,3 +151,10 @@ def test_unanswered_record_is_settled_so_that_it_cannot_arrive_late(a, jobs, mon
     monkeypatch.setattr(jobs._store, "settle", settled.append)
     a.stop()
     assert settled
+
+
+def test_edited_image_is_restored_if_sync_has_recorded_it_and_left_the_note(a, jobs):
+    a.stop()
+    a.image("release")  # the unit of sync cannot delete the note
+    a.write_image(), a.start()
+    assert jobs.placement("vm").hosts == ("a",)

@@ -175,6 +175,19 @@ def test_remote_sync_of_an_unrecognised_machine_adds_claims_but_releases_none(en
     assert sync(is_own=lambda *_: True) == ["released"]
 
 
+def test_remote_sync_releases_a_claim_without_a_fingerprint(env, host, sync):
+    host.start("stopped", "db")
+    assert sync(is_own=lambda *_: False) == ["claimed", "released"]
+
+
+def test_remote_sync_counts_only_a_guest_that_the_machine_has_claimed(env, sync):
+    (machine := Host(env.jobs, Identity("a", "os:1"), "system")).start("stopped", "db")
+    assert sync(is_own=lambda _, has_guest: has_guest) == ["claimed", "errors"]
+    machine.confirm(env.vm, "test")
+    assert sync(is_own=lambda _, has_guest: has_guest) == ["released"]
+    assert sync(is_own=lambda *_: False) == []
+
+
 def test_remote_sync_refuses_a_name_that_two_machines_use(env, sync):
     for vm in env.vm, "other":
         Host(env.jobs, Identity("a", f"os:{vm}")).start(vm, "test")
