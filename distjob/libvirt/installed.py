@@ -1,38 +1,33 @@
-"""`install`: patch libvirt's classes, so that each changing call runs under its job.
+"""`install`: run each changing libvirt call of the process under its job.
 
-The patched methods plan and run a call as `Domains` does. They differ where a program that knows
-nothing of jobs expects libvirt's behaviour; `_run` has these cases.
+The methods of patches.py plan and run a call as `Domains` does. They differ where a program that
+knows nothing of jobs expects libvirt's behaviour; `_run` has these cases.
 """
 
 from __future__ import annotations
 
 import atexit
-import inspect
 import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager, suppress
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 from weakref import WeakSet
-
-import libvirt
-import libvirt_qemu
 
 from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob.client import Client, connect
 from distjob.config import Settings, has_key, load
 from distjob.errors import ConfigError, DistjobError, LeaseLost, OutcomeUnknown
-from distjob.libvirt import blocks, definitions, green, native, proxy
+from distjob.libvirt import blocks, native, proxy
 from distjob.libvirt.backups import KeptBackups
 from distjob.libvirt.blocking import Threads, run_outside_event_loop
-from distjob.libvirt.calls import Call, table
-from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.keepalive import set_process_keepalive
 from distjob.libvirt.outer import Claim, OuterJobs
+from distjob.libvirt.patches import hub, is_patched, patch_libvirt
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runner import CallRunner
@@ -41,7 +36,6 @@ from distjob.rules.jobs import Job
 log = logging.getLogger("distjob")
 
 Source: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | Settings | Client | None
-_Route: TypeAlias = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
 
 _STOPS_A_BACKUP = (Job.ABORT, Job.DESTROY)
 
@@ -75,11 +69,11 @@ def install(source: Source = None, *, keepalive: tuple[int, int] | None = None) 
     if source is None:
         source = os.environ.get("DISTJOB_EXEC_STORE") or None
     if not _installations:
-        _patch_libvirt()
-        _hub.start()
+        patch_libvirt(_run)
+        hub.start()
         atexit.register(_close)
     _installations.append(_Installation(source))
-    _hub.prepare(_is_patched)
+    hub.prepare(is_patched)
 
 
 # -- the client -----------------------------------------------------------------------------------
@@ -157,7 +151,6 @@ def _close() -> None:
 
 _installations: list[_Installation] = []
 """The last one is in force. The others may still have calls in progress."""
-_hub = green.Hub()
 
 
 # -- one call under its job -----------------------------------------------------------------------
@@ -216,93 +209,3 @@ def _enclosing(installation: _Installation, vm: str) -> Iterator[tuple[DomainSet
             yield settings, block
         return
     yield own, Held()
-
-
-def _on_domain(name: str, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call a method of a domain, snapshot or checkpoint, or a function of ``libvirt_qemu``."""
-    raw = proxy.unwrap(target)
-    call = proxy.bind_call(raw, name, args, kwargs, Job.MODIFY)
-    if not call.changes:
-        return call.invoke()
-    domain = proxy.domain_of(raw)
-    return _run(domain.UUIDString(), domain, call)
-
-
-def _on_connection(name: str, conn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    bound = inspect.signature(native.unpatched(conn, name)).bind(*args, **kwargs)
-    bound.apply_defaults()  # `bound.args` ends at the first parameter without a value
-    vm, call = proxy.plan_on_connection(conn, name, *bound.args)
-    return _run(vm, None, call)
-
-
-def _read_xml(domain: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    call = proxy.bind_call(domain, "XMLDesc", args, kwargs, None)
-    held = next((held for _, held in blocks.all_open(domain.UUIDString())), Held())
-    reads, flags = definitions.share(), call.read_flags or 0
-    return reads.reader(native.direct(domain), flags, call.invoke, held)()
-
-
-# -- patches --------------------------------------------------------------------------------------
-
-
-def _patch_libvirt() -> None:
-    definitions.share()
-    for class_name in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
-        owner = getattr(libvirt, class_name)
-        for name, function in list(vars(owner).items()):
-            if inspect.isfunction(function) and not name.startswith("_"):
-                _patch_row(owner, name, table().get((class_name, name)))
-    for name, function in list(vars(libvirt_qemu).items()):
-        if inspect.isfunction(function) and function.__code__.co_varnames[:1] == ("domain",):
-            _patch_row(libvirt_qemu, name, table().get(("libvirt_qemu", name)))
-    for class_name, name in table():
-        if class_name == "virConnect" and hasattr(libvirt.virConnect, name):
-            _patch(libvirt.virConnect, name, partial(_on_connection, name))
-    _patch(libvirt.virDomain, "XMLDesc", _read_xml, is_query=True)
-    _prepare_hub_on_open()
-
-
-def _patch_row(owner: Any, name: str, row: Call | None) -> None:
-    if row is None or row.may_change:
-        _patch(owner, name, partial(_on_domain, name))
-    elif row.may_need_a_job:
-        # It waits for libvirt's own job, and must not stop the other greenlets in the meantime.
-        _patch(owner, name, partial(_query, getattr(owner, name)), is_query=True)
-
-
-def _query(original: Any, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    return green.offload(original, target, *args, **kwargs)
-
-
-def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> None:
-    original = getattr(owner, name)
-    first = original.__code__.co_varnames[0]
-
-    @wraps(original)
-    def patched(*args: Any, **kwargs: Any) -> Any:
-        if not args and first not in kwargs:
-            return original(**kwargs)  # raises TypeError
-        target, rest = (args[0], args[1:]) if args else (kwargs.pop(first), ())
-        if is_query:
-            return route(target, rest, kwargs)
-        with as_libvirt_errors():
-            return _hub.run(partial(route, target, rest, kwargs))
-
-    setattr(patched, native.ORIGINAL, original)
-    setattr(owner, name, patched)
-
-
-def _is_patched(function: Any) -> bool:
-    return hasattr(function, native.ORIGINAL)
-
-
-def _prepare_hub_on_open() -> None:
-    """Notice a monkey-patching that follows `install`, when the program opens a connection."""
-    original = libvirt.virConnect.__init__
-
-    @wraps(original)
-    def initialize(*args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
-        _hub.prepare(_is_patched)
-
-    libvirt.virConnect.__init__ = initialize

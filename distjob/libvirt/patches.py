@@ -1,0 +1,117 @@
+"""Replace the methods of libvirt's classes with functions that plan each call, for `install`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, TypeAlias
+
+import libvirt
+import libvirt_qemu
+
+from distjob.libvirt import blocks, definitions, green, native, proxy
+from distjob.libvirt.calls import Call, table
+from distjob.libvirt.errors import as_libvirt_errors
+from distjob.libvirt.plan import Held
+from distjob.libvirt.proxy import PlannedCall
+from distjob.rules.jobs import Job
+
+Run: TypeAlias = Callable[[str, native.Direct | None, PlannedCall], Any]
+"""Makes a changing call on a VM under its jobs. The domain is None for a call on a connection."""
+_Route: TypeAlias = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
+
+hub = green.Hub()
+
+
+def patch_libvirt(run: Run) -> None:
+    """Route each changing call of libvirt's classes and of ``libvirt_qemu`` through ``run``."""
+    definitions.share()
+    for class_name in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
+        owner = getattr(libvirt, class_name)
+        for name, function in list(vars(owner).items()):
+            if inspect.isfunction(function) and not name.startswith("_"):
+                _patch_row(run, owner, name, table().get((class_name, name)))
+    for name, function in list(vars(libvirt_qemu).items()):
+        if inspect.isfunction(function) and function.__code__.co_varnames[:1] == ("domain",):
+            _patch_row(run, libvirt_qemu, name, table().get(("libvirt_qemu", name)))
+    for class_name, name in table():
+        if class_name == "virConnect" and hasattr(libvirt.virConnect, name):
+            _patch(libvirt.virConnect, name, partial(_on_connection, run, name))
+    _patch(libvirt.virDomain, "XMLDesc", _read_xml, is_query=True)
+    _prepare_hub_on_open()
+
+
+def _patch_row(run: Run, owner: Any, name: str, row: Call | None) -> None:
+    if row is None or row.may_change:
+        _patch(owner, name, partial(_on_domain, run, name))
+    elif row.may_need_a_job:
+        # It waits for libvirt's own job, and must not stop the other greenlets in the meantime.
+        _patch(owner, name, partial(_query, getattr(owner, name)), is_query=True)
+
+
+def _query(original: Any, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return green.offload(original, target, *args, **kwargs)
+
+
+def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> None:
+    original = getattr(owner, name)
+    first = original.__code__.co_varnames[0]
+
+    @wraps(original)
+    def patched(*args: Any, **kwargs: Any) -> Any:
+        if not args and first not in kwargs:
+            return original(**kwargs)  # raises TypeError
+        target, rest = (args[0], args[1:]) if args else (kwargs.pop(first), ())
+        if is_query:
+            return route(target, rest, kwargs)
+        with as_libvirt_errors():
+            return hub.run(partial(route, target, rest, kwargs))
+
+    setattr(patched, native.ORIGINAL, original)
+    setattr(owner, name, patched)
+
+
+def is_patched(function: Any) -> bool:
+    """Return whether ``function`` is one of the replacements."""
+    return hasattr(function, native.ORIGINAL)
+
+
+def _prepare_hub_on_open() -> None:
+    """Notice a monkey-patching that follows `install`, when the program opens a connection."""
+    original = libvirt.virConnect.__init__
+
+    @wraps(original)
+    def initialize(*args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        hub.prepare(is_patched)
+
+    libvirt.virConnect.__init__ = initialize
+
+
+def _on_domain(
+    run: Run, name: str, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    """Call a method of a domain, snapshot or checkpoint, or a function of ``libvirt_qemu``."""
+    raw = proxy.unwrap(target)
+    call = proxy.bind_call(raw, name, args, kwargs, Job.MODIFY)
+    if not call.changes:
+        return call.invoke()
+    domain = proxy.domain_of(raw)
+    return run(domain.UUIDString(), domain, call)
+
+
+def _on_connection(
+    run: Run, name: str, conn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    bound = inspect.signature(native.unpatched(conn, name)).bind(*args, **kwargs)
+    bound.apply_defaults()  # `bound.args` ends at the first parameter without a value
+    vm, call = proxy.plan_on_connection(conn, name, *bound.args)
+    return run(vm, None, call)
+
+
+def _read_xml(domain: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    call = proxy.bind_call(domain, "XMLDesc", args, kwargs, None)
+    held = next((held for _, held in blocks.all_open(domain.UUIDString())), Held())
+    reads, flags = definitions.share(), call.read_flags or 0
+    return reads.reader(native.direct(domain), flags, call.invoke, held)()
