@@ -26,6 +26,8 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
 
 NO_JOB = RequiredJobs()
+_POSTCOPY_RESUME = 1 << 19
+"""``VIR_MIGRATE_POSTCOPY_RESUME``. Bindings before 8.5 lack the name."""
 _CLEANUP_CALLS = frozenset(
     {
         "virDomainCheckpointDelete",
@@ -68,6 +70,8 @@ class PlannedCall(NamedTuple):
     """The flags, if the call is ``XMLDesc``."""
     definition: str | None = None
     """The XML, if the call is ``defineXML``."""
+    resumes_postcopy: bool = False
+    """Whether the call continues a post-copy migration that was interrupted."""
 
     @property
     def changes(self) -> bool:
@@ -224,6 +228,8 @@ def bind_call(
         invoke = partial(_migrate_to, target, invoke)
     needs = row.required_jobs(arguments, constant)
     call = PlannedCall(row.label, needs, invoke, target=native.direct(target), newer=row.newer)
+    if row.migrates and isinstance(flags := arguments.get("flags"), int):
+        call = call._replace(resumes_postcopy=bool(flags & _POSTCOPY_RESUME))
     if name == "XMLDesc":
         call = call._replace(read_flags=(raw_args[0] if raw_args else kwargs.get("flags")) or 0)
     return _located(call, domain)
