@@ -7,13 +7,7 @@ concerns libvirt's work under an async job is in long_jobs.py.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncExitStack,
-    asynccontextmanager,
-    nullcontext,
-    suppress,
-)
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Any
@@ -148,10 +142,9 @@ class CallRunner:
                 check_limits(self._vm, call.label, ())
             if (result := await resume(self._long, call, block)) is not START:
                 return result, block
-        reads = definitions.of_client(self._settings.jobs)
-        change = reads.change(call.conn, self._vm, call.definition) if call.may_redefine else None
+        checked = await definitions.prepare(self._settings, self._vm, call)
         held = await stack.enter_async_context(self.hold(call, block))
-        async with change.under(self._runtime, held) if change else nullcontext():
+        async with checked(held):
             return await self.run(call, held), held
 
     def block(self, call: PlannedCall) -> AbstractAsyncContextManager[Held]:
