@@ -11,6 +11,7 @@ import libvirt
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.errors import DistjobError
+from distjob.libvirt.job_monitor import monitor_of
 from distjob.libvirt.plan import Held
 
 log = logging.getLogger("distjob")
@@ -29,7 +30,7 @@ class KeptBackups:
     def keep(self, vm: str, held: Held, jobs: AsyncExitStack) -> None:
         """Take over ``jobs``, whose exit waits for the backup and then ends the job of ``held``."""
         # The result is for the program. Reading the statistics of a completed job deletes them.
-        held.watch.backup_begun = False
+        monitor_of(held).state.ignore_result()
         self._kept[vm] = entry = (held, ThreadEvent())
         taken = jobs.pop_all()
 
@@ -50,7 +51,7 @@ class KeptBackups:
         if (entry := self._kept.get(vm)) is not None:
             held, ended = entry
             for _ in range(round(END_WAIT / _END_POLL)):
-                held.watch.wakeup.set()
+                monitor_of(held).wakeup.set()
                 if ended.wait(_END_POLL):
                     return
 
@@ -58,7 +59,7 @@ class KeptBackups:
         """End the jobs of the backups that are over, and detach the others, which then continue."""
         for vm, (held, _) in list(self._kept.items()):
             with suppress(libvirt.libvirtError):
-                if held.watch.has_ended():
+                if monitor_of(held).has_ended():
                     self.await_end(vm)
                     continue
             log.warning(

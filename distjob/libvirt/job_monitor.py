@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple, Protocol
 
 import libvirt
 
@@ -20,8 +21,11 @@ from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.errors import DistjobError
 from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import state_of
-from distjob.libvirt.plan import Held
+from distjob.libvirt.job_state import JobState
+from distjob.libvirt.native import Direct
+from distjob.libvirt.plan import LongHeld
 from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
+from distjob.libvirt.runtime import Step, result_of
 from distjob.rules.jobs import AsyncJob
 
 log = logging.getLogger("distjob")
@@ -54,6 +58,23 @@ def operation_for(kind: AsyncJob, call: str) -> int | None:
     return _OPERATIONS[kind][0] if kind in _OPERATIONS else None
 
 
+class _Note(Enum):
+    """A fact that only saves the repetition of a request or a message."""
+
+    NO_STATS = auto()
+    NO_ABORT = auto()
+    REFUSAL_LOGGED = auto()
+    TARGET_NAMED = auto()
+
+
+class Wakeup(Protocol):
+    """An event of threads or of asyncio."""
+
+    def set(self) -> None: ...
+
+    def clear(self) -> None: ...
+
+
 class Progress(NamedTuple):
     """The arguments for `AsyncJobLease.set_progress`."""
 
@@ -63,7 +84,7 @@ class Progress(NamedTuple):
 
 
 @contextmanager
-def _waking(conn: Any) -> Iterator[None]:
+def _waking(conn: Direct) -> Iterator[None]:
     """Make extra calls on ``conn`` while the body is slow.
 
     While one thread waits in a long call, the client of libvirt 9.0 can miss that another thread
@@ -97,74 +118,113 @@ class JobMonitor:
     whenever ``wakeup`` is set. The client calls `stop` when it receives an abort request.
     """
 
-    def __init__(self, domain: Any, wakeup: Any, held: Held, admit: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        domain: Direct | None,
+        wakeup: Wakeup,
+        held: LongHeld,
+        admit: Callable[[], None],
+        wait: float = 0.0,
+    ) -> None:
         """Create a monitor. ``admit`` must raise unless ``held`` may still change the domain."""
+        self.state: Final = JobState()
+        self.wakeup: Final = wakeup
+        self.wait: Final = wait
+        """Seconds for which a resumed call waits for a libvirt job that is not its own."""
         self._held = held
         self._admit = admit
-        self._refusal_logged = False
-        self.domain = domain
-        """The ``virDomain`` of the latest long call; None while that call creates the domain."""
-        self.conn = None if domain is None else domain.connect()
-        self.wakeup = wakeup
-        """A `ThreadEvent` or an `asyncio.Event`."""
-        self._supports_stats = self._supports_abort = True
-        # Whether `stop` was called, so that each poll tries to abort libvirt's job.
-        self.stopping = False
-        self.in_background = False
-        """Whether libvirt's job keeps running after its call has returned, as a backup does."""
-        self.backup_begun = False
-        """Whether the latest long call began a backup, whose result is checked at the end."""
-        self.outcome_unknown = False
-        """Whether libvirt may still be working although the latest long call has failed."""
-        self.in_block = False
-        """Whether the async job belongs to a block, and not to a single call."""
-        self.survives_stop = False
-        """Whether an interruption of the owner detaches the job, so that its work continues."""
-        self.taken_over = False
+        self._domain = domain
+        self._conn = None if domain is None else domain.connect()
+        self._noted: set[_Note] = set()
+        self._await_interrupted: Step | None = None
+        self._phase = ""
+
+    @property
+    def domain(self) -> Direct | None:
+        """The domain of the latest long call; None while that call creates the domain."""
+        return self._domain
+
+    @property
+    def conn(self) -> Direct:
+        """The connection of the latest long call, or else of the block's domain."""
+        if self._conn is None:
+            raise AssertionError("the monitor has no connection")
+        return self._conn
+
+    @property
+    def taken_over(self) -> bool:
         """Whether the job was adopted or passed to the block, so that its calls may be resumed."""
-        self.has_called = False
-        """Whether a long call was made or resumed since the job was taken over."""
-        self.wait = 0.0
-        """Seconds for which such a call waits for a libvirt job that is not its own."""
-        self.leaving = False
-        """Whether the job is about to be detached, so that no call waits for its work any more."""
-        self.abort_interrupted: Callable[[], Awaitable[None]] | None = None
-        """Aborts the work of a call that was interrupted and has left it running, if any."""
-        self.last_call = ""
-        """The name of the latest call that was published as the job's phase."""
-        self.target_named = False
-        """Whether the placement record was read for the target of the latest long call."""
+        return self.state.taken_over
+
+    @property
+    def in_background(self) -> bool:
+        """Whether libvirt's job keeps running after its call has returned, as a backup does."""
+        return self.state.in_background
 
     @property
     def interval(self) -> float:
         """Seconds until the next `poll` is due."""
-        return ABORT_INTERVAL if self.stopping else POLL_INTERVAL
+        return ABORT_INTERVAL if self.state.stopping else POLL_INTERVAL
 
     def stop(self, *_: object) -> None:
         """Make the following polls abort libvirt's job. Usable as an `on_abort` callback."""
-        self.stopping = True
+        self.state.abort()
         self.wakeup.set()
 
     def leave(self) -> None:
         """End the waits for libvirt's job, and let that job continue."""
-        self.leaving = True
+        self.state.leave()
         self.wakeup.set()
 
     @property
     def may_leave(self) -> bool:
-        """Whether an interruption leaves libvirt's job running, instead of aborting it."""
-        return self.survives_stop and not (self.stopping or self._held.long.abort_requested)
+        """`JobState.may_leave`, also before the callback of an abort request has run."""
+        return self.state.may_leave and not self._held.long.abort_requested
+
+    def note_interrupted(self, await_end: Step) -> None:
+        """Note that an interrupted call has left work running, for which ``await_end`` waits."""
+        self._await_interrupted = await_end
+
+    async def abort_interrupted(self) -> None:
+        """Abort the work that an interrupted call has left running, and wait for its end."""
+        await_end, self._await_interrupted = self._await_interrupted, None
+        if await_end is None:
+            return
+        self.state.abort_one_call()
+        self.wakeup.set()
+        try:
+            await await_end()
+        finally:
+            self.state.one_call_aborted()
+            if self._held.long.abort_requested:  # its callback can race with both transitions
+                self.state.abort()
+
+    async def publish_phase(self, call: str) -> None:
+        """Make the name of a call the phase of a block, unless the owner has set a phase."""
+        if self.state.in_block and self._held.long.phase in ("", self._phase):
+            await result_of(self._held.long.set_phase(call))
+            self._phase = call
+
+    def should_name_target(self) -> bool:
+        """Return True once for each long call, so that the placement record is read only once."""
+        return self._note(_Note.TARGET_NAMED)
+
+    def _note(self, note: _Note) -> bool:
+        """Remember ``note``, and return whether it is new."""
+        is_new = note not in self._noted
+        self._noted.add(note)
+        return is_new
 
     def poll(self) -> Progress | None:
         """Abort libvirt's job if `stop` was called. Otherwise return its progress, if available."""
         # The domain is None while it is being created.
-        if self.domain is None or not self.still_held():
+        if (domain := self._domain) is None or not self.still_held():
             return None
         with _waking(self.conn):
-            if self.stopping:
-                self._abort()
+            if self.state.stopping:
+                self._abort(domain)
                 return None
-            return self._progress()
+            return self._progress(domain)
 
     def still_held(self) -> bool:
         """Return whether the owner may still work under the job."""
@@ -174,32 +234,33 @@ class JobMonitor:
             return False
         return True
 
-    def _abort(self) -> None:
-        if not self._supports_abort:
+    def _abort(self, domain: Direct) -> None:
+        if _Note.NO_ABORT in self._noted:
             return
         try:
             self._admit()
         except Exception as error:  # noqa: BLE001  the job stays held until the call has returned
-            if not self._refusal_logged:
+            if self._note(_Note.REFUSAL_LOGGED):
                 log.warning("distjob: the abort request was not forwarded to libvirt: %s", error)
-            self._refusal_logged = True
             return
         try:
-            self.domain.abortJob()
+            domain.abortJob()
         except libvirt.libvirtError as error:
             # "No job is active" means that the job has ended or not yet begun, so retry. The long
             # call itself reports other failures.
-            self._supports_abort = not has_error_code(error, "VIR_ERR_NO_SUPPORT")
+            if has_error_code(error, "VIR_ERR_NO_SUPPORT"):
+                self._note(_Note.NO_ABORT)
 
-    def _progress(self) -> Progress | None:
-        if not self._supports_stats:
+    def _progress(self, domain: Direct) -> Progress | None:
+        if _Note.NO_STATS in self._noted:
             return None
         try:
-            stats = self.domain.jobStats()
+            stats = domain.jobStats()
         except libvirt.libvirtError as error:
             # Stop polling only if the driver has no statistics. The domain may just be busy or
             # gone.
-            self._supports_stats = not has_error_code(error, "VIR_ERR_NO_SUPPORT")
+            if has_error_code(error, "VIR_ERR_NO_SUPPORT"):
+                self._note(_Note.NO_STATS)
             return None
         if stats.get("type", libvirt.VIR_DOMAIN_JOB_NONE) == libvirt.VIR_DOMAIN_JOB_NONE:
             return None
@@ -209,21 +270,20 @@ class JobMonitor:
         return Progress(float(done), float(stats.get(f"{prefix}_total", 0)) or None)
 
     def follow(
-        self, domain: Any, call: PlannedCall, invoke: Callable[[], Any]
+        self, domain: Direct | None, call: PlannedCall, invoke: Callable[[], Any]
     ) -> Callable[[], Any]:
         """Monitor the long call ``call`` on ``domain``, and wrap ``invoke`` to note its success.
 
         The success is noted in the thread that calls libvirt, so it is correct even if the caller
         is interrupted.
         """
-        self.domain, self.conn, self.target_named = domain, call.conn, False
-        self.has_called = True
+        self._domain, self._conn = domain, call.conn
+        self._noted.discard(_Note.TARGET_NAMED)
+        self.state.begin_call()
 
         def invoke_and_note() -> Any:
             result = invoke()
-            # libvirt runs one job at a time, so all earlier work is over.
-            self.in_background = self.backup_begun = runs_in_background(call.needs.kind)
-            self.outcome_unknown = False
+            self.state.call_succeeded(is_backup=runs_in_background(call.needs.kind))
             return result
 
         return invoke_and_note
@@ -239,7 +299,7 @@ class JobMonitor:
         if not self.still_held():
             return True
         with _waking(self.conn):
-            self.in_background = state_of(self.domain) is State.BUSY
+            self.state.observe(is_running=state_of(self.domain) is State.BUSY)
         return not self.in_background
 
     def raise_if_failed(self) -> None:
@@ -253,12 +313,19 @@ class JobMonitor:
             LeaseLost: The lease is lost. libvirt's job may still be running.
         """
         self._held.check(ended_ok=True)
-        if not self.backup_begun:
+        if self.domain is None or not self.state.checks_backup:
             return
-        if self.stopping:
+        if self.state.stopping:
             raise libvirt.libvirtError("operation aborted: backup: the job was asked to stop")
         stats = self.domain.jobStats(libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED)
         if not stats.get("success"):
             raise libvirt.libvirtError(
                 f"backup failed: {stats.get('errmsg') or 'libvirt gave no reason'}"
             )
+
+
+def monitor_of(held: LongHeld) -> JobMonitor:
+    """Return the monitor of the async job in ``held``."""
+    if not isinstance(held.watch, JobMonitor):
+        raise TypeError("these jobs have no monitor")
+    return held.watch

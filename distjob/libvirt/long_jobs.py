@@ -24,8 +24,10 @@ from distjob.errors import BackendUnavailable, DistjobError, JobEvicted, NotOwne
 from distjob.libvirt import proxy, tracking
 from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import operation_of, state_of
-from distjob.libvirt.job_monitor import JobMonitor, operation_for
-from distjob.libvirt.plan import Held
+from distjob.libvirt.job_monitor import JobMonitor, monitor_of, operation_for
+from distjob.libvirt.job_state import Background
+from distjob.libvirt.native import Direct
+from distjob.libvirt.plan import Held, LongHeld, LongLease
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
 from distjob.rules.labels import CALL, has_call, own_labels
@@ -34,12 +36,12 @@ from distjob.rules.labels import CALL, has_call, own_labels
 class LongJob:
     """libvirt's work for one call or block. ``domain`` is None while a call creates the domain."""
 
-    def __init__(self, settings: DomainSettings, vm: str, domain: Any) -> None:
+    def __init__(self, settings: DomainSettings, vm: str, domain: Direct | None) -> None:
         self.settings = settings
         self.runtime = settings.runtime
         self.vm = vm
         self.domain = domain
-        self._own: Held | None = None
+        self._own: LongHeld | None = None
         """The async job of this call or block. None if an enclosing block has it."""
         self._is_adopted = False
         self._orphans = True
@@ -47,7 +49,7 @@ class LongJob:
     # -- the three ways to hold the job -----------------------------------------------------------
 
     @asynccontextmanager
-    async def begun(self, held: Held, *, orphans: bool) -> AsyncIterator[Held]:
+    async def begun(self, held: LongHeld, *, orphans: bool) -> AsyncIterator[LongHeld]:
         """Monitor the async job that ``held`` has just begun.
 
         On exit, wait for a libvirt job that still runs in the background. If libvirt may still be
@@ -68,22 +70,20 @@ class LongJob:
 
     def enter(self, *, in_block: bool) -> None:
         """Note that the call or the block of the job in `begun` starts."""
-        if self._own is not None:
-            self._own.watch.in_block = in_block
-            self._own.watch.survives_stop = in_block and self._detaches(
-                self._own, KeyboardInterrupt()
-            )
+        if self._own is not None and in_block:
+            survives_stop = self._detaches(self._own, KeyboardInterrupt())
+            monitor_of(self._own).state.enter_block(survives_stop=survives_stop)
 
     @asynccontextmanager
-    async def adopted(self, lease: Any, wait: float) -> AsyncIterator[Held]:
+    async def adopted(self, lease: LongLease, wait: float) -> AsyncIterator[LongHeld]:
         """Monitor the libvirt job of an adopted async job, during the body and after it.
 
         An exception does not abort work that another controller began: the job is detached again.
         """
         held, self._is_adopted = self._take_over(lease, wait), True
-        monitor, is_stopped = held.watch, False
-        monitor.in_background = True
-        monitor.backup_begun = proxy.runs_in_background(lease.kind)
+        monitor, is_stopped = monitor_of(held), False
+        is_backup = proxy.runs_in_background(lease.kind)
+        monitor.state.expect(Background.BACKUP if is_backup else Background.JOB)
         try:
             # A poll before the fence would miss work that the former owner can still begin.
             await proxy.present_fence(self.settings, self.vm, held)
@@ -95,15 +95,15 @@ class LongJob:
         finally:
             try:
                 if has_call(lease.labels) and is_stopped:
-                    monitor.outcome_unknown = True
-                elif has_call(lease.labels) or not monitor.has_called:
+                    monitor.state.doubt()
+                elif has_call(lease.labels) or monitor.state.resuming:
                     with suppress(libvirt.libvirtError, DistjobError):  # the job is detached then
                         await tracking.check_adopted(self.settings, held)
             finally:
                 await tracking.detach_if_unfinished(held)
 
     @asynccontextmanager
-    async def borrowed(self, lease: Any, wait: float) -> AsyncIterator[Held]:
+    async def borrowed(self, lease: LongLease, wait: float) -> AsyncIterator[LongHeld]:
         """Monitor an async job that the caller holds. Only its recorded call counts as its work.
 
         If that work may continue after the exit, an exception leaves the block, and makes the
@@ -113,7 +113,7 @@ class LongJob:
         held = self._take_over(lease, wait)
         try:
             await proxy.present_fence(self.settings, self.vm, held)
-            held.watch.in_background = await self.is_working(held)
+            monitor_of(held).state.observe(is_running=await self.is_working(held))
             async with self._finishing(held):
                 yield held
             if not await self._is_over(held):
@@ -140,21 +140,19 @@ class LongJob:
                 ) from error
             raise
 
-    def _take_over(self, lease: Any, wait: float) -> Held:
-        self._own = held = self._with_monitor(Held(lease=lease, long=lease, newest=lease))
-        held.watch.in_block = held.watch.taken_over = True
-        held.watch.survives_stop = self._detaches(held, KeyboardInterrupt())
-        held.watch.wait = wait
+    def _take_over(self, lease: LongLease, wait: float) -> LongHeld:
+        self._own = held = self._with_monitor(Held(lease=lease, long=lease, newest=lease), wait)
+        monitor_of(held).state.take_over(survives_stop=self._detaches(held, KeyboardInterrupt()))
         return held
 
-    def _with_monitor(self, held: Held) -> Held:
+    def _with_monitor(self, held: LongHeld, wait: float = 0.0) -> LongHeld:
         admit = partial(proxy.admit, self.settings, self.vm, held)
-        monitor = JobMonitor(self.domain, self.runtime.create_event(), held, admit)
+        monitor = JobMonitor(self.domain, self.runtime.create_event(), held, admit, wait)
         held.long.on_abort(monitor.stop)
         held.long.on_lost(monitor.wakeup.set)
         return held._replace(watch=monitor)
 
-    async def is_working(self, held: Held) -> bool:
+    async def is_working(self, held: LongHeld) -> bool:
         """Return whether libvirt runs the kind of job that the recorded call of ``held`` begins."""
         call = own_labels(held.long.labels).get(CALL)
         if call is None or await self.runtime.query(state_of, self.domain) is not State.BUSY:
@@ -164,13 +162,13 @@ class LongJob:
         running = await self.runtime.query(operation_of, self.domain)
         return expected is None or running in (expected, None)
 
-    async def _is_over(self, held: Held) -> bool:
+    async def _is_over(self, held: LongHeld) -> bool:
         """Return whether the work of the recorded call is certainly over, and record it if so."""
         if held.long.ended or not has_call(held.long.labels):
             return True
         with suppress(libvirt.libvirtError, DistjobError):
             await tracking.check_adopted(self.settings, held)
-            if not (held.watch.in_background or held.watch.outcome_unknown):
+            if not monitor_of(held).state.may_be_working:
                 await tracking.forget_call(held)
                 return True
         return False
@@ -178,7 +176,7 @@ class LongJob:
     # -- leaving ----------------------------------------------------------------------------------
 
     @staticmethod
-    def _detaches(held: Held, error: BaseException) -> bool:
+    def _detaches(held: LongHeld, error: BaseException) -> bool:
         """Return whether the block of the job's lease detaches the job after ``error``."""
         job = held.long._held  # noqa: SLF001
         if job.detaches_on_error is not None:
@@ -193,7 +191,7 @@ class LongJob:
         if self._own is None:
             return False
         error = KeyboardInterrupt() if error is None else error
-        monitor = self._own.watch
+        monitor = monitor_of(self._own)
         is_outage = self._orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)
         is_detached = monitor.may_leave and self._detaches(self._own, error)
         aborts = not (is_outage or is_detached or self._is_adopted)
@@ -204,7 +202,7 @@ class LongJob:
         return aborts
 
     @asynccontextmanager
-    async def _finishing(self, held: Held) -> AsyncIterator[None]:
+    async def _finishing(self, held: LongHeld) -> AsyncIterator[None]:
         """After the body, wait for the work that remains, or abort or leave it as `stop` says."""
         try:
             yield
@@ -217,23 +215,16 @@ class LongJob:
             raise
         await self.abort_interrupted(held)
         if await self.await_background(held):
-            await self.runtime.query(held.watch.raise_if_failed)
+            await self.runtime.query(monitor_of(held).raise_if_failed)
 
     async def abort_interrupted(self, held: Held) -> None:
         """Abort the work that an interrupted call has left running, and wait for its end."""
-        monitor = held.watch
-        if monitor is None or (finish := monitor.abort_interrupted) is None:
-            return
-        monitor.abort_interrupted, was_stopping = None, monitor.stopping
-        monitor.stop()
-        try:
-            await finish()
-        finally:
-            monitor.stopping = was_stopping or held.long.abort_requested is not None
+        if held.watch is not None:
+            await held.watch.abort_interrupted()
 
-    async def await_background(self, held: Held) -> bool:
+    async def await_background(self, held: LongHeld) -> bool:
         """Wait for libvirt's background job. Return whether it was there and has ended."""
-        monitor = held.watch
+        monitor = monitor_of(held)
         if not monitor.in_background or held.long.ended:
             return False
         has_ended = partial(self.runtime.query, monitor.has_ended)
@@ -242,16 +233,16 @@ class LongJob:
             await self.runtime.repeat_until(has_ended, poll, monitor.stop)
             return True
         while not await has_ended():  # an interruption ends only this wait
-            if monitor.leaving or await tracking.abort_needs_the_source(self.runtime, held):
+            if monitor.state.leaving or await tracking.abort_needs_the_source(self.runtime, held):
                 return False
             await self.poll_once(held)
         return True
 
     # -- calls ------------------------------------------------------------------------------------
 
-    async def run(self, call: PlannedCall, held: Held, invoke: Callable[[], Any]) -> Any:
+    async def run(self, call: PlannedCall, held: LongHeld, invoke: Callable[[], Any]) -> Any:
         """Make a long call in another thread. Report its progress, and forward an abort request."""
-        lease, monitor = held.long, held.watch
+        lease, monitor = held.long, monitor_of(held)
         before = own_labels(lease.labels)
         await tracking.before_call(self.settings, self.vm, call, held)
         worker = Worker(monitor.follow(self.domain, call, invoke))
@@ -266,7 +257,7 @@ class LongJob:
         async def poll() -> None:
             await self.poll_once(held, worker.is_done)
             is_given_up = monitor.taken_over and not monitor.still_held()
-            if continues_alone and (monitor.leaving or is_given_up):
+            if continues_alone and (monitor.state.leaving or is_given_up):
                 worker.abandon()
 
         try:
@@ -276,28 +267,31 @@ class LongJob:
             if returned:
                 await tracking.after_call(self.runtime, held, before, worker.error)
             elif worker.running:
-                finish = partial(self._await_call, held, worker, before, monitor.outcome_unknown)
-                monitor.outcome_unknown = True
-                if monitor.survives_stop:
-                    monitor.abort_interrupted = finish
+                finish = partial(
+                    self._await_call, held, worker, before, monitor.state.outcome_unknown
+                )
+                monitor.state.doubt()
+                if monitor.state.survives_stop:
+                    monitor.note_interrupted(finish)
         if not returned:
             raise self.not_held(held, call)
         return worker.result()
 
     async def _await_call(
-        self, held: Held, worker: Worker[Any], before: dict[str, str], was_unknown: bool
+        self, held: LongHeld, worker: Worker[Any], before: dict[str, str], was_unknown: bool
     ) -> None:
         """Wait for a call that was abandoned, for as long as the job is held."""
 
         async def is_done() -> bool:
-            return worker.returned or not held.watch.still_held()
+            return worker.returned or not monitor_of(held).still_held()
 
         await self.runtime.repeat_until(is_done, partial(self.poll_once, held, is_done), proxy.noop)
         if worker.returned:
-            held.watch.outcome_unknown = was_unknown and worker.error is not None
+            if not was_unknown or worker.error is None:
+                monitor_of(held).state.settle()
             await tracking.after_call(self.runtime, held, before, worker.error)
 
-    def not_held(self, held: Held, call: PlannedCall) -> DistjobError:
+    def not_held(self, held: LongHeld, call: PlannedCall) -> DistjobError:
         """Return the error for a call that no longer waits for its work."""
         try:
             held.check()
@@ -306,13 +300,13 @@ class LongJob:
         return NotOwner(f"VM {self.vm!r}: the job is being detached; {call.label} continues")
 
     @asynccontextmanager
-    async def _polling(self, adopted: Held) -> AsyncIterator[None]:
+    async def _polling(self, adopted: LongHeld) -> AsyncIterator[None]:
         """Monitor libvirt's current job in the background, until a long call or the exit."""
         held, exited = self._with_monitor(adopted), False
 
         async def is_over() -> bool:
-            is_replaced = exited or adopted.watch.has_called
-            return bool(is_replaced or await self.runtime.query(held.watch.has_ended))
+            is_replaced = exited or not monitor_of(adopted).state.resuming
+            return bool(is_replaced or await self.runtime.query(monitor_of(held).has_ended))
 
         async def poll() -> None:
             with suppress(libvirt.libvirtError):  # the block's exit reports a lost connection
@@ -324,14 +318,14 @@ class LongJob:
             yield
         finally:
             exited = True
-            held.watch.wakeup.set()
+            monitor_of(held).wakeup.set()
             await result_of(join())
 
-    async def poll_once(self, held: Held, is_over: Condition | None = None) -> None:
+    async def poll_once(self, held: LongHeld, is_over: Condition | None = None) -> None:
         """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
-        await self.runtime.wait(held.watch.wakeup, held.watch.interval)
-        held.watch.wakeup.clear()
+        await self.runtime.wait(monitor_of(held).wakeup, monitor_of(held).interval)
+        monitor_of(held).wakeup.clear()
         if is_over is not None and await is_over():
             return
-        if progress := await self.runtime.query(held.watch.poll):
+        if progress := await self.runtime.query(monitor_of(held).poll):
             await tracking.report_progress(self.settings.jobs, held, progress)

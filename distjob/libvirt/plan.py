@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
 from distjob._util.text import suggestion
 from distjob._validation import parse_enum
@@ -19,6 +19,24 @@ from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
 from distjob.libvirt.outer import OuterJobs
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    from distjob import AsyncJobLease, Client, Lease, aio
+
+    # The defaults keep a program's plain ``Held`` annotation valid for both APIs.
+    L_co = typing_extensions.TypeVar("L_co", covariant=True, default=Any)
+    A_co = typing_extensions.TypeVar("A_co", covariant=True, default=Any)
+else:
+    L_co = TypeVar("L_co", covariant=True)
+    A_co = TypeVar("A_co", covariant=True)
+
+AnyClient: TypeAlias = "Client | aio.AsyncClient"
+AnyLease: TypeAlias = "Lease | aio.Lease"
+LongLease: TypeAlias = "AsyncJobLease | aio.AsyncJobLease"
+LongHeld: TypeAlias = "Held[AnyLease, LongLease]"
+"""Held jobs that include an async job."""
 
 COVERS: Mapping[Job, frozenset[Job]] = MappingProxyType(
     {
@@ -67,14 +85,17 @@ class JobRequest(NamedTuple):
         return jobs.begin(vm, self.job, agent=self.agent, **only("labels", "limits"))
 
 
-class Held(NamedTuple):
-    """The jobs that a block holds on one VM: the value of ``with dom.job(...) as held``."""
+class Held(NamedTuple, Generic[L_co, A_co]):
+    """The jobs that a block holds on one VM: the value of ``with dom.job(...) as held``.
 
-    lease: Any = None
+    The type parameters are the types of ``lease`` and ``long``.
+    """
+
+    lease: L_co = cast("Any", None)
     """The block's lease: an `AsyncJobLease` for an async job, otherwise a `Lease`."""
     state: Sequence[int] = ()
     """The domain's state and reason (``virDomainState``), read after the job was granted."""
-    long: Any = None
+    long: A_co = cast("Any", None)
     """The lease of the async job that this block or an enclosing block holds, if any."""
     newest: Any = None
     """The most recently granted lease."""
@@ -86,7 +107,7 @@ class Held(NamedTuple):
     """Internal: the monitor of the libvirt job that runs under the async job."""
     moved: bool = False
     """Internal: whether the guest migrated to another host during the wait for these jobs."""
-    outer: Any = None
+    outer: OuterJobs | None = None
     """Internal: the jobs that are held for the caller, such as that of ``distjob run``."""
 
     @property
@@ -95,13 +116,13 @@ class Held(NamedTuple):
         fence: Fence = self.newest.fence
         return fence
 
-    def inside(self, outer: OuterJobs) -> Held:
+    def inside(self: Held, outer: OuterJobs) -> Held:
         """Return a copy that also has the jobs ``outer``."""
         return self._replace(
             lease=None if outer.is_agent_only else outer, newest=outer, outer=outer
         )
 
-    def plus(self, begun: JobRequest, lease: Any) -> Held:
+    def plus(self: Held, begun: JobRequest, lease: AnyLease) -> Held:
         """Return a copy that also holds ``lease``, which was granted for the request ``begun``."""
         if begun.kind is not None:
             return self._replace(lease=lease, long=lease, newest=lease)
@@ -114,7 +135,7 @@ class Held(NamedTuple):
             agent=begun.agent or self.agent,
         )
 
-    def check(self, *, ended_ok: bool = False) -> None:
+    def check(self: Held, *, ended_ok: bool = False) -> None:
         """Check locally that all of these jobs are still held. Can be called from any thread.
 
         Args:

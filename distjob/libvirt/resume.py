@@ -18,9 +18,10 @@ from distjob.errors import JobTimeout, WrongHost
 from distjob.libvirt import proxy, tracking
 from distjob.libvirt.evidence import State, has_arrived
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
-from distjob.libvirt.job_monitor import POLL_INTERVAL, operation_for
+from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
+from distjob.libvirt.job_state import Background
 from distjob.libvirt.long_jobs import LongJob
-from distjob.libvirt.plan import Held
+from distjob.libvirt.plan import LongHeld
 from distjob.libvirt.proxy import PlannedCall
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import CALL, CALL_ID, SOURCE, SOURCE_ID, TARGET, own_labels
@@ -35,7 +36,7 @@ _OPERATION_NAMES = {
 }
 
 
-async def resume(job: LongJob, call: PlannedCall, held: Held) -> Any:
+async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
     """Return the result of ``call`` if an earlier owner's call has done its work, or else `START`.
 
     Raises:
@@ -43,30 +44,30 @@ async def resume(job: LongJob, call: PlannedCall, held: Held) -> Any:
         WrongHost: The guest has disappeared from the source, and nothing shows where it is.
         JobTimeout: libvirt runs another job on the domain.
     """
-    monitor = held.watch
+    monitor = monitor_of(held)
     held.check()
     await job.abort_interrupted(held)
-    if not monitor.has_called:
-        monitor.has_called = True
+    if monitor.state.resuming:
+        monitor.state.begin_call()
         if (result := await _earlier_result(job, call, held)) is not START:
             return result
-    if not (monitor.in_background or monitor.outcome_unknown):
+    if not monitor.state.may_be_working:
         await _await_other_job(job, call, held)
     if held.long.abort_requested and operation_for(held.long.kind, call.label) is not None:
         raise _aborted(call)
     return START
 
 
-async def _earlier_result(job: LongJob, call: PlannedCall, held: Held) -> Any:
-    monitor, own = held.watch, own_labels(held.long.labels)
+async def _earlier_result(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
+    monitor, own = monitor_of(held), own_labels(held.long.labels)
     host = (await job.runtime.query(host_of, call.conn)).identity
     at_source = host == own.get(SOURCE_ID)
     is_same = _is_same(own, await tracking.describe(job.runtime, call), at_source=at_source)
-    monitor.outcome_unknown = CALL in own
-    monitor.in_background = await job.is_working(held)
-    monitor.backup_begun = False
+    if CALL in own:
+        monitor.state.doubt()
+    monitor.state.expect(Background.JOB if await job.is_working(held) else Background.NONE)
     if monitor.in_background and is_same and proxy.runs_in_background(call.needs.kind):
-        monitor.backup_begun, monitor.outcome_unknown = True, False
+        monitor.state.call_succeeded(is_backup=True)
         return 0
     if monitor.in_background:
         await _follow(job, call, held)
@@ -88,22 +89,18 @@ def _is_same(own: Mapping[str, str], new: Mapping[str, str], *, at_source: bool)
     return own.get(CALL) == new[CALL] and (at_source or own.get(TARGET) == new.get(TARGET))
 
 
-async def _follow(job: LongJob, call: PlannedCall, held: Held) -> None:
+async def _follow(job: LongJob, call: PlannedCall, held: LongHeld) -> None:
     """Wait for the libvirt job of an earlier owner, as its call did."""
     try:
         has_ended = await job.await_background(held)
     except libvirt.libvirtError:
         raise
     except BaseException:
-        held.watch.abort_interrupted = partial(_await_abort, job, held)
+        monitor_of(held).note_interrupted(partial(job.await_background, held))
         raise
     held.check()
     if not has_ended:
-        raise _aborted(call) if held.watch.stopping else job.not_held(held, call)
-
-
-async def _await_abort(job: LongJob, held: Held) -> None:
-    await job.await_background(held)
+        raise _aborted(call) if monitor_of(held).state.stopping else job.not_held(held, call)
 
 
 async def _migration_result(
@@ -137,15 +134,15 @@ def _is_saved(domain: Any) -> bool:
     return state_of(domain) is State.STOPPED and list(domain.state()) == _SAVED
 
 
-async def _await_other_job(job: LongJob, call: PlannedCall, held: Held) -> None:
+async def _await_other_job(job: LongJob, call: PlannedCall, held: LongHeld) -> None:
     """Wait until libvirt runs no job on the domain, or an abort is requested."""
-    monitor = held.watch
+    monitor = monitor_of(held)
     deadline = clock.monotonic() + monitor.wait
     while await job.runtime.query(state_of, job.domain) is State.BUSY:
         held.check()
         if held.long.abort_requested:
             raise _aborted(call)
-        if monitor.leaving:
+        if monitor.state.leaving:
             raise job.not_held(held, call)
         if (remaining := deadline - clock.monotonic()) <= 0:
             operation = _OPERATION_NAMES.get(await job.runtime.query(operation_of, job.domain))

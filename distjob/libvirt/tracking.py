@@ -9,7 +9,6 @@ import logging
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 import libvirt
 
@@ -17,8 +16,9 @@ from distjob._base import is_interruption
 from distjob.errors import DistjobError, WrongHost
 from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, host_in_uri, host_of, state_of
-from distjob.libvirt.job_monitor import Progress
-from distjob.libvirt.plan import Held
+from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of
+from distjob.libvirt.native import Direct
+from distjob.libvirt.plan import AnyClient, Held, LongHeld, LongLease
 from distjob.libvirt.proxy import DomainSettings, PlannedCall, is_connection
 from distjob.libvirt.runtime import Runtime, result_of
 from distjob.rules.jobs import AsyncJob
@@ -46,7 +46,7 @@ log = logging.getLogger("distjob")
 _OF_ONE_CALL = (CALL, CALL_ID, SOURCE, TARGET, SOURCE_ID, TARGET_ID, PLACED, ARRIVING, SOURCE_STATE)
 
 
-async def record(lease: Any, own: Mapping[str, str], name: str = "") -> None:
+async def record(lease: LongLease, own: Mapping[str, str], name: str = "") -> None:
     """Replace distjob's own labels of an async job, and add the domain's name if it has none."""
     labels = _name_label(name) | with_own_labels(lease.labels, own)
     if labels != lease.labels:
@@ -57,13 +57,13 @@ def _name_label(name: str) -> dict[str, str]:
     return {"name": as_label(name)} if name else {}
 
 
-async def placed_hosts(jobs: Any, vm: str) -> tuple[str, ...]:
+async def placed_hosts(jobs: AnyClient, vm: str) -> tuple[str, ...]:
     """Return the hosts in the VM's placement record."""
     hosts: tuple[str, ...] = (await result_of(jobs.placement(vm))).hosts
     return hosts
 
 
-async def may_move(settings: DomainSettings, vm: str, domain: Any, held: Held) -> bool:
+async def may_move(settings: DomainSettings, vm: str, domain: Direct, held: Held) -> bool:
     """Return whether a request that is made now may wait behind the migration of the guest.
 
     That is so if the guest runs, or if it has left and the job of its migration has not ended yet.
@@ -83,7 +83,7 @@ def kind_of(job: JobStatus) -> AsyncJob:
     return AsyncJob(job.job.removeprefix("async "))
 
 
-async def refuse_leftover(jobs: Any, vm: str, call: PlannedCall, held: Held) -> None:
+async def refuse_leftover(jobs: AnyClient, vm: str, call: PlannedCall, held: Held) -> None:
     """Raise WrongHost if ``held.state`` is that of a definition whose guest runs elsewhere."""
     if list(held.state) != LEFT_BY_MIGRATION:
         return
@@ -129,36 +129,34 @@ async def describe(runtime: Runtime, call: PlannedCall) -> dict[str, str]:
     return labels
 
 
-async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held: Held) -> None:
+async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held: LongHeld) -> None:
     """Record a long call and its hosts with the async job, before libvirt gets the call."""
     lease = held.long
     own = {key: value for key, value in own_labels(lease.labels).items() if key not in _OF_ONE_CALL}
     own |= await describe(settings.runtime, call)
-    if held.watch.taken_over:
+    if monitor_of(held).taken_over:
         own[CONTINUED] = "yes"
     if call.target is not None and len(hosts := await placed_hosts(settings.jobs, vm)) == 1:
         own[SOURCE] = own[PLACED] = as_label(hosts[0])
     await record(lease, own, call.name)
-    # The call's name is the phase of a block, unless the owner has set a phase.
-    if held.watch.in_block and lease.phase in ("", held.watch.last_call):
-        await result_of(lease.set_phase(call.label))
-        held.watch.last_call = call.label
+    await monitor_of(held).publish_phase(call.label)
 
 
 async def after_call(
-    runtime: Runtime, held: Held, before: Mapping[str, str], error: BaseException | None
+    runtime: Runtime, held: LongHeld, before: Mapping[str, str], error: BaseException | None
 ) -> None:
     """Note whether libvirt's work ended with its call. ``before`` has the earlier own labels."""
-    lease, monitor = held.long, held.watch
+    lease, monitor = held.long, monitor_of(held)
     own = own_labels(lease.labels)
     # A failed call says nothing about an earlier one: libvirt may have refused it for that reason.
-    earlier_may_continue, may_continue = monitor.outcome_unknown, False
+    earlier_may_continue, may_continue = monitor.state.outcome_unknown, False
     if isinstance(error, libvirt.libvirtError):
-        monitor.outcome_unknown = True  # stays set if this step is interrupted
+        monitor.state.doubt()  # remains if this step is interrupted
         may_continue = await runtime.call(_may_continue, monitor, own)
-        monitor.outcome_unknown = earlier_may_continue or may_continue
+        if not (earlier_may_continue or may_continue):
+            monitor.state.settle()
     # The labels describe the call that may still run. Of two, a migration needs more evidence.
-    if monitor.in_block and (not may_continue or (earlier_may_continue and TARGET in before)):
+    if monitor.state.in_block and (not may_continue or (earlier_may_continue and TARGET in before)):
         if error is not None:
             own = dict(before) | ({CONTINUED: "yes"} if CONTINUED in own else {})
         elif not monitor.in_background:
@@ -168,15 +166,17 @@ async def after_call(
             await record(lease, own)
 
 
-async def forget_call(held: Held) -> None:
+async def forget_call(held: LongHeld) -> None:
     """Record that the work of the job's latest call is over."""
-    held.watch.in_background = held.watch.outcome_unknown = False
+    state = monitor_of(held).state
+    state.observe(is_running=False)
+    state.settle()
     own = own_labels(held.long.labels)
     if own.pop(CALL, None) is not None:
         await record(held.long, own | {CONTINUED: "yes"})
 
 
-def _may_continue(monitor: Any, labels: Mapping[str, str]) -> bool:
+def _may_continue(monitor: JobMonitor, labels: Mapping[str, str]) -> bool:
     """Return whether libvirt may still work on a call that has failed."""
     try:
         if not monitor.conn.isAlive():
@@ -186,28 +186,27 @@ def _may_continue(monitor: Any, labels: Mapping[str, str]) -> bool:
         return True
 
 
-async def report_progress(jobs: Any, held: Held, progress: Progress) -> None:
+async def report_progress(jobs: AnyClient, held: LongHeld, progress: Progress) -> None:
     """Publish libvirt's progress and, once, the target's name in the placement record."""
-    lease, monitor = held.long, held.watch
+    lease, monitor = held.long, monitor_of(held)
     # All of this is informational, and ending the job reports a lost lease.
     with suppress(DistjobError):
         await result_of(lease.set_progress(*progress))
-        if PLACED in lease.labels and progress.done and not monitor.target_named:
-            monitor.target_named = True
+        if PLACED in lease.labels and progress.done and monitor.should_name_target():
             others = set(await placed_hosts(jobs, lease.vm)) - {lease.labels[PLACED]}
             if len(others) == 1:
                 name = as_label(others.pop())
                 await record(lease, own_labels(lease.labels) | {TARGET: name, ARRIVING: name})
 
 
-async def abort_needs_the_source(runtime: Runtime, held: Held) -> bool:
+async def abort_needs_the_source(runtime: Runtime, held: LongHeld) -> bool:
     """Return whether an adopted migration is to be aborted, but another host is its source.
 
     libvirt refuses to abort an incoming migration, and a reconciliation skips a job with an owner.
     """
-    lease, monitor = held.long, held.watch
+    lease, monitor = held.long, monitor_of(held)
     source = lease.labels.get(SOURCE_ID)
-    if not (monitor.stopping and source and is_migration(lease.kind, lease.labels)):
+    if not (monitor.state.stopping and source and is_migration(lease.kind, lease.labels)):
         return False
     if source == (await runtime.call(host_of, monitor.conn)).identity:
         return False
@@ -219,16 +218,16 @@ async def abort_needs_the_source(runtime: Runtime, held: Held) -> bool:
     return True
 
 
-async def check_adopted(settings: DomainSettings, held: Held) -> None:
+async def check_adopted(settings: DomainSettings, held: LongHeld) -> None:
     """Note whether the work of an adopted job may continue, on this host or on another one."""
-    lease, monitor = held.long, held.watch
+    lease, monitor = held.long, monitor_of(held)
     if lease.ended or lease.lost:
         return
-    monitor.outcome_unknown = True  # stays set if this fails
+    monitor.state.doubt()  # remains if this fails
     state = await settings.runtime.call(state_of, monitor.domain)
     if state is State.BUSY:
         return
-    monitor.in_background = False
+    monitor.state.observe(is_running=False)
     # Without a call in progress, or with the guest in its hands, the adopter decides.
     known_call = has_call(lease.labels) and (
         SOURCE_ID in lease.labels or is_migration(lease.kind, lease.labels)
@@ -238,21 +237,23 @@ async def check_adopted(settings: DomainSettings, held: Held) -> None:
         placed = await placed_hosts(settings.jobs, lease.vm)
         if unfinished(lease.kind, lease.labels, seen, placed):
             return
-    monitor.outcome_unknown = False
+    monitor.state.settle()
 
 
-def note_error(held: Held, error: BaseException) -> None:
+def note_error(held: LongHeld, error: BaseException) -> None:
     """Note that ``error`` leaves the block or the single call that has begun an orphaning job."""
-    if not held.watch.in_block:  # all work is libvirt's, so only `detach_if_unfinished` decides
+    if not monitor_of(
+        held
+    ).state.in_block:  # all work is libvirt's, so only `detach_if_unfinished` decides
         held.long._held.detaches_on_error = False  # noqa: SLF001
     elif is_interruption(error) and CONTINUED not in held.long.labels:
-        held.watch.outcome_unknown = True
+        monitor_of(held).state.doubt()
 
 
-async def detach_if_unfinished(held: Held) -> None:
+async def detach_if_unfinished(held: LongHeld) -> None:
     """Detach the async job if libvirt may still be working, so that it is not ended."""
-    lease, monitor = held.long, held.watch
-    if lease.ended or lease.lost or not (monitor.in_background or monitor.outcome_unknown):
+    lease, monitor = held.long, monitor_of(held)
+    if lease.ended or lease.lost or not monitor.state.may_be_working:
         return
     own = own_labels(lease.labels)
     if monitor.taken_over and CALL not in own:
@@ -279,9 +280,9 @@ async def detach_if_unfinished(held: Held) -> None:
             await result_of(lease.detach())
 
 
-async def discard_if_finished(jobs: Any, held: Held) -> None:
+async def discard_if_finished(jobs: AnyClient, held: LongHeld) -> None:
     """End the orphan of a single call that has outlasted its lease, unless it was adopted."""
-    lease, monitor = held.long, held.watch
-    if lease.lost and not (monitor.in_block or monitor.in_background or monitor.outcome_unknown):
+    lease, monitor = held.long, monitor_of(held)
+    if lease.lost and not (monitor.state.in_block or monitor.state.may_be_working):
         with suppress(DistjobError):  # a reconciliation ends it otherwise
             await result_of(jobs.discard(lease.vm, ticket=lease._held.ticket.id))  # noqa: SLF001

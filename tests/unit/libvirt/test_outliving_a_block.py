@@ -143,7 +143,7 @@ def test_cancelled_exit_of_an_inner_block_does_not_abort_the_outer_job(env):
             with pytest.raises(asyncio.CancelledError):
                 await asyncio.create_task(inner(dom))
             await asyncio.gather(*calls)
-            assert not outer.watch.stopping
+            assert not outer.watch.state.stopping
 
     calls = []
     asyncio.run(main())
