@@ -2,69 +2,36 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
+from collections.abc import Callable
 from typing import NamedTuple
 from uuid import uuid4
-from xml.parsers import expat
 
+from distjob._util.libvirt_xml import Element, check_size, is_at, parse_uuid, prepend, walk
 from distjob.errors import BadRequest
-
-_TAG = re.compile(rb"""(?:[^>"']|"[^"]*"|'[^']*')*>""")
-
-
-class _Element(NamedTuple):
-    path: tuple[str, ...]
-    """The tags below the root, down to this element."""
-    attributes: dict[str, str]
-    offset: int
-    """The position of the start tag in the UTF-8 text."""
-    parts: list[str]
-
-    @property
-    def text(self) -> str:
-        return "".join(self.parts)
 
 
 class Identity(NamedTuple):
     """The UUID and the name in a domain's XML."""
 
     uuid: str
-    """The UUID in libvirt's canonical form, or "" if there is none."""
+    """The UUID in libvirt's canonical form, or "" if libvirt would choose a random one."""
     name: str
 
 
 def identity_of(xml: str) -> Identity:
-    """Return the UUID and the name in a domain's XML. Raises BadRequest for malformed XML."""
-    elements = _parse(xml)
-    uuid, name = _find(elements, "uuid"), _find(elements, "name")
-    return Identity(_canonical(uuid.text) if uuid else "", name.text if name else "")
+    """Return the UUID and the name in a domain's XML. Raises BadRequest if it is malformed."""
+    return _Domain(xml).identity
 
 
 def with_uuid(xml: str) -> str:
-    """Return ``xml`` with the UUID that libvirt would choose, if it has none.
-
-    That is the UUID in ``<sysinfo>``, or else a random one (virSysinfoSystemParseXML).
-    """
-    elements = _parse(xml)
-    empty = _find(elements, "uuid")
-    if empty is not None and _canonical(empty.text):
+    """Return ``xml``, with a random UUID if it has none. Raises BadRequest if it is malformed."""
+    domain = _Domain(xml)
+    if domain.identity.uuid:
         return xml
-    in_sysinfo = (
-        _canonical(item.text)
-        for item in elements
-        if item.path == ("sysinfo", "system", "entry") and item.attributes.get("name") == "uuid"
-    )
-    uuid, data = (next(in_sysinfo, "") or str(uuid4())).encode(), xml.encode()
-    start = (empty or elements[0]).offset
-    tag = _TAG.match(data, start)
-    end = tag.end() if tag else start
-    if empty is None:
-        uuid = b"<uuid>%s</uuid>" % uuid
-    if data.endswith(b"/>", start, end):
-        name = re.split(rb"[\s/]", data[start + 1 : end])[0]
-        return (data[: end - 2] + b">%s</%s>" % (uuid, name) + data[end:]).decode()
-    return (data[:end] + uuid + data[end:]).decode()
+    # libvirt reads the first <uuid>. An empty one stays, so that a validation still rejects it.
+    tag = "<uuid xmlns=''>" if domain.root.xmlns else "<uuid>"
+    return prepend(xml.encode(), domain.root, f"{tag}{uuid4()}</uuid>".encode()).decode()
 
 
 def contains_change(xml: str, old: str, new: str) -> bool:
@@ -74,44 +41,59 @@ def contains_change(xml: str, old: str, new: str) -> bool:
     return bool(changed) and given != after and all(given[item] == after[item] for item in changed)
 
 
-def _contents(xml: str) -> Counter[object]:
-    """Return the elements of ``xml``, whatever their quotes, indentation and order."""
-    return Counter(
-        (item.path, frozenset(item.attributes.items()), item.text.strip()) for item in _parse(xml)
-    )
+def _contents(xml: str) -> Counter[int]:
+    """Return a hash of each element of ``xml``, whatever their quotes, indentation and order."""
+    contents: Counter[int] = Counter()
+    last_depth = 0
+
+    def visit(path: list[Element]) -> None:
+        nonlocal last_depth
+        is_leaf, last_depth = len(path) >= last_depth, len(path)
+        names, element = tuple(item.name for item in path), path[-1]
+        text = element.text().strip() if is_leaf or element.has_text else ""
+        contents[hash((names, frozenset(element.attributes.items()), text))] += 1
+
+    _walk(xml, visit)
+    return contents
 
 
-def _canonical(text: str) -> str:
-    digits = re.sub(r"[\s-]", "", text).lower()
-    parts = (digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:])
-    return "-".join(parts) if digits else ""
+class _Domain:
+    """Finds the identity that libvirt gives a domain.
+
+    Without a ``<uuid>``, the last ``<sysinfo>`` that has a UUID in its first ``<system>`` decides.
+    """
+
+    root: Element
+    identity: Identity
+
+    def __init__(self, xml: str) -> None:
+        self._texts: dict[str, str] = {}
+        self._in_sysinfo = ""
+        self._finished_sysinfo: Element | None = None
+        _walk(xml, self._visit)
+
+    def _visit(self, path: list[Element]) -> None:
+        element, texts = path[-1], self._texts
+        if len(path) == 1:
+            uuid = texts.get("uuid") or ("" if "hwuuid" in texts else self._in_sysinfo)
+            self.root = element
+            self.identity = Identity(uuid and parse_uuid(uuid), texts.get("name", ""))
+        elif element.name in ("uuid", "name", "hwuuid") and is_at(path, element.name):
+            texts.setdefault(element.name, element.text())
+        elif path[1].attributes.get("type") == "smbios" and path[1] is not self._finished_sysinfo:
+            if is_at(path, "sysinfo", "system", "entry"):
+                if element.attributes.get("name") == "uuid":
+                    self._in_sysinfo = element.text() or self._in_sysinfo
+                    self._finished_sysinfo = path[1]
+            elif is_at(path, "sysinfo", "system"):
+                self._finished_sysinfo = path[1]
 
 
-def _find(elements: list[_Element], tag: str) -> _Element | None:
-    return next((item for item in elements if item.path == (tag,)), None)
-
-
-def _parse(xml: str) -> list[_Element]:
-    """Return all elements in document order. Like libvirt, accept undeclared namespace prefixes."""
+def _walk(xml: str, visit: Callable[[list[Element]], None]) -> None:
     if not isinstance(xml, str):
         raise BadRequest(f"the domain XML must be a str, got {type(xml).__name__}")
-    parser = expat.ParserCreate("utf-8")
-    elements: list[_Element] = []
-    unclosed: list[_Element] = []
-
-    def start(tag: str, attributes: dict[str, str]) -> None:
-        path = (*unclosed[-1].path, tag) if unclosed else ()
-        elements.append(_Element(path, attributes, parser.CurrentByteIndex, []))
-        unclosed.append(elements[-1])
-
-    def add_text(text: str) -> None:
-        unclosed[-1].parts.append(text)
-
-    parser.StartElementHandler = start
-    parser.EndElementHandler = lambda _: unclosed.pop()
-    parser.CharacterDataHandler = add_text
     try:
-        parser.Parse(xml.encode(), True)  # noqa: FBT003  it takes no keywords
-    except (expat.ExpatError, UnicodeError) as error:
+        check_size(len(xml))
+        walk(xml.encode(), visit)
+    except ValueError as error:
         raise BadRequest(f"cannot parse the domain XML: {error}") from None
-    return elements

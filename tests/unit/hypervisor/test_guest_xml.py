@@ -36,6 +36,7 @@ def with_element_tree(xml: bytes, encoding: str = "utf-8") -> bytes:
 FILTERS = {
     "ElementTree": with_element_tree,
     "Latin-1": lambda xml: with_element_tree(xml, "iso-8859-1"),
+    "utf8": lambda xml: xml.replace(b"'1.0'?>", b"'1.0' encoding='utf8'?>"),
     "minidom": lambda xml: minidom.parseString(xml).toprettyxml().encode(),
     "canonical": lambda xml: ElementTree.canonicalize(xml, rewrite_prefixes=False).encode(),
     "one line": lambda xml: xml.replace(b"\n", b""),
@@ -108,4 +109,12 @@ def test_an_error_after_the_uuid_prevents_only_the_mark() -> None:
     guest = GuestXML(domain("<title>?</title>").replace(b">?<", b">\xff<"))
     assert guest.uuid == UUID
     with pytest.raises(BadRequest, match="not well-formed"):
+        guest.with_mark("new")
+
+
+@pytest.mark.parametrize(("part", "cause"), [("<a>", "nested"), ("text ", "larger")])
+def test_exceeded_limit_after_the_uuid_prevents_only_the_mark(part, cause) -> None:
+    guest = GuestXML(domain(part * 2_000_000))
+    assert guest.uuid == UUID
+    with pytest.raises(BadRequest, match=cause):
         guest.with_mark("new")

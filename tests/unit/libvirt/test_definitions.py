@@ -366,8 +366,8 @@ WRITTEN = """<?xml version='1.0' encoding="UTF-8"?>
     ("written", "expected"),
     [
         ("", ("<uuid>UUID</uuid>", "")),
-        ("<uuid/>", ("", "<uuid>UUID</uuid>")),
-        ("<uuid></uuid>", ("", "<uuid>UUID</uuid>")),
+        ("<uuid/>", ("<uuid>UUID</uuid>", "<uuid/>")),
+        ("<uuid></uuid>", ("<uuid>UUID</uuid>", "<uuid></uuid>")),
         (f"<uuid> {UUID.upper()} </uuid>", ("", f"<uuid> {UUID.upper()} </uuid>")),
     ],
 )
