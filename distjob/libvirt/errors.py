@@ -23,15 +23,16 @@ def as_libvirt_errors() -> Iterator[None]:
         raise
 
 
-def convert(error: DistjobError) -> DistjobError:
+def convert(error: DistjobError, code: int = libvirt.VIR_ERR_OPERATION_FAILED) -> DistjobError:
     """Give ``error`` a class that also derives from ``libvirtError``, and return it.
 
     The object stays the same, and so keeps its attributes, notes, cause and traceback.
+    It gets ``code`` unless libvirt has a job error of its kind.
     """
     if not isinstance(error, libvirt.libvirtError):
         plain: Any = type(error)
         error.__class__ = _combined(plain)
-        vars(error)["err"] = _raw_error(error)
+        vars(error)["err"] = _raw_error(error, code)
     return error
 
 
@@ -43,17 +44,16 @@ def note_killed(error: DistjobError) -> None:
 
 @cache
 def _combined(plain: Any) -> type[DistjobError]:
-    def reduce(error: DistjobError) -> tuple[Any, ...]:
+    def reduce(error: DistjobError) -> tuple[object, ...]:
         return libvirt_error, (plain, error.args, vars(error))
 
     names = {name: getattr(plain, name) for name in ("__module__", "__qualname__", "__doc__")}
     return type(plain.__name__, (plain, libvirt.libvirtError), names | {"__reduce__": reduce})
 
 
-def _raw_error(error: DistjobError) -> tuple[Any, ...]:
+def _raw_error(error: DistjobError, code: int) -> tuple[object, ...]:
     """Return the fields of a ``virError``. The codes are those of libvirt's own job errors."""
     # Never VIR_ERR_OPERATION_INVALID, which programs take for "the guest is already in that state".
-    code = libvirt.VIR_ERR_OPERATION_FAILED
     if isinstance(error, JobTimeout):
         code = libvirt.VIR_ERR_OPERATION_TIMEOUT
     elif isinstance(error, JobCancelled | JobEvicted):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, TypeAlias
 
 import libvirt
 import libvirt_qemu
 
-from distjob.libvirt import blocks, definitions, green, native, proxy
+from distjob.errors import BadRequest
+from distjob.libvirt import blocks, definitions, green, native, proxy, unidentified
 from distjob.libvirt.calls import Call, table
 from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.plan import Held
@@ -19,7 +20,9 @@ from distjob.rules.jobs import Job
 
 Run: TypeAlias = Callable[[str, native.Direct | None, PlannedCall], Any]
 """Makes a changing call on a VM under its jobs. The domain is None for a call on a connection."""
-_Route: TypeAlias = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
+_Args: TypeAlias = tuple[object, ...]
+_Keywords: TypeAlias = dict[str, object]
+_Route: TypeAlias = Callable[[Any, _Args, _Keywords], Any]
 
 hub = green.Hub()
 
@@ -50,7 +53,9 @@ def _patch_row(run: Run, owner: Any, name: str, row: Call | None) -> None:
         _patch(owner, name, partial(_query, getattr(owner, name)), is_query=True)
 
 
-def _query(original: Any, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _query(
+    original: Callable[..., object], target: object, args: _Args, kwargs: _Keywords
+) -> object:
     return green.offload(original, target, *args, **kwargs)
 
 
@@ -59,10 +64,13 @@ def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> N
     first = original.__code__.co_varnames[0]
 
     @wraps(original)
-    def patched(*args: Any, **kwargs: Any) -> Any:
-        if not args and first not in kwargs:
-            return original(**kwargs)  # raises TypeError
-        target, rest = (args[0], args[1:]) if args else (kwargs.pop(first), ())
+    def patched(*args: object, **kwargs: object) -> object:
+        target = args[0] if args else kwargs.get(first)
+        if not _has_handle(target) or not (is_query or _accepts(original, args, kwargs)):
+            return original(*args, **kwargs)  # it raises before it reaches a guest
+        rest = args[1:]
+        if not args:
+            del kwargs[first]
         if is_query:
             return route(target, rest, kwargs)
         with as_libvirt_errors():
@@ -70,9 +78,29 @@ def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> N
 
     setattr(patched, native.ORIGINAL, original)
     setattr(owner, name, patched)
+    # The program may wrap or mock `patched` in its turn, which hides the attribute.
+    owner._distjob_originals = {**vars(owner).get("_distjob_originals", {}), name: original}  # noqa: SLF001
 
 
-def is_patched(function: Any) -> bool:
+def _has_handle(target: object) -> bool:
+    """Return whether ``target`` has a C object. A closed connection or a mock has none."""
+    return type(getattr(proxy.unwrap(target), "_o", None)).__name__ == "PyCapsule"
+
+
+def _accepts(function: Callable[..., object], args: _Args, kwargs: _Keywords) -> bool:
+    try:
+        _signature(function).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
+
+
+@cache
+def _signature(function: Callable[..., object]) -> inspect.Signature:
+    return inspect.signature(function, follow_wrapped=False)
+
+
+def is_patched(function: object) -> bool:
     """Return whether ``function`` is one of the replacements."""
     return hasattr(function, native.ORIGINAL)
 
@@ -82,18 +110,19 @@ def _prepare_hub_on_open() -> None:
     original = libvirt.virConnect.__init__
 
     @wraps(original)
-    def initialize(*args: Any, **kwargs: Any) -> None:
+    def initialize(*args: object, **kwargs: object) -> None:
         original(*args, **kwargs)
         hub.prepare(is_patched)
 
     libvirt.virConnect.__init__ = initialize
 
 
-def _on_domain(
-    run: Run, name: str, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> Any:
+def _on_domain(run: Run, name: str, target: object, args: _Args, kwargs: _Keywords) -> object:
     """Call a method of a domain, snapshot or checkpoint, or a function of ``libvirt_qemu``."""
     raw = proxy.unwrap(target)
+    if hasattr(libvirt_qemu, name) and not isinstance(raw, libvirt.virDomain):
+        # These functions also take a program's own proxy of a domain.
+        raw = proxy.unwrap(raw.connect().lookupByUUIDString(raw.UUIDString()))
     call = proxy.bind_call(raw, name, args, kwargs, Job.MODIFY)
     if not call.changes:
         return call.invoke()
@@ -102,15 +131,21 @@ def _on_domain(
 
 
 def _on_connection(
-    run: Run, name: str, conn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> Any:
+    run: Run, name: str, conn: libvirt.virConnect, args: _Args, kwargs: _Keywords
+) -> object:
     bound = inspect.signature(native.unpatched(conn, name)).bind(*args, **kwargs)
     bound.apply_defaults()  # `bound.args` ends at the first parameter without a value
-    vm, call = proxy.plan_on_connection(conn, name, *bound.args)
+    try:
+        vm, call = proxy.plan_on_connection(conn, name, *bound.args)
+    except BadRequest:
+        if not proxy.takes_image(name):
+            return unidentified.call_with_xml(proxy.bound_to(conn, name), *bound.args)
+        unidentified.check_arguments(proxy.bound_to(conn, name), *bound.args)
+        raise
     return run(vm, None, call)
 
 
-def _read_xml(domain: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _read_xml(domain: libvirt.virDomain, args: _Args, kwargs: _Keywords) -> object:
     call = proxy.bind_call(domain, "XMLDesc", args, kwargs, None)
     held = next((held for _, held in blocks.all_open(domain.UUIDString())), Held())
     reads, flags = definitions.share(), call.read_flags or 0

@@ -7,6 +7,7 @@ runner.py acquires the jobs and makes the call.
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -17,8 +18,9 @@ import libvirt_qemu
 from distjob._util.libvirt_keepalive import KeepAlive, parse_keepalive
 from distjob._validation import Limits, Seconds, check_wait, parse_enum
 from distjob.errors import BadRequest
-from distjob.libvirt import domain_xml, green, native
-from distjob.libvirt.calls import RequiredJobs, table
+from distjob.libvirt import domain_xml, green, native, unidentified
+from distjob.libvirt.calls import RequiredJobs, as_integer, table
+from distjob.libvirt.errors import convert
 from distjob.libvirt.keepalive import await_renewal, ensure_event_loop, process_keepalive
 from distjob.libvirt.plan import Held, check_limits, jobs_for_block
 from distjob.libvirt.runtime import Runtime
@@ -26,6 +28,8 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
 
 NO_JOB = RequiredJobs()
+_NIL_UUID = "00000000-0000-0000-0000-000000000000"
+"""Names the job for XML with a malformed UUID, which libvirt refuses."""
 _POSTCOPY_RESUME = 1 << 19
 """``VIR_MIGRATE_POSTCOPY_RESUME``. Bindings before 8.5 lack the name."""
 _CLEANUP_CALLS = frozenset(
@@ -223,15 +227,17 @@ def bind_call(
         bound.apply_defaults()
         arguments = bound.arguments
     # The first parameter of each migration method is its target.
-    target = (next(iter(arguments.values()), None) or "") if row.migrates else None
+    target = next(iter(arguments.values()), None) if row.migrates else None
     if is_connection(target):
         invoke = partial(_migrate_to, target, invoke)
+    elif row.migrates and not isinstance(target, str):
+        target = ""
     needs = row.required_jobs(arguments, constant)
     call = PlannedCall(row.label, needs, invoke, target=native.direct(target), newer=row.newer)
     if row.migrates and isinstance(flags := arguments.get("flags"), int):
         call = call._replace(resumes_postcopy=bool(flags & _POSTCOPY_RESUME))
     if name == "XMLDesc":
-        call = call._replace(read_flags=(raw_args[0] if raw_args else kwargs.get("flags")) or 0)
+        call = call._replace(read_flags=as_integer(args[0] if args else kwargs.get("flags")))
     return _located(call, domain)
 
 
@@ -372,21 +378,41 @@ def plan_on_connection(conn: Any, method: str, subject: Any, *args: Any) -> tupl
     blocks. If the XML has none, one is added, as libvirt would do.
     """
     conn, row = native.direct(conn), table()["virConnect", method]
-    if method == "restoreParams":
-        if "file" not in subject:
-            raise BadRequest(
-                "restoreParams needs the path of the saved image: params={'file': PATH}"
+    function = bound_to(conn, method)
+    if takes_image(method):
+        subject = dict(subject) if isinstance(subject, Mapping) else subject
+        if method == "restoreParams" and isinstance(subject, dict) and "file" not in subject:
+            text = "restoreParams needs the path of the saved image: params={'file': PATH}"
+            raise convert(BadRequest(text), libvirt.VIR_ERR_INVALID_ARG)
+        try:
+            xml = conn.saveImageGetXMLDesc(
+                subject["file"] if method == "restoreParams" else subject
             )
-        subject, xml = dict(subject), conn.saveImageGetXMLDesc(subject["file"])
-    elif method.startswith(("restore", "saveImage")):
-        xml = conn.saveImageGetXMLDesc(subject)
+        except (libvirt.libvirtError, TypeError, ValueError):
+            unidentified.check_arguments(function, subject, *args)
+            raise
     else:
-        subject = xml = domain_xml.with_uuid(subject)
+        try:
+            subject = xml = domain_xml.with_uuid(subject)
+        except BadRequest as error:
+            convert(error, libvirt.VIR_ERR_XML_DETAIL)
+            raise
     vm, name = domain_xml.identity_of(xml)
-    invoke = partial(green.offload, native.unpatched(native.raw_of(conn), method), subject, *args)
+    vm = vm if re.fullmatch(r"[0-9a-f-]{36}", vm) else _NIL_UUID
+    invoke = partial(function, subject, *args)
     call = PlannedCall(row.label, row.required_jobs({}, constant), invoke, conn=conn, name=name)
     is_define = method.startswith("defineXML")
     return vm, call._replace(definition=xml) if is_define else call
+
+
+def takes_image(method: str) -> bool:
+    """Return whether the subject of a connection's method is a saved image, and not XML."""
+    return method.startswith(("restore", "saveImage"))
+
+
+def bound_to(conn: libvirt.virConnect | native.Direct, method: str) -> Callable[..., object]:
+    """Return a method of a connection that takes no job, and does not block other greenlets."""
+    return partial(green.offload, native.unpatched(native.raw_of(conn), method))
 
 
 def define_call(xml: str, flags: int) -> tuple[Any, ...]:

@@ -31,6 +31,7 @@ def installed(source: Any = None) -> Iterator[None]:
         module._installations.clear()
         import_module("distjob.libvirt.definitions")._shared.clear()
         for owner, names in originals:
+            vars(owner).get("_distjob_originals", {}).clear()
             for name, value in names.items():
                 if callable(value) and vars(owner)[name] is not value:
                     setattr(owner, name, value)

@@ -392,6 +392,6 @@ def test_uuid_in_sysinfo_names_the_domain_as_in_libvirt(env, program):
 
 @pytest.mark.parametrize("xml", ["", "<domain>", None])
 def test_malformed_xml_is_a_libvirt_error_too(program, libvirt, xml):
-    with pytest.raises(BadRequest, match="domain XML") as raised:
+    with pytest.raises(libvirt.libvirtError) as raised:
         program.on_connection("defineXML", xml)
-    assert isinstance(raised.value, libvirt.libvirtError)
+    assert isinstance(raised.value, BadRequest) == (program.api != "install")
