@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
 
 import distjob
+from distjob.cli.libvirt_exec import STARTUP
 from support.cli import process
 from support.servers import require_libvirt
 from support.wait import until
@@ -117,3 +120,52 @@ for owner in owners:
     # `install` also patches queries, for greenlets and to note what was read.
     changing = {row.name for row in calls.table().values() if row.may_change}
     assert refused == patched & changing
+
+
+def add_pth_file(python: Path) -> None:
+    shutil.copy(STARTUP / "distjob-exec.pth", *python.parents[1].glob("lib/*/site-packages"))
+
+
+def test_pth_file_does_nothing_outside_exec(bare_python) -> None:
+    command = [bare_python, "-c", "import sys; print(*sys.modules, sys.path, len(sys.meta_path))"]
+    before = subprocess.check_output(command, stderr=subprocess.STDOUT)
+    add_pth_file(bare_python)
+    assert subprocess.check_output(command, stderr=subprocess.STDOUT) == before
+
+
+@pytest.mark.parametrize("path", ["$PYTHONPATH", "$PWD:$PYTHONPATH"])
+def test_hook_is_loaded_once_whichever_sitecustomize_comes_first(bare_python, path) -> None:
+    add_pth_file(bare_python)
+    Path("sitecustomize.py").touch()
+    script = f"{SUSPEND}\nimport sys; print(str(sys.meta_path).count('_Finder'))"
+    output = run("--", "sh", "-c", f'PYTHONPATH={path} "$@"', "sh", bare_python, "-c", script)
+    assert output.endswith("\nrunning\n1\n")
+
+
+@pytest.fixture
+def launcher(monkeypatch) -> Path:
+    """Provide opentelemetry-instrument, with all exporters off."""
+    for kind in ("TRACES", "METRICS", "LOGS"):
+        monkeypatch.setenv(f"OTEL_{kind}_EXPORTER", "none")
+    return Path(sys.executable).with_name("opentelemetry-instrument")
+
+
+@pytest.mark.third_tier
+def test_call_under_opentelemetry_instrument_waits_for_its_job(launcher) -> None:
+    with distjob.connect("distjob.yaml") as jobs, jobs.begin(VM, "modify"):
+        output = run("--config", "distjob.yaml", "--", launcher, sys.executable, "-c", SUSPEND)
+    assert "held by" in output
+    assert output.endswith("\nrunning\n")
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("has_pth_file", [False, True])
+def test_opentelemetry_instrument_causes_a_warning_only_without_the_pth_file(
+    launcher, bare_python, has_pth_file
+) -> None:
+    if has_pth_file:
+        add_pth_file(bare_python)
+    script = f'PYTHONPATH=$PYTHONPATH:{sysconfig.get_path("purelib")} "$@"'  # as with --target
+    command = ("sh", "-c", script, "sh", bare_python, launcher, "true")
+    done = process("libvirt", "exec", "--", *command, capture_output=True)
+    assert (done.returncode, "take no job" in done.stderr) == (0, not has_pth_file)

@@ -102,7 +102,7 @@ def test_wheel_contains_all_package_files(wheel: zipfile.ZipFile) -> None:
 def test_wheel_contains_only_the_packages_and_metadata(wheel: zipfile.ZipFile) -> None:
     top = {name.partition("/")[0] for name in wheel.namelist()}
     dist_info = f"distjob_vm-{_version()}.dist-info"
-    assert top == {"distjob", *BACKENDS, dist_info}
+    assert top == {"distjob", "distjob-exec.pth", *BACKENDS, dist_info}
     assert f"{dist_info}/licenses/LICENSE" in wheel.namelist()
 
 
