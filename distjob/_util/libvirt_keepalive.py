@@ -72,6 +72,6 @@ def parse_keepalive(value: object) -> KeepAlive:
     if len(pair) != 2 or not all(type(item) is int and item > 0 for item in pair):
         raise BadRequest(
             "keepalive must be the daemon's keepalive_interval and keepalive_count, two integers"
-            f" above 0 such as (2, 2), got {value!r}"
+            f" above 0 such as (1, 3), got {value!r}"
         )
     return KeepAlive(*pair)

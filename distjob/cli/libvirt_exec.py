@@ -1,7 +1,7 @@
 """``distjob libvirt exec``: run a command whose Python processes call libvirt under jobs.
 
 The command replaces this process, so it gets the signals and gives the exit code itself. Its
-environment makes each Python run ``startup/sitecustomize.py``, which reads the variables set here.
+environment makes each Python run ``startup/_distjob_exec.py``, which reads the variables set here.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def _parse_pair(_ctx: click.Context, _param: click.Parameter, text: str | None) 
     except (ValueError, BadRequest):
         raise click.BadParameter(
             "expected the daemon's keepalive_interval and keepalive_count, two integers above 0"
-            f" such as 2,2; got {text!r}"
+            f" such as 1,3; got {text!r}"
         ) from None
 
 

@@ -27,10 +27,14 @@ _REASONS = {
 }
 _PREFIXES = frozenset(
     {"command", "env", "exec", "ionice", "nice", "nohup", "setsid", "stdbuf", "time", "timeout"}
+    | {"opentelemetry-instrument"}
 )
 """Commands that run the rest of their arguments."""
 _SHELLS = frozenset({"bash", "dash", "sh", "zsh"})
 _MARKS = {b"libvirt.so": "uses libvirt without Python", b"\xff Go buildinf:": "is a Go program"}
+_VIRSH = re.compile(r"(?<![\w.])(?<!\w-)virsh(?![\w./-])")
+_QUOTED_VIRSH = re.compile(r"""["'](sudo )?(/[\w/]*/)?virsh["' ]""")
+_MAX_SCRIPT_BYTES = 1 << 20
 
 
 def unreachable_part(command: Sequence[str]) -> str | None:
@@ -63,8 +67,14 @@ def _after_prefix(name: str, arguments: Sequence[str]) -> str | None:
 
 
 def _in_shell(arguments: Sequence[str]) -> str | None:
-    """Examine each command in the script of ``sh -c``."""
+    """Examine each command in the script of ``sh -c``, or else the script file."""
     if len(arguments) < 2 or not re.fullmatch(r"-\w*c", arguments[0]):
+        words = iter(arguments)
+        for word in words:
+            if not word.startswith(("-", "+")):
+                return _in_script(word, _VIRSH)
+            if re.fullmatch(r"[-+]\w*[oO]", word):
+                next(words, None)
         return None
     for part in re.split(r"[;&|\n()`]+", arguments[1]):
         with suppress(ValueError):  # the part ends inside quotation marks
@@ -78,7 +88,7 @@ def _in_python_options(name: str, arguments: Sequence[str]) -> str | None:
     for word in words:
         option = re.fullmatch(r"-([^-cmWX]*)([cmWX]?)(.*)", word, re.DOTALL)
         if option is None:
-            break
+            return _in_script(word, _QUOTED_VIRSH)
         flags, with_value, value = option.groups()
         if flag := re.search("[IES]", flags):
             return f"{name} -{flag[0]} ignores PYTHONPATH or sitecustomize"
@@ -89,18 +99,32 @@ def _in_python_options(name: str, arguments: Sequence[str]) -> str | None:
     return None
 
 
+def _in_script(path: str, virsh: re.Pattern[str]) -> str | None:
+    """Search a script for virsh, except in comments and under ``distjob run``."""
+    with suppress(OSError, ValueError):
+        if not Path(path).is_file():  # reading a pipe would take the script from its interpreter
+            return None
+        with Path(path).open("rb") as file:
+            text = file.read(_MAX_SCRIPT_BYTES).decode(errors="replace").replace("\\\n", " ")
+        if virsh.search(re.sub(r"(?<!\S)#.*|\bdistjob .{0,200}?\brun .*", "", text)):
+            return f"{Path(path).name} uses virsh, which {_REASONS['virsh']}"
+    return None
+
+
 def _in_file(program: str) -> str | None:
-    """Examine a script's ``#!`` line, or search a binary for the marks of libvirt and Go."""
+    """Examine a script and its ``#!`` line, or search a binary for the marks of libvirt and Go."""
     with suppress(OSError, ValueError), Path(shutil.which(program) or "").open("rb") as file:
         first = file.readline(256)
         if first.startswith(b"#!"):
             words = first[2:].decode(errors="replace").split()
             for index, word in enumerate(words):
                 if Path(word).name.startswith("python"):
-                    return _in_python_options(Path(word).name, words[index + 1 :])
+                    return _in_python_options(Path(word).name, [*words[index + 1 :], file.name])
         elif first.startswith(b"\x7fELF"):
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                 for mark, reason in _MARKS.items():
                     if data.find(mark) >= 0:
                         return f"{Path(program).name} {reason}"
+            return None
+        return _in_script(file.name, _VIRSH)
     return None

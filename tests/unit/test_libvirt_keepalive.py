@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from distjob._util.libvirt_keepalive import KeepAlive, keepalive_for, parse_keepalive
+from distjob.config import load
 from distjob.errors import BadRequest
 from distjob.protocol.state.session import Session
 
@@ -35,3 +39,10 @@ def test_short_ttl_is_refused_with_both_remedies() -> None:
 def test_invalid_values_are_refused(value) -> None:
     with pytest.raises(BadRequest, match="two integers above 0"):
         parse_keepalive(value)
+
+
+def test_suggested_values_fit_the_default_ttl() -> None:
+    with pytest.raises(BadRequest) as raised:
+        parse_keepalive("on")
+    [suggested] = re.findall(r"\(.*\)", str(raised.value))
+    parse_keepalive(ast.literal_eval(suggested)).check_ttl(load({}).session.ttl)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -55,8 +56,8 @@ def test_existing_sitecustomize_runs_and_nothing_heavy_is_imported(config, tmp_p
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
-        (("--keepalive", "5"), 2, "two integers above 0 such as 2,2"),
-        (("--keepalive", "-1,5"), 2, "two integers above 0 such as 2,2"),
+        (("--keepalive", "5"), 2, "two integers above 0"),
+        (("--keepalive", "-1,5"), 2, "two integers above 0"),
         (("--keepalive", "5, 5"), 78, "needs a session.ttl of at least 63 s, got 10 s"),
         (("--config", "missing.yaml"), 78, "missing.yaml"),
     ],
@@ -109,6 +110,13 @@ def test_command_line_shows_what_is_unreachable(line, subject) -> None:
         (b"\x7fELF\n\xff Go buildinf:", "Go program"),
         (b"#!/usr/bin/python3 -sP\n# libvirt.so\n", None),
         (b"", None),
+        (b"#!/bin/sh\nif virsh start a; then :; fi", "tool uses virsh"),
+        (b"#!/bin/sh\nV=${VIRSH:-virsh}", "tool uses virsh"),
+        (b"[ $# = 1 ] && /usr/bin/virsh start a", "tool uses virsh"),
+        (b"#!/usr/bin/python3\nrun(['virsh', 'start'])", "tool uses virsh"),
+        (b"#!/usr/bin/python3\nprint('unlike virsh start')", None),
+        (b"#!/bin/sh\ntool >virsh.log # virsh start a", None),
+        (b"#!/bin/sh\ndistjob run a --job modify -- \\\n virsh start a", None),
     ],
 )
 def test_programs_file_shows_what_is_unreachable(tmp_path, content, subject) -> None:
@@ -116,3 +124,19 @@ def test_programs_file_shows_what_is_unreachable(tmp_path, content, subject) -> 
     file.chmod(0o755)
     found = unreachable_part([str(file)])
     assert subject in found if subject else found is None
+
+
+@pytest.mark.parametrize("interpreter", ["sh", "bash -euo pipefail", "env A=b python3 -u"])
+def test_script_that_an_interpreter_is_given_is_searched_for_virsh(tmp_path, interpreter) -> None:
+    (file := tmp_path / "backup").write_text("'virsh' start a")
+    assert "backup uses virsh" in unreachable_part([*interpreter.split(), str(file)])
+
+
+def test_script_in_a_pipe_is_left_for_its_interpreter(config) -> None:
+    assert run(config, "sh", "/dev/stdin", input="echo ran").stdout == "ran\n"
+
+
+def test_suggested_keepalive_is_accepted(config) -> None:
+    prefix = ("--config", config, "libvirt", "exec", "--keepalive")
+    [suggested] = re.findall(r"\d+,\d+", invoke(*prefix, "on", "true").stderr)
+    assert process(*prefix, suggested, "true").returncode == 0
