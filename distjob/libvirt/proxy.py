@@ -7,7 +7,6 @@ runner.py acquires the jobs and makes the call.
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -28,8 +27,6 @@ from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
 
 NO_JOB = RequiredJobs()
-_NIL_UUID = "00000000-0000-0000-0000-000000000000"
-"""Names the job for XML with a malformed UUID, which libvirt refuses."""
 _POSTCOPY_RESUME = 1 << 19
 """``VIR_MIGRATE_POSTCOPY_RESUME``. Bindings before 8.5 lack the name."""
 _CLEANUP_CALLS = frozenset(
@@ -398,7 +395,6 @@ def plan_on_connection(conn: Any, method: str, subject: Any, *args: Any) -> tupl
             convert(error, libvirt.VIR_ERR_XML_DETAIL)
             raise
     vm, name = domain_xml.identity_of(xml)
-    vm = vm if re.fullmatch(r"[0-9a-f-]{36}", vm) else _NIL_UUID
     invoke = partial(function, subject, *args)
     call = PlannedCall(row.label, row.required_jobs({}, constant), invoke, conn=conn, name=name)
     is_define = method.startswith("defineXML")

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from uuid import uuid4
 
 import libvirt
+
+from distjob._util.libvirt_xml import Element, is_at, prepend, walk
 
 _MAY_BE_COMPLETE = re.compile(r"[/:]domain\s*>|encoding")
 """A guest's XML has an end tag, which only a declared encoding can hide."""
@@ -19,10 +22,25 @@ _UNCLOSED_TAG = "\n<distjob cannot read this XML"
 
 
 def call_with_xml(method: Callable[..., object], xml: object, *args: object) -> object:
-    """Call ``method`` with ``xml``, made malformed if it might be valid."""
+    """Call ``method`` with ``xml``, made invalid if it might be valid."""
     if isinstance(xml, str) and _MAY_BE_COMPLETE.search(xml):
-        xml += _UNCLOSED_TAG
+        xml = _with_invalid_uuid(xml) or xml + _UNCLOSED_TAG
     return method(xml, *args)
+
+
+def _with_invalid_uuid(xml: str) -> str | None:
+    """If the fault of ``xml`` is its ``<uuid>``, put a certainly invalid one before that."""
+    roots: set[Element] = set()
+
+    def visit(path: list[Element]) -> None:
+        if is_at(path, "uuid") and path[-1].text():
+            roots.add(path[0])
+
+    with suppress(ValueError):
+        walk(data := xml.encode(), visit)
+        if roots:
+            return prepend(data, roots.pop(), b"<uuid xmlns=''>invalid</uuid>").decode()
+    return None
 
 
 def check_arguments(method: Callable[..., object], image: object, *args: object) -> None:
