@@ -167,7 +167,7 @@ def mismatch_message(value: object, annotation: Any, hint: str) -> str:
     if isinstance(value, bool | int | float) and accepts_text(annotation):
         hint += "; put it in quotes to make it text"
     elif isinstance(value, str) and is_duration(annotation):
-        hint = " (write seconds, such as 2.5, or add a unit: 500ms, 30s, 2m, 1h, 7d)"
+        hint = " (write a number of seconds, or add a unit: ms, s, m, h or d)"
     elif isinstance(value, str) and "number" in expected:
         hint = " (numbers are written like 10 or 2.5, without quotes and units)"
     elif isinstance(value, str) and expected == "a list":
