@@ -92,6 +92,7 @@ programs:  ## install the programs of other projects that the libvirt tests run,
 	$(BIN)/python -m venv build/programs
 	build/programs/bin/pip install -q --no-compile -e '.[libvirt]' -r tests/scripts/programs.txt
 	$(BIN)/pip --python /usr/bin/python3 install -q --no-compile --upgrade --target build/programs/debian .
+	tests/scripts/download_suites.sh build/programs
 
 matrix:  ## test the oldest and newest client libraries on the installed Pythons
 	$(PYTHON) .ci/matrix.py
