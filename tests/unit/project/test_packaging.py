@@ -94,7 +94,7 @@ def test_wheel_contains_all_package_files(wheel: zipfile.ZipFile) -> None:
         for file in (root / package).rglob("*")
         if file.is_file() and "__pycache__" not in file.parts
     }
-    assert expected <= names
+    assert expected - names == {"distjob/cli/startup/distjob-exec.pth"}  # it is at the top
     assert {f"{package}/py.typed" for package in roots} <= names
     assert {"distjob_redis/commit.lua", "distjob_etcd/rpc.proto"} <= names
 
