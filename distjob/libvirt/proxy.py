@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import libvirt
 import libvirt_qemu
@@ -25,6 +25,9 @@ from distjob.libvirt.plan import Held, check_limits, jobs_for_block
 from distjob.libvirt.runtime import Runtime
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
+
+T = TypeVar("T")
+Wrappable: TypeAlias = "libvirt.virDomain | libvirt.virDomainSnapshot | libvirt.virDomainCheckpoint"
 
 NO_JOB = RequiredJobs()
 _POSTCOPY_RESUME = 1 << 19
@@ -143,7 +146,7 @@ class Wrapper:
     Every public method of the wrapped object is routed through `_call`.
     """
 
-    def __init__(self, settings: DomainSettings, raw: Any) -> None:
+    def __init__(self, settings: DomainSettings, raw: Wrappable) -> None:
         self._settings = settings
         self._raw = raw
         self._class_name = class_name_of(raw)
@@ -167,7 +170,7 @@ class Wrapper:
             getattr(self._raw, name)  # Raises AttributeError if libvirt has no such method.
         return partial(self._call, name)
 
-    def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _call(self, name: str, *args: object, **kwargs: object) -> Any:
         """Acquire the jobs that the libvirt method ``name`` needs, and call it."""
         raise NotImplementedError
 
@@ -182,7 +185,9 @@ class Wrapper:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._vm} ({self._class_name})>"
 
-    def _plan_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlannedCall:
+    def _plan_call(
+        self, name: str, args: Sequence[object], kwargs: Mapping[str, Any]
+    ) -> PlannedCall:
         """Plan a method call. The keyword ``limits`` is for distjob, the rest is for libvirt."""
         for_libvirt = {key: value for key, value in kwargs.items() if key != "limits"}
         call = bind_call(unwrap(self), name, args, for_libvirt, self._settings.unknown)
@@ -196,7 +201,11 @@ class Wrapper:
 
 
 def bind_call(
-    raw: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], unknown: Job | None
+    raw: Wrappable,
+    name: str,
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+    unknown: Job | None,
 ) -> PlannedCall:
     """Look up a method of a domain, snapshot or checkpoint in the table, and bind its arguments.
 
@@ -218,7 +227,7 @@ def bind_call(
                 " inside dom.job('modify'), or set a default with Domains(jobs, unknown='modify')"
             )
         return _located(PlannedCall(f"{class_name}.{name}", RequiredJobs(unknown), invoke), domain)
-    arguments: Mapping[str, Any] = {}
+    arguments: Mapping[str, object] = {}
     if row.depends_on_arguments or row.migrates:
         bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
         bound.apply_defaults()
@@ -238,7 +247,7 @@ def bind_call(
     return _located(call, domain)
 
 
-def _located(call: PlannedCall, domain: Any) -> PlannedCall:
+def _located(call: PlannedCall, domain: native.Direct) -> PlannedCall:
     """Return ``call`` with the connection and the name of ``domain``. This does not block."""
     return call._replace(conn=domain.connect(), name=domain.name())
 
@@ -272,7 +281,7 @@ def noop() -> None:
 # -- libvirt objects and guards -------------------------------------------------------------------
 
 
-def class_name_of(raw: Any) -> str:
+def class_name_of(raw: object) -> str:
     """Return the class name of ``raw`` in the table. Raises BadRequest for other objects."""
     for kind in ("virDomain", "virDomainSnapshot", "virDomainCheckpoint"):
         if isinstance(native.raw_of(raw), getattr(libvirt, kind)):
@@ -282,10 +291,11 @@ def class_name_of(raw: Any) -> str:
     )
 
 
-def domain_of(raw: Any) -> Any:
+def domain_of(raw: Wrappable) -> native.Direct:
     """Return the domain of a domain, snapshot or checkpoint, as a `native.Direct`."""
     is_domain = class_name_of(raw) == "virDomain"
-    return native.direct(raw if is_domain else native.raw_of(raw).getDomain())
+    domain: native.Direct = native.direct(raw if is_domain else native.raw_of(raw).getDomain())
+    return domain
 
 
 def is_connection(value: object) -> bool:
@@ -293,7 +303,7 @@ def is_connection(value: object) -> bool:
     return isinstance(native.raw_of(value), libvirt.virConnect)
 
 
-def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
+def wrap_result(result: object, wrap: Callable[[Wrappable], object]) -> Any:
     """Apply ``wrap`` to the domains, snapshots and checkpoints in the result of a libvirt call."""
     if isinstance(result, list):
         return [wrap_result(item, wrap) for item in result]
@@ -301,7 +311,7 @@ def wrap_result(result: Any, wrap: Callable[[Any], Any]) -> Any:
     return wrap(raw) if isinstance(raw := native.raw_of(result), kinds) else result
 
 
-def _migrate_to(target: Any, invoke: Callable[[], Any]) -> Any:
+def _migrate_to(target: libvirt.virConnect, invoke: Callable[[], object]) -> object:
     """Call a ``migrate`` method, and make ``connect()`` of the new domain return ``target``.
 
     libvirt-python gives the new domain the source's connection, although its calls go to the
@@ -313,7 +323,7 @@ def _migrate_to(target: Any, invoke: Callable[[], Any]) -> Any:
     return result
 
 
-def unwrap(value: Any) -> Any:
+def unwrap(value: object) -> Any:
     """Return the libvirt object behind any wrapper or proxy, or else ``value``."""
     return native.raw_of(value.raw if isinstance(value, Wrapper) else value)
 
@@ -354,11 +364,11 @@ async def present_fence(settings: DomainSettings, vm: str, held: Held) -> None:
 
 
 def guarded(
-    settings: DomainSettings, vm: str, held: Held, invoke: Callable[[], Any]
-) -> Callable[[], Any]:
+    settings: DomainSettings, vm: str, held: Held, invoke: Callable[[], T]
+) -> Callable[[], T]:
     """Return a function that runs `admit` and then ``invoke``, both in the thread that calls it."""
 
-    def admit_and_invoke() -> Any:
+    def admit_and_invoke() -> T:
         admit(settings, vm, held)
         return invoke()
 
@@ -368,7 +378,9 @@ def guarded(
 # -- calls on a connection ------------------------------------------------------------------------
 
 
-def plan_on_connection(conn: Any, method: str, subject: Any, *args: Any) -> tuple[str, PlannedCall]:
+def plan_on_connection(
+    conn: libvirt.virConnect, method: str, subject: Any, *args: object
+) -> tuple[str, PlannedCall]:
     """Plan ``conn.method(subject, *args)``, where ``subject`` is domain XML or a saved image.
 
     Return the VM's UUID too, which the job needs before the domain exists. Reading it from an image
