@@ -29,7 +29,6 @@ class KeptBackups:
 
     def keep(self, vm: str, held: Held, jobs: AsyncExitStack) -> None:
         """Take over ``jobs``, whose exit waits for the backup and then ends the job of ``held``."""
-        # The result is for the program. Reading the statistics of a completed job deletes them.
         monitor_of(held).state.ignore_result()
         self._kept[vm] = entry = (held, ThreadEvent())
         taken = jobs.pop_all()
@@ -44,7 +43,11 @@ class KeptBackups:
                     del self._kept[vm]
                 entry[1].set()
 
-        start_thread(threading.Thread(target=wait, name="distjob-libvirt", daemon=True))
+        try:
+            start_thread(threading.Thread(target=wait, name="distjob-libvirt", daemon=True))
+        except RuntimeError:  # the interpreter exits
+            _detach(vm, held)
+            wait()
 
     def await_end(self, vm: str) -> None:
         """Wait until the job of a stopped backup has ended: the program may exit at once."""
@@ -62,10 +65,14 @@ class KeptBackups:
                 if monitor_of(held).has_ended():
                     self.await_end(vm)
                     continue
-            log.warning(
-                "VM %r: the backup continues, so its job is detached."
-                " 'distjob libvirt sync' ends the job afterwards",
-                vm,
-            )
-            with suppress(DistjobError):  # closing the client makes it an orphan too
-                held.long.detach()
+            _detach(vm, held)
+
+
+def _detach(vm: str, held: Held) -> None:
+    log.warning(
+        "VM %r: the backup continues, so its job is detached."
+        " 'distjob libvirt sync' ends the job afterwards",
+        vm,
+    )
+    with suppress(DistjobError):  # closing the client makes it an orphan too
+        held.long.detach()

@@ -10,7 +10,8 @@ from xml.etree import ElementTree
 import libvirt
 
 from distjob.libvirt.evidence import State
-from distjob.libvirt.native import raw_of
+from distjob.libvirt.native import Direct, raw_of
+from distjob.libvirt.polls import quietly
 from distjob.libvirt.proxy import has_error_code
 from distjob.rules.labels import as_label
 
@@ -20,6 +21,10 @@ PAUSED_API_ERROR = 14
 """The reason after a resume within another call has failed. Older bindings lack its name."""
 RUNNING_POSTCOPY_FAILED = 11
 """A reason since libvirt 8.5."""
+_POSTCOPY_FAILED = (
+    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED),
+    (libvirt.VIR_DOMAIN_RUNNING, RUNNING_POSTCOPY_FAILED),
+)
 _STATES = {
     (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION): State.STRANDED,
@@ -27,9 +32,8 @@ _STATES = {
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_STARTING_UP): State.BUSY,
     # In post-copy, each host has a part of the memory, also while the migration is interrupted.
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY): State.BUSY,
-    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED): State.BUSY,
     (libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_RUNNING_POSTCOPY): State.BUSY,
-    (libvirt.VIR_DOMAIN_RUNNING, RUNNING_POSTCOPY_FAILED): State.BUSY,
+    **dict.fromkeys(_POSTCOPY_FAILED, State.BUSY),
 }
 
 
@@ -44,7 +48,7 @@ class Host(NamedTuple):
 _hosts: WeakKeyDictionary[Any, Host] = WeakKeyDictionary()
 
 
-def host_of(conn: Any) -> Host:
+def host_of(conn: Direct) -> Host:
     """Return the host of a ``virConnect``. The daemon is asked once for each connection."""
     if (host := _hosts.get(raw_of(conn))) is None:
         capabilities = ElementTree.fromstring(conn.getCapabilities())  # noqa: S314  from libvirt
@@ -63,7 +67,7 @@ def host_in_uri(uri: str) -> str:
     return as_label(parts.hostname or parse_qs(parts.query).get("socket", ["unknown"])[0])
 
 
-def find_domain(conn: Any, vm: str) -> Any:
+def find_domain(conn: Direct, vm: str) -> Any:
     """Return the ``virDomain`` with the UUID ``vm``, or None if the host does not have it."""
     try:
         return conn.lookupByUUIDString(vm)
@@ -73,17 +77,17 @@ def find_domain(conn: Any, vm: str) -> Any:
         raise
 
 
-def is_active(domain: Any) -> bool:
+def is_active(domain: Direct | None) -> bool:
     """Return whether a ``virDomain`` runs. A transient domain disappears when it stops."""
     try:
-        return bool(domain.isActive())
+        return domain is not None and bool(domain.isActive())
     except libvirt.libvirtError as error:
         if has_error_code(error, "VIR_ERR_NO_DOMAIN"):
             return False
         raise
 
 
-def state_of(domain: Any) -> State:
+def state_of(domain: Direct | None) -> State:
     """Return the state of a ``virDomain``, or of None for one that does not exist.
 
     During a start or a snapshot, libvirt delays the answer for up to 30 s.
@@ -91,9 +95,9 @@ def state_of(domain: Any) -> State:
     Raises:
         libvirt.libvirtError: The connection to libvirt is lost.
     """
+    if domain is None:
+        return State.STOPPED
     try:
-        if domain is None:
-            return State.STOPPED
         if _has_job(domain):
             return State.BUSY
         state, reason = domain.state()
@@ -108,18 +112,47 @@ def state_of(domain: Any) -> State:
     return _STATES.get((state, reason), idle)
 
 
-def operation_of(domain: Any) -> int | None:
+def operation_of(domain: Direct | None) -> int | None:
     """Return the ``VIR_DOMAIN_JOB_OPERATION_...`` of a domain's job, if libvirt reports it."""
     try:
-        operation: int | None = domain.jobStats().get("operation")
+        operation: int | None = None if domain is None else domain.jobStats().get("operation")
     except libvirt.libvirtError:
         return None
     return operation
 
 
-def _has_job(domain: Any) -> bool:
+def completed_job(domain: Direct) -> dict[str, Any]:
+    """Return the statistics of the domain's last job, and leave them for the program.
+
+    They are empty while a job runs, after a program has read them, and after the daemon's restart.
+    """
+    flags = libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED | libvirt.VIR_DOMAIN_JOB_STATS_KEEP_COMPLETED
+    stats: dict[str, Any] = domain.jobStats(flags)
+    return stats if stats.get("type") else {}
+
+
+def has_backup(domain: Direct) -> bool:
+    """Return whether a backup runs. This does not wait for QEMU."""
     try:
-        return bool(domain.jobInfo()[0] != libvirt.VIR_DOMAIN_JOB_NONE)
+        with quietly(domain.connect()):
+            domain.backupGetXMLDesc()
+    except libvirt.libvirtError as error:
+        return not has_error_code(error, "VIR_ERR_NO_DOMAIN_BACKUP")
+    return True
+
+
+def postcopy_has_failed(domain: Direct | None) -> bool:
+    """Return whether libvirt reports a post-copy migration as failed, on its source or target."""
+    try:
+        return domain is not None and tuple(domain.state()) in _POSTCOPY_FAILED
+    except libvirt.libvirtError:
+        return False
+
+
+def _has_job(domain: Direct) -> bool:
+    try:
+        # For a guest that does not run, jobInfo would call the program's error handler.
+        return bool(domain.isActive() and domain.jobInfo()[0] != libvirt.VIR_DOMAIN_JOB_NONE)
     except libvirt.libvirtError as error:
         # The domain is not running, or the driver has no long jobs.
         if has_error_code(error, "VIR_ERR_OPERATION_INVALID", "VIR_ERR_NO_SUPPORT"):

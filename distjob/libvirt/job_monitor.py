@@ -9,24 +9,24 @@ libvirt's job may now belong to another controller that adopted it or started a 
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import nullcontext
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol
 
 import libvirt
 
-from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.errors import DistjobError
+from distjob.libvirt import polls
 from distjob.libvirt.evidence import State
-from distjob.libvirt.hosts import state_of
+from distjob.libvirt.hosts import completed_job, has_backup, is_active, state_of
 from distjob.libvirt.job_state import JobState
 from distjob.libvirt.native import Direct
 from distjob.libvirt.plan import LongHeld
-from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
+from distjob.libvirt.proxy import PlannedCall, has_error_code, is_connection, runs_in_background
 from distjob.libvirt.runtime import Step, result_of
 from distjob.rules.jobs import AsyncJob
+from distjob.rules.labels import CALL, own_labels
 
 log = logging.getLogger("distjob")
 
@@ -34,8 +34,6 @@ POLL_INTERVAL = 1.0
 """Seconds between polls. A lease does not write its progress more often than this anyway."""
 ABORT_INTERVAL = 0.1
 """Seconds between ``abortJob`` calls while an abort is pending."""
-WAKE_DELAYS = (1.0, 2.0, 4.0, 8.0, 16.0)
-"""Seconds between the extra calls that `_waking` makes while a poll has not returned."""
 _OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {
     AsyncJob.MIGRATION_OUT: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
     AsyncJob.MIGRATION_IN: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
@@ -83,34 +81,6 @@ class Progress(NamedTuple):
     unit: str = "bytes"
 
 
-@contextmanager
-def _waking(conn: Direct) -> Iterator[None]:
-    """Make extra calls on ``conn`` while the body is slow.
-
-    While one thread waits in a long call, the client of libvirt 9.0 can miss that another thread
-    has queued a call on the same connection. That call is then sent only with the next one, so an
-    abort would wait for the end of the migration.
-    """
-    done = ThreadEvent()
-
-    def call() -> None:
-        with suppress(libvirt.libvirtError):
-            conn.getLibVersion()
-
-    def wake() -> None:
-        for delay in WAKE_DELAYS:
-            if done.wait(delay):
-                return
-            # This call can be missed too, so it gets its own thread.
-            threading.Thread(target=call, name="distjob-libvirt", daemon=True).start()
-
-    start_thread(threading.Thread(target=wake, name="distjob-libvirt", daemon=True))
-    try:
-        yield
-    finally:
-        done.set()
-
-
 class JobMonitor:
     """Tracks the libvirt job that runs under one async job.
 
@@ -145,11 +115,13 @@ class JobMonitor:
         return self._domain
 
     @property
-    def conn(self) -> Direct:
+    def conn(self) -> Direct | None:
         """The connection of the latest long call, or else of the block's domain."""
-        if self._conn is None:
-            raise AssertionError("the monitor has no connection")
         return self._conn
+
+    def close(self) -> None:
+        """Drop all libvirt objects. The lease and the program's `Held` keep the monitor."""
+        self._domain = self._conn = self._await_interrupted = None
 
     @property
     def taken_over(self) -> bool:
@@ -220,11 +192,15 @@ class JobMonitor:
         # The domain is None while it is being created.
         if (domain := self._domain) is None or not self.still_held():
             return None
-        with _waking(self.conn):
-            if self.state.stopping:
+        if not self.state.stopping and _Note.NO_STATS in self._noted:
+            return None
+        with polls.waking(domain.connect()), polls.turn(domain) as has_turn:
+            if not self.state.stopping:
+                return self._progress(domain) if has_turn else None
+            # An abort may take the last slot, because it frees one.
+            if has_turn or polls.is_idle(domain):
                 self._abort(domain)
-                return None
-            return self._progress(domain)
+            return None
 
     def still_held(self) -> bool:
         """Return whether the owner may still work under the job."""
@@ -252,8 +228,6 @@ class JobMonitor:
                 self._note(_Note.NO_ABORT)
 
     def _progress(self, domain: Direct) -> Progress | None:
-        if _Note.NO_STATS in self._noted:
-            return None
         try:
             stats = domain.jobStats()
         except libvirt.libvirtError as error:
@@ -278,11 +252,17 @@ class JobMonitor:
         is interrupted.
         """
         self._domain, self._conn = domain, call.conn
-        self._noted.discard(_Note.TARGET_NAMED)
+        self._noted -= {_Note.TARGET_NAMED, _Note.NO_STATS}
+        if call.needs.kind is AsyncJob.START:  # libvirt answers no query during a start
+            self._note(_Note.NO_STATS)
         self.state.begin_call()
 
         def invoke_and_note() -> Any:
-            result = invoke()
+            on_target = (
+                polls.long_call(call.target) if is_connection(call.target) else nullcontext()
+            )
+            with polls.long_call(call.conn), on_target:
+                result = invoke()
             self.state.call_succeeded(is_backup=runs_in_background(call.needs.kind))
             return result
 
@@ -298,9 +278,18 @@ class JobMonitor:
         """
         if not self.still_held():
             return True
-        with _waking(self.conn):
-            self.state.observe(is_running=state_of(self.domain) is State.BUSY)
+        domain = self._domain
+        self.state.observe(is_running=domain is not None and self._is_running(domain))
         return not self.in_background
+
+    def _is_running(self, domain: Direct) -> bool:
+        with polls.waking(domain.connect()), polls.turn(domain) as has_turn:
+            if has_turn or not is_active(domain):
+                return state_of(domain) is State.BUSY
+            if own_labels(self._held.long.labels).get(CALL) == "virDomainBackupBegin":
+                return has_backup(domain)
+            # A new owner's wait takes the slot that the earlier owner's call would have.
+            return not self.taken_over or state_of(domain) is State.BUSY
 
     def raise_if_failed(self) -> None:
         """Check the result of a backup, after `has_ended` has returned True.
@@ -317,7 +306,7 @@ class JobMonitor:
             return
         if self.state.stopping:
             raise libvirt.libvirtError("operation aborted: backup: the job was asked to stop")
-        stats = self.domain.jobStats(libvirt.VIR_DOMAIN_JOB_STATS_COMPLETED)
+        stats = completed_job(self.domain)
         if not stats.get("success"):
             raise libvirt.libvirtError(
                 f"backup failed: {stats.get('errmsg') or 'libvirt gave no reason'}"

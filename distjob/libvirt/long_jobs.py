@@ -23,8 +23,8 @@ from distjob._base import is_interruption
 from distjob.errors import BackendUnavailable, DistjobError, JobEvicted, NotOwner, OutcomeUnknown
 from distjob.libvirt import proxy, tracking
 from distjob.libvirt.evidence import State
-from distjob.libvirt.hosts import operation_of, state_of
-from distjob.libvirt.job_monitor import JobMonitor, monitor_of, operation_for
+from distjob.libvirt.hosts import operation_of, postcopy_has_failed, state_of
+from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of, operation_for
 from distjob.libvirt.job_state import Background
 from distjob.libvirt.native import Direct
 from distjob.libvirt.plan import Held, LongHeld, LongLease
@@ -64,6 +64,7 @@ class LongJob:
             tracking.note_error(held, error)
             raise
         finally:
+            monitor_of(held).close()
             if orphans:
                 await tracking.detach_if_unfinished(held)
                 await tracking.discard_if_finished(self.settings.jobs, held)
@@ -100,6 +101,7 @@ class LongJob:
                     with suppress(libvirt.libvirtError, DistjobError):  # the job is detached then
                         await tracking.check_adopted(self.settings, held)
             finally:
+                monitor.close()
                 await tracking.detach_if_unfinished(held)
 
     @asynccontextmanager
@@ -139,6 +141,8 @@ class LongJob:
                     reason=request.reason,
                 ) from error
             raise
+        finally:
+            monitor_of(held).close()
 
     def _take_over(self, lease: LongLease, wait: float) -> LongHeld:
         self._own = held = self._with_monitor(Held(lease=lease, long=lease, newest=lease), wait)
@@ -216,6 +220,16 @@ class LongJob:
         await self.abort_interrupted(held)
         if await self.await_background(held):
             await self.runtime.query(monitor_of(held).raise_if_failed)
+        elif monitor_of(held).in_background and not held.long.ended:
+            await self.refuse_failed_postcopy()
+
+    async def refuse_failed_postcopy(self) -> None:
+        """Raise libvirtError if the guest's post-copy migration waits for its recovery."""
+        if await self.runtime.query(postcopy_has_failed, self.domain):
+            raise libvirt.libvirtError(
+                f"VM {self.vm!r}: the post-copy migration is interrupted, and the guest may hang."
+                " Repeat the call on the source with VIR_MIGRATE_POSTCOPY_RESUME"
+            )
 
     async def abort_interrupted(self, held: Held) -> None:
         """Abort the work that an interrupted call has left running, and wait for its end."""
@@ -232,10 +246,16 @@ class LongJob:
             poll = partial(self.poll_once, held, has_ended)
             await self.runtime.repeat_until(has_ended, poll, monitor.stop)
             return True
+        since_failure: list[Progress | None] = []
         while not await has_ended():  # an interruption ends only this wait
             if monitor.state.leaving or await tracking.abort_needs_the_source(self.runtime, held):
                 return False
-            await self.poll_once(held)
+            progress = await self.poll_once(held)
+            # libvirt also reports a failure if only its own connection broke, and QEMU goes on.
+            has_failed = await self.runtime.query(postcopy_has_failed, monitor.domain)
+            if has_failed and since_failure == [progress]:
+                return False
+            since_failure = [progress] if has_failed else []
         return True
 
     # -- calls ------------------------------------------------------------------------------------
@@ -318,14 +338,17 @@ class LongJob:
             yield
         finally:
             exited = True
+            monitor_of(held).close()
             monitor_of(held).wakeup.set()
             await result_of(join())
 
-    async def poll_once(self, held: LongHeld, is_over: Condition | None = None) -> None:
+    async def poll_once(self, held: LongHeld, is_over: Condition | None = None) -> Progress | None:
         """Wait for a wake-up or one poll interval, then forward an abort or report progress."""
         await self.runtime.wait(monitor_of(held).wakeup, monitor_of(held).interval)
         monitor_of(held).wakeup.clear()
         if is_over is not None and await is_over():
-            return
-        if progress := await self.runtime.query(monitor_of(held).poll):
+            return None
+        progress = await self.runtime.query(monitor_of(held).poll)
+        if progress is not None:
             await tracking.report_progress(self.settings.jobs, held, progress)
+        return progress

@@ -17,7 +17,7 @@ from distjob._util import clock
 from distjob.errors import JobTimeout, WrongHost
 from distjob.libvirt import proxy, tracking
 from distjob.libvirt.evidence import State, has_arrived
-from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
+from distjob.libvirt.hosts import find_domain, host_of, operation_of, postcopy_has_failed, state_of
 from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
 from distjob.libvirt.job_state import Background
 from distjob.libvirt.long_jobs import LongJob
@@ -47,6 +47,8 @@ async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
     monitor = monitor_of(held)
     held.check()
     await job.abort_interrupted(held)
+    if call.resumes_postcopy and await job.runtime.query(postcopy_has_failed, job.domain):
+        return START  # even after an abort request: libvirt cannot abort a post-copy migration
     if monitor.state.resuming:
         monitor.state.begin_call()
         if (result := await _earlier_result(job, call, held)) is not START:
@@ -100,6 +102,7 @@ async def _follow(job: LongJob, call: PlannedCall, held: LongHeld) -> None:
         raise
     held.check()
     if not has_ended:
+        await job.refuse_failed_postcopy()
         raise _aborted(call) if monitor_of(held).state.stopping else job.not_held(held, call)
 
 

@@ -134,6 +134,8 @@ async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held
     lease = held.long
     own = {key: value for key, value in own_labels(lease.labels).items() if key not in _OF_ONE_CALL}
     own |= await describe(settings.runtime, call)
+    if call.resumes_postcopy:  # the placement record now has both hosts
+        own |= {key: lease.labels[key] for key in (PLACED, ARRIVING) if key in lease.labels}
     if monitor_of(held).taken_over:
         own[CONTINUED] = "yes"
     if call.target is not None and len(hosts := await placed_hosts(settings.jobs, vm)) == 1:
@@ -179,7 +181,7 @@ async def forget_call(held: LongHeld) -> None:
 def _may_continue(monitor: JobMonitor, labels: Mapping[str, str]) -> bool:
     """Return whether libvirt may still work on a call that has failed."""
     try:
-        if not monitor.conn.isAlive():
+        if monitor.conn is None or not monitor.conn.isAlive():
             return True
         return TARGET in labels and state_of(monitor.domain) in (State.BUSY, State.STRANDED)
     except libvirt.libvirtError:

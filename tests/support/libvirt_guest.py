@@ -49,6 +49,7 @@ class Guest:
         self.state: list[int] | None = RUNNING
         self.calls: list[str] = []
         self.working = ""
+        self.completed: dict[str, int] = {}
         self.is_in_call = False
         self.connected = self.succeeds = True
         self.in_call: Callable[[], object] = lambda: None
@@ -78,6 +79,13 @@ class Guest:
 
     def finish(self, state: list[int] | None = RUNNING) -> None:
         """End libvirt's job."""
+        if name := _OPERATIONS.get(self.working):
+            self.completed = {
+                "type": 3 if self.succeeds else 4,
+                "operation": getattr(self.libvirt, f"VIR_DOMAIN_JOB_OPERATION_{name}"),
+                "success": self.succeeds,
+                "time_elapsed": self.completed.get("time_elapsed", 0) + 1,
+            }
         self.state, self.working = state, ""
         self._ended.set()
 
@@ -107,8 +115,13 @@ class Guest:
         return 0
 
     def _stats(self, flags: int = 0) -> Any:
-        if flags or not (working := self.working):
-            return self._answer({"type": 0, "success": self.succeeds})
+        if flags:
+            stats = self.completed
+            if not flags & self.libvirt.VIR_DOMAIN_JOB_STATS_KEEP_COMPLETED:
+                self.completed = {}
+            return self._answer({"type": 0} | stats)
+        if not (working := self.working):
+            return self._answer({"type": 0})
         operation = getattr(self.libvirt, f"VIR_DOMAIN_JOB_OPERATION_{_OPERATIONS[working]}")
         return self._answer({"type": 2, "operation": operation, "data_processed": 7})
 

@@ -78,3 +78,9 @@ def test_close_waits_until_the_job_of_a_finished_backup_has_ended(
     held.watch.wakeup = Mock(set=threads[0].run)
     backups.close()
     assert job_state(env) == "ended"
+
+
+def test_job_is_detached_if_no_thread_can_keep_it(env, guest, begin, monkeypatch):
+    monkeypatch.setattr("distjob.libvirt.backups.start_thread", Mock(side_effect=RuntimeError))
+    begin()
+    assert (guest.working, job_state(env)) == ("backupBegin", "detached")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import suppress
 
 import pytest
@@ -313,6 +314,30 @@ def test_interrupted_wait_aborts_the_migration_only_if_the_block_goes_on(
         interrupt(me, guest, lambda: dom.migrateToURI(TARGET_URI))
     expected = (["abortJob"], "ended") if is_handled else ([], "detached")
     assert (guest.calls, job_state(env)) == expected
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+@pytest.mark.parametrize("state", [[3, 13], [1, 11]], ids=["source", "target"])
+@pytest.mark.parametrize("repeats", [True, False])
+def test_interrupted_postcopy_ends_the_wait_and_keeps_the_job(
+    env, me, dom, guest, migration, *, how, state, repeats
+):
+    guest.state, env.raw.abortJob = state, guest.fail
+    with (
+        pytest.raises(guest.libvirt.libvirtError, match="POSTCOPY_RESUME"),
+        owning(env, me, dom, how, KIND),
+    ):
+        assert not repeats or me.do(dom.migrateToURI(TARGET_URI))
+    assert "migrateToURI" not in guest.calls
+    assert job_state(env) == "detached"
+
+
+def test_failed_postcopy_is_followed_while_qemu_transfers(env, me, dom, guest, migration):
+    guest.state, sent = [3, 13], itertools.count()
+    env.raw.jobStats = lambda: {"type": 2, "data_processed": next(sent)}
+    guest.when_polled(lambda: guest.finish(MIGRATED), "jobInfo")
+    with owning(env, me, dom, "lease", KIND):
+        assert me.do(dom.migrateToURI(TARGET_URI)) == 0
 
 
 # -- a libvirt job that was begun without distjob -------------------------------------------------
