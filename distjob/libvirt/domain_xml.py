@@ -36,14 +36,32 @@ def with_uuid(xml: str) -> str:
 
 def contains_change(xml: str, old: str, new: str) -> bool:
     """Return whether ``xml`` is an edit of ``new`` that keeps all of its changes from ``old``."""
-    given, before, after = _contents(xml), _contents(old), _contents(new)
+    given, before, after = (Counter(_contents(item)) for item in (xml, old, new))
     changed = (before - after) + (after - before)
     return bool(changed) and given != after and all(given[item] == after[item] for item in changed)
 
 
-def _contents(xml: str) -> Counter[int]:
-    """Return a hash of each element of ``xml``, whatever their quotes, indentation and order."""
-    contents: Counter[int] = Counter()
+def outline(xml: str) -> list[int]:
+    """Return a value that is equal for definitions that differ only as after a block job."""
+    return _contents(xml, _is_disk_source)
+
+
+def _is_disk_source(path: list[Element]) -> bool:
+    disk, inside = path[:3], path[3:]
+    if not is_at(disk, "devices", "disk") or disk[-1].attributes.get("device") != "disk":
+        return False
+    return not inside or inside[0].name in (
+        "source",
+        "backingStore",
+        "driver",
+        "auth",
+        "encryption",
+    )
+
+
+def _contents(xml: str, is_ignored: Callable[[list[Element]], bool] = lambda _: False) -> list[int]:
+    """Return a hash of each element of ``xml``, whatever their quotes and indentation."""
+    contents: list[int] = []
     last_depth = 0
 
     def visit(path: list[Element]) -> None:
@@ -51,7 +69,8 @@ def _contents(xml: str) -> Counter[int]:
         is_leaf, last_depth = len(path) >= last_depth, len(path)
         names, element = tuple(item.name for item in path), path[-1]
         text = element.text().strip() if is_leaf or element.has_text else ""
-        contents[hash((names, frozenset(element.attributes.items()), text))] += 1
+        if not is_ignored(path):
+            contents.append(hash((names, frozenset(element.attributes.items()), text)))
 
     _walk(xml, visit)
     return contents

@@ -6,10 +6,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
+from itertools import product
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -20,7 +25,7 @@ from support.libvirt_guest import evict
 from support.libvirt_install import open_program
 from support.wait import until
 
-SECURE, INACTIVE, CONFIG = 1, 2, 2
+SECURE, INACTIVE, MIGRATABLE, CONFIG = 1, 2, 8, 2
 DESCRIPTION, TITLE = 0, 1
 UUID = "0d8f0c2e-5f3b-4d0c-9b7e-5a4f1a3c9d10"
 
@@ -32,6 +37,15 @@ def other(env):
 
 def describe(dom, text):
     dom.setMetadata(DESCRIPTION, text, None, None, CONFIG)
+
+
+def after_holder(env, change, function, *args):
+    """Call ``function``, and make a ``change`` under the job that it waits for."""
+    with ThreadPoolExecutor(1) as pool, env.jobs.begin(env.vm, "modify"):
+        waiting = pool.submit(function, *args)
+        until(lambda: env.jobs.status(env.vm).waiters)
+        change()
+    return waiting.result()
 
 
 def titled(xml, title="mine"):
@@ -100,13 +114,13 @@ def test_domain_can_be_defined_again_after_the_programs_own_undefine(env, progra
     assert other.isPersistent()
 
 
-def test_later_read_does_not_hide_another_change(env, program, other):
-    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+@pytest.mark.parametrize("flags", [0, INACTIVE, MIGRATABLE])
+def test_change_that_was_read_can_be_removed_in_an_edit(env, program, other, flags):
+    program.call(env.raw, "XMLDesc", INACTIVE)
     describe(other, "theirs")
-    program.call(env.raw, "XMLDesc", INACTIVE)
-    program.call(env.raw, "XMLDesc", INACTIVE)
-    with pytest.raises(StaleDefinition):
-        program.on_connection("defineXML", titled(xml))
+    xml = re.sub("<description>.*</description>", "", program.call(env.raw, "XMLDesc", flags))
+    program.on_connection("defineXML", titled(xml))
+    assert "theirs" not in other.XMLDesc(INACTIVE)
 
 
 def test_change_that_was_read_can_be_reverted(env, program, other):
@@ -126,14 +140,24 @@ def test_change_of_the_running_guest_or_without_a_read_causes_no_refusal(env, pr
     program.on_connection("defineXML", titled(xml, "second"))
 
 
-def test_domain_that_another_has_undefined_is_refused_once(env, program, other):
+@pytest.mark.parametrize("calls", [["defineXML"], ["createXML", "defineXML"]])
+def test_domain_that_another_has_undefined_earlier_can_be_defined(env, program, other, calls):
     xml = program.call(env.raw, "XMLDesc")
     other.destroy()
     other.undefine()
-    with pytest.raises(StaleDefinition, match="undefined"):
+    for call in calls:
+        program.on_connection(call, xml)
+    assert other.isPersistent()
+
+
+@pytest.mark.parametrize("api", ["threads", "asyncio", "install"])
+def test_domain_that_is_undefined_during_the_wait_is_refused_once(env, other, api):
+    with open_program(api, env.server, env.conn, wait=60) as program:
+        xml = program.call(env.raw, "XMLDesc")
+        with pytest.raises(StaleDefinition, match="undefined"):
+            after_holder(env, other.undefine, program.on_connection, "defineXML", xml)
+        assert not other.isPersistent()
         program.on_connection("defineXML", xml)
-    assert env.conn.listAllDomains() == []
-    program.on_connection("defineXML", xml)
 
 
 def test_transient_domain_can_be_defined_after_it_has_stopped(env, program, other):
@@ -177,6 +201,7 @@ def test_unwrapped_change_inside_the_block_of_the_read_causes_no_refusal(env):
         xml = env.dom.XMLDesc(INACTIVE)
         describe(env.raw, "own")
         env.domains.defineXML(env.conn, titled(xml))
+    env.domains.defineXML(env.conn, titled(xml, "second"))
 
 
 @pytest.mark.parametrize("job", ["modify", "maintenance"])
@@ -320,15 +345,6 @@ def test_domain_that_was_last_read_as_transient_accepts_an_older_xml(env, other)
     assert other.isPersistent()
 
 
-def test_read_of_another_thread_does_not_hide_that_the_domain_was_undefined(env, other):
-    xml = env.dom.XMLDesc(INACTIVE)
-    other.undefine()
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(env.dom.XMLDesc, INACTIVE).result()
-    with pytest.raises(StaleDefinition, match="undefined"):
-        env.domains.defineXML(env.conn, titled(xml))
-
-
 def test_read_of_a_recently_used_domain_is_not_dropped(env, other, monkeypatch):
     monkeypatch.setattr("distjob.libvirt.definitions.MAX_DOMAINS", 2)
     for name in ("second", "third"):
@@ -350,6 +366,169 @@ def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch)
     kept = definitions.of_client(env.jobs)._domains
     assert len(kept) == 3
     assert sum(len(reads.by_caller) for reads in kept.values()) <= 1
+
+
+# -- a program without a rival --------------------------------------------------------------------
+
+DISK = "<devices><disk device='{}'><source file='/top'/><target dev='hda'/></disk>"
+
+
+@pytest.fixture
+def reported(libvirt):
+    """Collect the error codes that libvirt passes to the program's handler."""
+    codes = []
+    libvirt.registerErrorHandler(lambda _, error: codes.append(error[0]), None)
+    yield codes
+    libvirt.registerErrorHandler(lambda *_: None, None)
+
+
+def test_connections_with_one_uri_and_separate_domains_are_not_compared(env, program, libvirt):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    file = Path(env.conn.getURI().removeprefix("test://"))
+    file.write_text(f"<node>{titled(xml, 'separate')}</node>")
+    program.conn = libvirt.open(env.conn.getURI())
+    program.on_connection("defineXML", xml)
+
+
+def test_calls_through_a_second_connection_count_as_own(program, libvirt, request):
+    first, second = libvirt.open("test:///default"), libvirt.open("test:///default")
+    program.conn, raw = first, first.defineXML(DOMAIN % ("shared", ""))
+    other = import_module("distjob.libvirt.native").Direct(raw)
+    request.addfinalizer(other.undefine)
+    xml, same = program.call(raw, "XMLDesc"), second.lookupByName("shared")
+    program.call(same, "setMetadata", DESCRIPTION, "own", None, None, CONFIG)
+    program.on_connection("defineXML", titled(xml))
+    describe(other, "theirs")
+    with pytest.raises(StaleDefinition):
+        program.on_connection("defineXML", xml)
+    program.on_connection("defineXML", titled(program.call(same, "XMLDesc"), "second"))
+
+
+def test_own_migration_does_not_outdate_a_read_of_its_target(env, guest, copy):
+    copy.state = guest.state
+    xml = env.domains.domain(copy.raw).XMLDesc(INACTIVE)
+    guest.in_call = lambda: describe(copy.raw, "migrated")
+    env.dom.migrateToURI("test:///target")
+    env.domains.defineXML(copy.conn, xml)
+
+
+def test_threads_can_take_turns(env):
+    def edit(title):
+        env.domains.defineXML(env.conn, titled(env.dom.XMLDesc(INACTIVE), title))
+
+    xml = env.dom.XMLDesc(INACTIVE)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(env.domains.defineXML, env.conn, titled(xml, "first")).result()
+        env.domains.defineXML(env.conn, titled(xml, "second"))
+        pool.submit(edit, "third").result()
+        env.domains.defineXML(env.conn, titled(xml, "fourth"))
+
+
+def test_any_thread_of_a_pool_can_read_and_any_can_define(env):
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        turns = [pool for order in product((first, second), repeat=6) for pool in order]
+        for number, (reader, writer) in enumerate(zip(turns[::2], turns[1::2], strict=True)):
+            xml = reader.submit(env.dom.XMLDesc, INACTIVE).result()
+            writer.submit(env.domains.defineXML, env.conn, titled(xml, number)).result()
+
+
+def test_own_undefine_discards_the_read(env):
+    xml = env.dom.XMLDesc(INACTIVE)
+    env.dom.undefine()
+    env.conn.defineXML(titled(xml, "moved back"))
+    env.domains.defineXML(env.conn, xml)
+
+
+def test_domain_that_was_read_as_transient_can_be_defined_by_two_threads(env, other):
+    other.undefine()
+    xml = env.dom.XMLDesc()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(env.domains.defineXML, env.conn, titled(xml)).result()
+    env.domains.defineXML(env.conn, xml)
+
+
+def read_with_disk(env, device="disk", *, block_job=True):
+    env.conn.defineXML(env.raw.XMLDesc(INACTIVE).replace("<devices>", DISK.format(device)))
+    if block_job:
+        env.raw.blockCommit = lambda: 0
+        env.dom.blockCommit()
+    return env.dom.XMLDesc(INACTIVE)
+
+
+def test_end_of_an_own_block_job_causes_no_refusal(env):
+    xml = read_with_disk(env)
+    env.conn.defineXML(xml.replace("/top", "/base"))
+    describe(env.dom, "own")
+    env.conn.defineXML(env.raw.XMLDesc(INACTIVE).replace("/base", "/copy"))
+    env.domains.defineXML(env.conn, xml)
+
+
+@pytest.mark.parametrize(
+    ("device", "block_job", "change"),
+    [
+        ("disk", False, ("/top", "/base")),
+        ("cdrom", True, ("/top", "/base")),
+        ("disk", True, ("</disk>", "<serial>1</serial></disk>")),
+    ],
+)
+def test_change_that_no_own_block_job_explains_is_refused(env, device, block_job, change):
+    xml = read_with_disk(env, device, block_job=block_job)
+    env.conn.defineXML(xml.replace(*change))
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, xml)
+
+
+def test_own_block_job_does_not_hide_the_holders_change_of_a_disk(env):
+    xml = read_with_disk(env)
+    change = partial(env.conn.defineXML, xml.replace("/top", "/base"))
+    with pytest.raises(StaleDefinition):
+        after_holder(env, change, env.domains.defineXML, env.conn, xml)
+
+
+def test_extra_reads_report_no_error_to_the_program(env, program, reported):
+    xml = program.call(env.raw, "XMLDesc")
+    import_module("distjob.libvirt.native").Direct(env.raw).destroy()
+    program.call(env.raw, "undefine")
+    program.on_connection("createXML", xml)
+    program.call(env.raw, "XMLDesc")
+    program.call(env.raw, "shutdown")
+    program.on_connection("defineXML", xml)
+    assert reported == []
+
+
+@pytest.mark.parametrize("flags", [0, INACTIVE, MIGRATABLE, 1 << 20, "text"])
+def test_failed_read_reports_libvirts_error_once(env, program, other, libvirt, reported, flags):
+    other.undefine()
+    other.destroy()
+    outcomes = []
+    for read in (other.XMLDesc, partial(program.call, env.raw, "XMLDesc")):
+        reported.clear()
+        with pytest.raises((libvirt.libvirtError, TypeError)) as raised:
+            read(flags)
+        outcomes.append((repr(raised.value), list(reported)))
+    assert outcomes[0] == outcomes[1]
+
+
+def test_call_is_made_although_the_definition_cannot_be_read_before(env, guest):
+    env.dom.XMLDesc(INACTIVE)
+    env.raw.XMLDesc = lambda _: guest.fail("ACCESS_DENIED")
+    assert env.dom.create() == 0
+
+
+def test_edit_is_not_made_if_the_definition_cannot_be_read_after_the_wait(env, guest):
+    xml = env.dom.XMLDesc(INACTIVE)
+    disconnect = partial(setattr, guest, "connected", False)  # noqa: FBT003
+    with pytest.raises(guest.libvirt.libvirtError, match="INTERNAL_ERROR"):
+        after_holder(env, disconnect, env.domains.defineXML, env.conn, titled(xml))
+
+
+def test_reads_keep_no_connection(env, libvirt):
+    conn = libvirt.open(env.conn.getURI())
+    env.domains.defineXML(conn, env.domains.domain(conn.lookupByName("test")).XMLDesc())
+    reference = weakref.ref(conn)
+    del conn
+    gc.collect()
+    assert reference() is None
 
 
 # -- the caller's XML -----------------------------------------------------------------------------
