@@ -496,17 +496,22 @@ def test_extra_reads_report_no_error_to_the_program(env, program, reported):
     assert reported == []
 
 
-@pytest.mark.parametrize("flags", [0, INACTIVE, MIGRATABLE, 1 << 20, "text"])
+@pytest.mark.parametrize("flags", [0, INACTIVE, MIGRATABLE, 1 << 20, -1])
 def test_failed_read_reports_libvirts_error_once(env, program, other, libvirt, reported, flags):
     other.undefine()
     other.destroy()
     outcomes = []
     for read in (other.XMLDesc, partial(program.call, env.raw, "XMLDesc")):
         reported.clear()
-        with pytest.raises((libvirt.libvirtError, TypeError)) as raised:
+        with pytest.raises(libvirt.libvirtError) as raised:
             read(flags)
         outcomes.append((repr(raised.value), list(reported)))
     assert outcomes[0] == outcomes[1]
+
+
+def test_flags_of_a_wrong_type_raise_libvirts_type_error(env, program):
+    with pytest.raises(TypeError, match="integer"):
+        program.call(env.raw, "XMLDesc", "text")
 
 
 def test_call_is_made_although_the_definition_cannot_be_read_before(env, guest):
