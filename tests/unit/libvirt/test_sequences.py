@@ -83,8 +83,9 @@ def test_calls_of_newer_libvirt_take_their_jobs(env):
     assert env.pop_begun_jobs() == ["modify"] * len(changes)
 
 
-def test_definition_without_a_uuid_gets_one(env, me):
-    dom = me.do(me.domains.defineXML(env.conn, DOMAIN % ("new", "<uuid/>"), 1))
+@pytest.mark.parametrize(("uuid", "validate"), [("<uuid/>", 0), ("", 1)])
+def test_definition_without_a_uuid_gets_one(env, me, uuid, validate):
+    dom = me.do(me.domains.defineXML(env.conn, DOMAIN % ("new", uuid), validate))
     assert env.conn.lookupByName("new").UUIDString() == dom.vm
 
 
