@@ -474,6 +474,7 @@ def test_end_of_an_own_block_job_causes_no_refusal(env):
 def test_change_that_no_own_block_job_explains_is_refused(env, device, block_job, change):
     xml = read_with_disk(env, device, block_job=block_job)
     env.conn.defineXML(xml.replace(*change))
+    describe(env.dom, "own")
     with pytest.raises(StaleDefinition):
         env.domains.defineXML(env.conn, xml)
 
@@ -525,6 +526,14 @@ def test_edit_is_not_made_if_the_definition_cannot_be_read_after_the_wait(env, g
     disconnect = partial(setattr, guest, "connected", False)  # noqa: FBT003
     with pytest.raises(guest.libvirt.libvirtError, match="INTERNAL_ERROR"):
         after_holder(env, disconnect, env.domains.defineXML, env.conn, titled(xml))
+
+
+def test_reads_through_old_connections_are_dropped(env, libvirt):
+    definitions = import_module("distjob.libvirt.definitions")
+    for _ in range(definitions.MAX_PLACES + 1):
+        dom = env.domains.domain(libvirt.open("test:///default").lookupByName("test"))
+        dom.XMLDesc()
+    assert len(definitions.of_client(env.jobs).find(dom.vm).program.reads) == definitions.MAX_PLACES
 
 
 def test_reads_keep_no_connection(env, libvirt):
