@@ -18,6 +18,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from math import inf
 from types import FrameType
 from typing import Any, TypeVar
@@ -53,6 +54,8 @@ T = TypeVar("T")
 
 CANCEL_POLL_INTERVAL = 0.1
 """Seconds between two checks of a ``cancel`` event."""
+blocks_anyway = ContextVar("distjob.blocks_anyway", default=False)
+"""Whether the caller would also block its event loop without distjob, and so needs no warning."""
 _CANCELLED = "was cancelled by its caller; it is not held, and is withdrawn when the store responds"
 
 
@@ -199,7 +202,7 @@ class Runner:
         events: list[Event] = []
         try:
             self._check_reentry()
-            if not self._warned_about_loop and _in_event_loop():
+            if not self._warned_about_loop and _in_event_loop() and not blocks_anyway.get():
                 self._warned_about_loop = True
                 _warn_about_event_loop()
             if cancellation is not None:

@@ -9,8 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from typing import Any, Literal, TypeVar
 
@@ -18,13 +24,14 @@ from distjob._validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease
 from distjob.aio.opening import copy_doc
-from distjob.libvirt import blocking, proxy
+from distjob.libvirt import blocking, periodic, proxy
+from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
-from distjob.libvirt.runtime import Condition, Step, Worker
+from distjob.libvirt.runtime import Condition, Step, Work, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -228,16 +235,19 @@ class _Tasks:
     async def repeat_until(self, is_done: Condition, step: Step, stop: Callable[[], None]) -> None:
         # The loop is not in a shielded task, which the event loop would cancel when it shuts down.
         cancelled: asyncio.CancelledError | None = None
-        while True:
-            try:
-                if await is_done():
-                    break
-                await step()
-            except asyncio.CancelledError as error:
-                cancelled = error
-                stop()
-        if cancelled is not None:
-            raise cancelled
+        try:
+            while True:
+                try:
+                    if await is_done():
+                        break
+                    await step()
+                except asyncio.CancelledError as error:
+                    cancelled = error
+                    stop()
+            if cancelled is not None:
+                raise cancelled
+        finally:
+            cancelled = None  # a reference cycle would keep the domain's connection open
 
     async def run_worker(
         self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], None]
@@ -245,9 +255,40 @@ class _Tasks:
         _start(worker).add_done_callback(lambda _: wakeup.set())
         await self.repeat_until(worker.is_done, step, stop)
 
-    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Any]:
+    def spawn(self, work: Work) -> Callable[[], Any]:
         task = asyncio.create_task(work())
+        _background.add(task)
+        task.add_done_callback(_background.discard)
         return lambda: task
+
+    @contextmanager
+    def repeating(self, key: Hashable, work: Work) -> Iterator[None]:
+        loop, exited = asyncio.get_running_loop(), asyncio.Event()
+
+        async def repeat() -> None:
+            while not exited.is_set():
+                if key in _repeated:
+                    await self.wait(exited, periodic.INTERVAL)
+                    continue
+                _repeated.add(key)
+                try:
+                    await work()
+                    await self.wait(exited, periodic.INTERVAL)
+                finally:
+                    _repeated.discard(key)
+
+        timer = loop.call_later(periodic.DELAY, self.spawn, repeat)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            exited.set()
+
+
+_background: set[asyncio.Task[None]] = set()
+"""The tasks of `_Tasks.spawn`. The event loop keeps only weak references."""
+_repeated: set[Hashable] = set()
+"""The keys whose work `_Tasks.repeating` has run in the current interval."""
 
 
 def _start(worker: Worker[Any]) -> asyncio.Future[None]:
@@ -264,5 +305,6 @@ def _start(worker: Worker[Any]) -> asyncio.Future[None]:
         with suppress(RuntimeError):  # The event loop has been closed in the meantime.
             loop.call_soon_threadsafe(resolve)
 
+    allow_threads()
     threading.Thread(target=run, name="distjob-libvirt", daemon=True).start()
     return finished

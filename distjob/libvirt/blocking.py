@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
     contextmanager,
+    nullcontext,
 )
 from functools import partial
 from typing import Any, Literal, TypeVar
@@ -23,13 +24,16 @@ from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
 from distjob.lease import AsyncJobLease
-from distjob.libvirt import proxy
+from distjob.libvirt import periodic, proxy, signals
+from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
+from distjob.libvirt.keepalive import kept_alive
+from distjob.libvirt.native import Direct
 from distjob.libvirt.orphans import Orphan, reconcile
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
-from distjob.libvirt.runtime import Condition, Step, Worker
+from distjob.libvirt.runtime import Condition, Step, Work, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -224,8 +228,7 @@ class Domains:
             libvirt.libvirtError: libvirt failed to read or to change the image.
             DistjobError: The job was not granted (see `Client.begin`), or was lost.
         """
-        call = call_connection(self._settings, conn, "saveImageDefineXML", file, dxml, flags)
-        return int(run_sync(call))
+        return int(self._call(conn, "saveImageDefineXML", file, dxml, flags))
 
     def reconcile(self, *conns: Any) -> list[Orphan]:
         """End the orphans whose work libvirt has finished, and update the others.
@@ -249,11 +252,15 @@ class Domains:
             libvirt.libvirtError: A connection is lost. Earlier orphans may have been ended.
             DistjobError: The store is unreachable. It is safe to call this again.
         """
-        return run_sync(reconcile(self._settings, conns))
+        with kept_alive(*filter(proxy.is_connection, conns)):
+            return run_sync(reconcile(self._settings, conns))
 
     def _create(self, conn: Any, *call: Any, limits: Limits | None = None) -> Domain:
-        raw = run_sync(call_connection(self._settings, conn, *call, limits=limits))
-        return Domain(self._settings, raw)
+        return Domain(self._settings, self._call(conn, *call, limits=limits))
+
+    def _call(self, conn: Any, *call: Any, limits: Limits | None = None) -> Any:
+        with signals.deferred(except_in_waits=True), kept_alive(conn):
+            return run_sync(call_connection(self._settings, conn, *call, limits=limits))
 
 
 class Part(Wrapper):
@@ -262,7 +269,12 @@ class Part(Wrapper):
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
         with as_libvirt_errors():
             call = self._plan_call(name, args, kwargs)
-            result = run_sync(CallRunner(self._settings, self.vm, self._domain).call(call))
+            runner = CallRunner(self._settings, self.vm, self._domain)
+            if call.needs == proxy.NO_JOB:
+                result = run_sync(runner.call(call))
+            else:
+                with signals.deferred(except_in_waits=True), kept_alive(call.conn, call.target):
+                    result = run_sync(runner.call(call))
         return proxy.wrap_result(result, self._wrap)
 
     def _wrap(self, raw: Any) -> Part:
@@ -357,7 +369,7 @@ class Domain(Part):
 
     @contextmanager
     def _block(self, block: AbstractAsyncContextManager[Held]) -> Iterator[Held]:
-        with _Blocking(block) as held:
+        with _Blocking(block, self._domain.connect()) as held:
             yield held
 
     @contextmanager
@@ -399,7 +411,7 @@ class Domain(Part):
         """
         options = {"ticket": ticket, "on_error": on_error, "hold": hold}
         runner = CallRunner(self._settings, self.vm, self._domain, options=options)
-        with _Blocking(runner.adopt(kind, api)) as held:
+        with _Blocking(runner.adopt(kind, api), self._domain.connect()) as held:
             yield held
 
 
@@ -416,14 +428,16 @@ def run_outside_event_loop(coroutine: Coroutine[Any, Any, T]) -> T:
 class _Blocking:
     """Adapts a context manager of `CallRunner` to a plain ``with`` statement."""
 
-    def __init__(self, manager: AbstractAsyncContextManager[Held]) -> None:
-        self._manager = manager
+    def __init__(self, manager: AbstractAsyncContextManager[Held], conn: Direct) -> None:
+        self._manager, self._conn = manager, conn
 
     def __enter__(self) -> Held:
-        return run_outside_event_loop(self._manager.__aenter__())
+        with kept_alive(self._conn):
+            return run_outside_event_loop(self._manager.__aenter__())
 
     def __exit__(self, *raised: Any) -> None:
-        run_sync(self._manager.__aexit__(*raised))
+        with kept_alive(self._conn):
+            run_sync(self._manager.__aexit__(*raised))
 
 
 class Threads:
@@ -438,7 +452,8 @@ class Threads:
         return threading.get_ident()
 
     async def wait(self, event: ThreadEvent, seconds: float) -> None:
-        event.wait(seconds)
+        with deferral.opened() if (deferral := signals.in_waits()) else nullcontext():
+            event.wait(seconds)
 
     async def enter(self, stack: AsyncExitStack, manager: Any) -> Any:
         return stack.enter_context(manager)
@@ -457,17 +472,20 @@ class Threads:
     ) -> None:
         interrupted: BaseException | None = None
         current = start or step
-        while True:
-            try:
-                await current()
-            except BaseException as error:  # noqa: BLE001  raised below
-                interrupted = error
-                stop()
-            if await is_done():
-                break
-            current = step
-        if interrupted is not None:
-            raise interrupted
+        try:
+            while True:
+                try:
+                    await current()
+                except BaseException as error:  # noqa: BLE001  raised below
+                    interrupted = error
+                    stop()
+                if await is_done():
+                    break
+                current = step
+            if interrupted is not None:
+                raise interrupted
+        finally:
+            interrupted = None  # a reference cycle would keep the domain's connection open
 
     async def run_worker(
         self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], object]
@@ -476,15 +494,20 @@ class Threads:
             worker.run()
             wakeup.set()
 
+        allow_threads()
         # The start can be interrupted too. Cancelling the worker then prevents the call.
         # A daemon thread, because the call of a detached job must not delay the process's exit.
         thread = threading.Thread(target=run, name="distjob-libvirt", daemon=True)
         start = partial(self.call, start_thread, thread)
         await self.repeat_until(worker.is_done, step, lambda: worker.cancel() or stop(), start)
 
-    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Any]:
+    def spawn(self, work: Work) -> Callable[[], Any]:
+        allow_threads()
         thread = threading.Thread(
             target=lambda: run_sync(work()), name="distjob-libvirt", daemon=True
         )
         start_thread(thread)
         return thread.join
+
+    def repeating(self, key: Hashable, work: Work) -> AbstractContextManager[None]:
+        return periodic.repeating(key, lambda: run_sync(work()))

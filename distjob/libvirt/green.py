@@ -94,9 +94,12 @@ def offload(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
             if worker.returned:
                 break
     os.close(reader)
-    if interrupted is not None:
-        raise interrupted
-    return worker.result()
+    try:
+        if interrupted is not None:
+            raise interrupted
+        return worker.result()
+    finally:
+        interrupted = worker.error = None  # a reference cycle would keep the connection open
 
 
 def _plain_os() -> Any:

@@ -11,7 +11,7 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -21,16 +21,19 @@ from weakref import WeakSet
 from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob.client import Client, connect
 from distjob.config import Settings, has_key, load
+from distjob.drivers.blocking import blocks_anyway
 from distjob.errors import ConfigError, DistjobError, LeaseLost, OutcomeUnknown
-from distjob.libvirt import blocks, native, proxy
+from distjob.libvirt import blocks, green, native, proxy, signals
 from distjob.libvirt.backups import KeptBackups
 from distjob.libvirt.blocking import Threads, run_outside_event_loop
-from distjob.libvirt.keepalive import set_process_keepalive
+from distjob.libvirt.keepalive import kept_alive, set_process_keepalive
+from distjob.libvirt.native import Direct
 from distjob.libvirt.outer import Claim, OuterJobs
 from distjob.libvirt.patches import hub, is_patched, patch_libvirt
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runner import CallRunner
+from distjob.libvirt.runtime import Step, Worker
 from distjob.rules.jobs import Job
 
 log = logging.getLogger("distjob")
@@ -108,7 +111,7 @@ class _Installation:
         with process.connecting:
             if process.settings is None:
                 process.settings = DomainSettings(
-                    Threads(), self._connect(), None, None, Job.MODIFY
+                    _CallersThread(), self._connect(), None, None, Job.MODIFY
                 )
             return process.settings
 
@@ -156,8 +159,44 @@ _installations: list[_Installation] = []
 # -- one call under its job -----------------------------------------------------------------------
 
 
-def _run(vm: str, domain: Any, call: PlannedCall) -> Any:
+class _CallersThread(Threads):
+    """Makes long calls in the caller's thread, as plain libvirt does, and polls in another."""
+
+    async def run_worker(
+        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], object]
+    ) -> None:
+        if green.is_green():  # each call leaves the hub's thread anyway
+            await super().run_worker(worker, wakeup, step, stop)
+            return
+
+        async def poll() -> None:
+            while worker.running:
+                await step()
+
+        # Ctrl-C just after libvirt's return would hide that the call has succeeded.
+        with signals.deferred(with_ctrl_c=True):
+            try:
+                join = self.spawn(poll)
+            except RuntimeError as error:
+                log.warning("distjob: a call runs without progress and abort requests: %s", error)
+                join = proxy.noop
+            worker.run()
+            wakeup.set()
+            join()
+
+
+def _run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
     """Make a changing call under its jobs. ``domain`` is None for a call on a connection."""
+    in_block = any(blocks.all_open(vm))
+    with signals.deferred(except_in_waits=in_block), kept_alive(call.conn, call.target):
+        token = blocks_anyway.set(True)
+        try:
+            return _run_under_jobs(vm, domain, call)
+        finally:
+            blocks_anyway.reset(token)
+
+
+def _run_under_jobs(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
     installation, results = _installations[-1], []
 
     def invoke() -> Any:

@@ -17,8 +17,8 @@ import functools
 import logging
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -26,7 +26,7 @@ import libvirt
 
 from distjob._util.libvirt_keepalive import KeepAlive
 from distjob.errors import BadRequest
-from distjob.libvirt import green, native
+from distjob.libvirt import green, native, periodic
 from distjob.libvirt.plan import Held
 
 log = logging.getLogger("distjob")
@@ -142,6 +142,28 @@ def _has_keepalive(conn: Any) -> bool:
         return bool(conn.setKeepAlive(0, 0) == 0)
     except libvirt.libvirtError:
         return False
+
+
+@contextmanager
+def kept_alive(*conns: object) -> Iterator[None]:
+    """Send requests on those of ``conns`` that are connections, while the body is slow.
+
+    The caller may be the thread of libvirt's event loop. A plain call answers the daemon's
+    keep-alive messages while it waits, but a wait for the store does not. The daemon takes any
+    request for an answer.
+    """
+    with ExitStack() as stack:
+        for conn in map(native.direct, conns):
+            if isinstance(conn, native.Direct):
+                ping = functools.partial(_ping, conn.retained())
+                stack.enter_context(periodic.repeating(id(conn.raw), ping))
+        yield
+
+
+def _ping(conn: native.Direct) -> None:
+    with suppress(libvirt.libvirtError):  # the program's call reports a lost connection
+        if conn.isAlive():
+            conn.getLibVersion()
 
 
 def await_renewal(keepalive: KeepAlive, held: Held) -> None:

@@ -54,14 +54,26 @@ class Direct:
         self.raw = raw
         self._domain = domain
         """For a connection, a ``virDomain`` that keeps it open."""
+        self._reference: libvirt.virConnect | None = None
+        """For a connection without a domain, a second object that keeps it open."""
 
     def connect(self) -> Direct:
         """Return the connection of this domain."""
         return Direct(raw_of(self.raw.connect()), self.raw)
 
+    def retained(self) -> Direct:
+        """Return this connection for a background call, during which the program may close it."""
+        if self._domain is not None or self.raw._o is None:  # noqa: SLF001
+            return self
+        copy = Direct(self.raw)
+        copy._reference = _reference_to(self.raw.c_pointer())
+        return copy
+
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        is_closed = self._domain is not None and self.raw._o is None  # noqa: SLF001
-        method = unpatched(_connection_of(self._domain) if is_closed else self.raw, name)
+        raw = self.raw
+        if (self._domain or self._reference) and raw._o is None:  # noqa: SLF001  it was closed
+            raw = self._reference or _connection_of(self._domain)
+        method = unpatched(raw, name)
         if name in _LOCAL_METHODS:
             return method
         return lambda *args: direct(green.offload(method, *args))
@@ -72,10 +84,14 @@ def _connection_of(domain: Any) -> Any:
 
     ``close()`` makes libvirt-python's object unusable, and it does not expose virDomainGetConnect.
     """
-    get_connect, add_reference, new_capsule = _c_functions()
-    pointer = get_connect(domain.c_pointer())
+    get_connect, _, _ = _c_functions()
+    return _reference_to(get_connect(domain.c_pointer()))
+
+
+def _reference_to(pointer: int) -> libvirt.virConnect:
+    _, add_reference, new_capsule = _c_functions()
     if not pointer or add_reference(pointer) != 0:
-        raise libvirt.libvirtError("virDomainGetConnect() failed")
+        raise libvirt.libvirtError("virConnectRef() failed")
     return libvirt.virConnect(new_capsule(pointer, _CAPSULE_NAME, None))
 
 

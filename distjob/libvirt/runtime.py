@@ -7,13 +7,14 @@ run in the caller's thread. An *interruption* is Ctrl-C or the cancellation of a
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from contextlib import AbstractContextManager, AsyncExitStack
 from typing import Any, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 Condition = Callable[[], Awaitable[bool]]
 Step = Callable[[], Awaitable[object]]
+Work = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Worker(Generic[T]):
@@ -60,10 +61,13 @@ class Worker(Generic[T]):
         return self._abandoned or not self.running
 
     def result(self) -> T:
-        """Return the result of the call, or raise its error."""
-        if self.error is not None:
+        """Return the result of the call, or raise its error. Call this only once."""
+        if self.error is None:
+            return self._result
+        try:
             raise self.error
-        return self._result
+        finally:
+            self.error = None  # its traceback refers to this object, and to the caller's domain
 
 
 class Runtime(Protocol):
@@ -99,8 +103,11 @@ class Runtime(Protocol):
     ) -> None:
         """Run ``worker`` in a thread that sets ``wakeup`` last, and `repeat_until` it is done."""
 
-    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Any]:
+    def spawn(self, work: Work) -> Callable[[], Any]:
         """Start ``work`` in a new thread or task. Return a function that waits for its end."""
+
+    def repeating(self, key: Hashable, work: Work) -> AbstractContextManager[None]:
+        """Run ``work`` regularly in the background while the body is slow. See periodic.py."""
 
 
 async def result_of(value: Any) -> Any:
