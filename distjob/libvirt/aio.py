@@ -285,7 +285,7 @@ class _Tasks:
             exited.set()
 
 
-_background: set[asyncio.Task[None]] = set()
+_background: set[asyncio.Task[object]] = set()
 """The tasks of `_Tasks.spawn`. The event loop keeps only weak references."""
 _repeated: set[Hashable] = set()
 """The keys whose work `_Tasks.repeating` has run in the current interval."""

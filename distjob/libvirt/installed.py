@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 from weakref import WeakSet
 
 from distjob._util.libvirt_keepalive import parse_keepalive
+from distjob.backend.runtime import run_sync
 from distjob.client import Client, connect
 from distjob.config import Settings, has_key, load
 from distjob.drivers.blocking import blocks_anyway
@@ -204,11 +205,15 @@ def _run_under_jobs(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
         return results[0]
 
     async def call_under(settings: DomainSettings, block: Held) -> None:
-        # Unlike `CallRunner.call`, this makes `destroy` wait for its job.
-        checked = None if proxy.is_destroy(call) else domain
-        runner = CallRunner(settings, vm, checked, needs_outer=True)
+        runner, noted = (
+            CallRunner(settings, vm, domain, needs_outer=True),
+            call._replace(invoke=invoke),
+        )
+        if proxy.is_destroy(call):
+            await runner.destroy_under_job(noted, block)
+            return
         async with AsyncExitStack() as stack:
-            result, held = await runner.call_under(call._replace(invoke=invoke), block, stack)
+            result, held = await runner.call_under(noted, block, stack)
             results[:] = [native.raw_of(result)]
             if block.long is None and held.long is not None and held.watch.in_background:
                 installation.process.backups.keep(vm, held, stack)
@@ -223,6 +228,8 @@ def _run_under_jobs(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
         log.warning("VM %r: %s has succeeded, but its job has failed: %s", vm, call.label, error)
     if call.needs.job in _STOPS_A_BACKUP:
         installation.process.backups.await_end(vm)
+        # Another process may have begun the work, and no later call may meet its orphan.
+        run_sync(CallRunner(installation.settings(), vm, None).reconcile(call))
     return results[0]
 
 

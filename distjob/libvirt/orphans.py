@@ -6,6 +6,7 @@ job stands for a request that a program has accepted, and that program decides w
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,10 +14,20 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import libvirt
+
 from distjob._base import merge_statuses
 from distjob._internal import run_with_vms_of_shard
 from distjob.backend.runtime import run_sync
-from distjob.errors import BadRequest, JobTimeout, LeaseLost, NotOwner, RecordError, WrongJob
+from distjob.errors import (
+    BadRequest,
+    DistjobError,
+    JobTimeout,
+    LeaseLost,
+    NotOwner,
+    RecordError,
+    WrongJob,
+)
 from distjob.libvirt import native, proxy
 from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
@@ -42,6 +53,8 @@ from distjob.rules.labels import (
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 
+log = logging.getLogger("distjob")
+
 _FOR_A_WORKER = "a worker will continue it; if there is none, run distjob discard"
 
 
@@ -61,10 +74,36 @@ async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> lis
     if not conns or not all(proxy.is_connection(conn) for conn in conns):
         got = ", ".join(type(conn).__name__ for conn in conns) or "none"
         raise BadRequest(f"reconcile needs one or more libvirt.virConnect arguments, got {got}")
-    by_identity = {}
-    for conn in map(native.direct, conns):
-        by_identity[(await settings.runtime.call(host_of, conn)).identity] = conn
+    by_identity = await _by_identity(settings, conns)
     return await _reconcile_all(settings, await result_of(settings.jobs.list()), by_identity)
+
+
+async def reconcile_vm(
+    settings: proxy.DomainSettings, vm: str, conns: Sequence[native.Direct]
+) -> bool:
+    """Reconcile the VM's orphan, if any, for a call that has met it. Return whether it is gone.
+
+    The call reports its own errors, so a failure here only leaves the orphan to the next attempt.
+    """
+    try:
+        job = (await result_of(settings.jobs.status(vm))).long
+        if job is None or not _is_libvirt_orphan(vm, job):
+            return job is None
+        by_identity = await _by_identity(settings, conns)
+        # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
+        return (await _reconcile_one(settings, vm, job, by_identity, progress=False)).ended
+    except (DistjobError, libvirt.libvirtError) as error:
+        log.info("VM %r: a call could not reconcile the VM's async job: %s", vm, error)
+        return False
+
+
+async def _by_identity(
+    settings: proxy.DomainSettings, conns: Sequence[object]
+) -> dict[str, native.Direct]:
+    return {
+        (await settings.runtime.call(host_of, conn)).identity: conn
+        for conn in map(native.direct, conns)
+    }
 
 
 def reconcile_host(settings: proxy.DomainSettings, conn: Any) -> list[Orphan]:
@@ -129,7 +168,12 @@ def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
 
 
 async def _reconcile_one(
-    settings: proxy.DomainSettings, vm: str, job: JobStatus, conns: dict[str, Any]
+    settings: proxy.DomainSettings,
+    vm: str,
+    job: JobStatus,
+    conns: dict[str, native.Direct],
+    *,
+    progress: bool = True,
 ) -> Orphan:
     source = job.labels.get(SOURCE_ID)
     seen: dict[str, State] = {}
@@ -140,6 +184,8 @@ async def _reconcile_one(
         may_work = seen[identity] is State.BUSY and source in (identity, None) and worker is None
         if may_work and await settings.runtime.call(_does_the_work, domain, job):
             worker = domain
+    if not (progress or job.abort):
+        worker = None
     labels = own_labels(job.labels)
     if _is_continued(job):
         if worker is not None and (CALL in labels or job.abort):

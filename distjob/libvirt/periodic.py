@@ -28,7 +28,7 @@ class _Timer:
         self.reset()
 
     def reset(self) -> None:
-        self.entries: dict[object, tuple[Hashable, float, Callable[[], None]]] = {}
+        self.entries: dict[object, tuple[Hashable, float, Callable[[], object]]] = {}
         """The key, the time of the first run and the function of each slow call."""
         self._not_before: dict[Hashable, float] = {}
         self._running = threading.Lock()
@@ -64,7 +64,7 @@ class _Timer:
                 except RuntimeError:  # at the limit of threads, the next check tries again
                     del self._not_before[key]
 
-    def _call(self, key: Hashable, function: Callable[[], None]) -> None:
+    def _call(self, key: Hashable, function: Callable[[], object]) -> None:
         try:
             allow_threads()
             function()
@@ -77,7 +77,7 @@ os.register_at_fork(after_in_child=_timer.reset)
 
 
 @contextmanager
-def repeating(key: Hashable, function: Callable[[], None]) -> Iterator[None]:
+def repeating(key: Hashable, function: Callable[[], object]) -> Iterator[None]:
     """Call ``function`` regularly until the exit, which does not wait for a run in progress.
 
     Functions with the same ``key`` do the same work, so only one of them runs in each interval.

@@ -6,8 +6,14 @@ concerns libvirt's work under an async job is in long_jobs.py.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from types import MappingProxyType
 from typing import Any
@@ -15,14 +21,18 @@ from typing import Any
 import libvirt
 
 from distjob._base import BaseAsyncJobLease
+from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_wait
 from distjob.drivers.arguments import parse_labels
-from distjob.errors import BadRequest, DistjobError, LeaseLost
-from distjob.libvirt import blocks, definitions, proxy, tracking
+from distjob.errors import BadRequest, DistjobError, JobTimeout, LeaseLost, QueueFull
+from distjob.libvirt import blocks, definitions, proxy, signals, tracking
 from distjob.libvirt.errors import as_libvirt_errors, note_killed
+from distjob.libvirt.evidence import is_migration
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, is_active
 from distjob.libvirt.keepalive import check_connection
 from distjob.libvirt.long_jobs import LongJob
+from distjob.libvirt.native import Direct
+from distjob.libvirt.orphans import reconcile_vm
 from distjob.libvirt.outer import OuterJobs, claim_in_environment
 from distjob.libvirt.plan import Held, check_limits, plan_requests
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
@@ -30,6 +40,8 @@ from distjob.libvirt.resume import START, resume
 from distjob.libvirt.runtime import result_of
 from distjob.rules.jobs import AsyncJobLike, OnOwnerLoss, OnOwnerLossLike
 
+RECONCILE_WAIT = 2.0
+"""Seconds for which a call waits for a reconciliation. libvirt answers at once if it is idle."""
 _DEFAULTS = {"on_owner_loss": OnOwnerLoss.ORPHAN, "on_error": "end", "api": ""}
 """The options of ``dom.job`` whose default is not None."""
 
@@ -142,10 +154,46 @@ class CallRunner:
                 check_limits(self._vm, call.label, ())
             if (result := await resume(self._long, call, block)) is not START:
                 return result, block
+        if call.resumes_postcopy and await self._joins_migration(block):
+            await self._require_keepalive(call)
+            result = await self.run(call, block)
+            await self.reconcile(call)
+            return result, block
         checked = await definitions.prepare(self._settings, self._vm, call)
         held = await stack.enter_async_context(self.hold(call, block))
         async with checked(held):
             return await self.run(call, held), held
+
+    async def _joins_migration(self, block: Held) -> bool:
+        """Return whether the recovery of a post-copy migration runs under that migration's job.
+
+        That job ends only after the recovery, whoever owns it, and keeps all other changes out.
+        libvirt accepts the call only while the migration is interrupted.
+        """
+        if block.long is not None:
+            return False
+        job = (await result_of(self._settings.jobs.status(self._vm))).long
+        return job is not None and is_migration(tracking.kind_of(job), job.labels)
+
+    async def reconcile(self, call: PlannedCall) -> bool:
+        """Reconcile the VM's orphan over the connections of ``call``. Return whether it is gone."""
+        conns, done, results = _connections_of(call), self._runtime.create_event(), []
+
+        async def work() -> None:
+            try:
+                results.append(await reconcile_vm(self._settings, self._vm, conns))
+            finally:
+                done.set()
+
+        # In the background, because a hung QEMU delays libvirt's answer without a limit.
+        try:
+            join = self._runtime.spawn(work)
+        except RuntimeError:  # at the limit of threads, the orphan is left to the next call
+            return False
+        await self._runtime.wait(done, RECONCILE_WAIT)
+        if done.is_set():
+            await result_of(join())
+        return any(results)
 
     def block(self, call: PlannedCall) -> AbstractAsyncContextManager[Held]:
         """Hold the jobs of the block ``call``, and run the caller's calls under them."""
@@ -165,6 +213,21 @@ class CallRunner:
         version, needs = call.newer
         is_newer = await self._runtime.query(call.conn.getLibVersion) >= version
         return call._replace(needs=needs) if is_newer else call
+
+    async def destroy_under_job(self, call: PlannedCall, block: Held) -> Any:
+        """Wait for the destroy job, and then kill the domain. Kill it first if QEMU hangs.
+
+        A call to a hung QEMU ends its job only when QEMU is killed.
+        """
+        began = clock.monotonic()
+        runner = CallRunner(self._settings, self._vm, None, needs_outer=self._needs_outer)
+        try:
+            async with AsyncExitStack() as stack:
+                return (await runner.call_under(call, block, stack))[0]
+        except JobTimeout:
+            if not await self._runtime.query(_hangs, self._domain, clock.monotonic() - began):
+                raise
+        return await self._destroy(call, await self._with_outer(block))
 
     async def _destroy(self, call: PlannedCall, block: Held) -> Any:
         """Kill the domain, acquire the destroy job, and kill the domain again if it restarted.
@@ -230,6 +293,7 @@ class CallRunner:
             continued=self._options.get("on_error") == "detach",
         )
         options = {
+            **({"cancel": deferral} if (deferral := signals.in_waits()) else {}),
             **self._options,
             "api": call.api or call.label,
             "wait": self._wait,
@@ -242,8 +306,8 @@ class CallRunner:
         )
         async with AsyncExitStack() as stack:
             for request in requests:
-                opening = request.open(self._settings.jobs, self._vm, held, options)
-                held = held.plus(request, await self._runtime.enter(stack, opening))
+                begin = partial(request.open, self._settings.jobs, self._vm, held)
+                held = held.plus(request, await self._acquire(stack, call, begin, options))
                 if request.kind is not None:
                     orphans = self._on_owner_loss == OnOwnerLoss.ORPHAN
                     held = await stack.enter_async_context(self._long.begun(held, orphans=orphans))
@@ -251,7 +315,7 @@ class CallRunner:
             (await self._with_outer(held)).check()
             if call.is_block or call.is_for_the_guest:  # other calls are their own first read
                 await proxy.present_fence(self._settings, self._vm, held)
-            current = await self._with_state(held)
+            current = await self._with_state(held, missing_ok=not call.is_block)
             if may_move and list(current.state) == LEFT_BY_MIGRATION:
                 current = current._replace(moved=True)
             if is_checked:
@@ -261,12 +325,33 @@ class CallRunner:
                 self._long.enter(in_block=call.is_block)
             yield current
 
+    async def _acquire(
+        self,
+        stack: AsyncExitStack,
+        call: PlannedCall,
+        begin: Callable[[Mapping[str, Any]], object],
+        options: Mapping[str, Any],
+    ) -> Any:
+        """Wait for one job and return its lease. Reconcile an orphan that blocks it."""
+        conns = _connections_of(call)
+        key = (id(self._settings.jobs), self._vm, *(id(conn.raw) for conn in conns))
+        try:
+            with self._runtime.repeating(
+                key, partial(reconcile_vm, self._settings, self._vm, conns)
+            ):
+                return await self._runtime.enter(stack, begin(options))
+        except (JobTimeout, QueueFull) as error:  # the wait may have been too short for that
+            has_orphan = not error.resource and any(job.left for job in error.holders)
+            if not (has_orphan and await self.reconcile(call)):
+                raise
+        return await self._runtime.enter(stack, begin({**options, "wait": 0}))
+
     async def _covered(self, call: PlannedCall, held: Held, *, is_checked: bool) -> Held:
         """Prepare a call or a block that needs no job in addition to ``held``."""
         if held.outer is not None and (call.is_block or call.is_for_the_guest):
             await proxy.present_fence(self._settings, self._vm, held)
         if is_checked:
-            current = await self._with_state(held)
+            current = await self._with_state(held, missing_ok=True)
             await tracking.refuse_leftover(self._settings.jobs, self._vm, call, current)
         return await self._with_state(held) if call.is_block and held.outer else held
 
@@ -296,11 +381,19 @@ class CallRunner:
             if proxy.is_connection(conn):
                 await self._runtime.query(check_connection, self._vm, conn)
 
-    async def _with_state(self, held: Held) -> Held:
-        """Return ``held`` with the domain's current state. Raises libvirtError if it is gone."""
+    async def _with_state(self, held: Held, *, missing_ok: bool = False) -> Held:
+        """Return ``held`` with the domain's current state. Raises libvirtError if it is gone.
+
+        With ``missing_ok``, that domain counts as shut off, and the call gets libvirt's own error.
+        """
         if self._domain is None:
             return held
-        return held._replace(state=await self._runtime.query(self._domain.state))
+        try:
+            return held._replace(state=await self._runtime.query(self._domain.state))
+        except libvirt.libvirtError as error:
+            if not (missing_ok and proxy.has_error_code(error, "VIR_ERR_NO_DOMAIN")):
+                raise
+            return held._replace(state=[libvirt.VIR_DOMAIN_SHUTOFF, 0])
 
     def adopt(self, kind: AsyncJobLike, api: str) -> AbstractAsyncContextManager[Held]:
         """Adopt the VM's async job, and run the caller's calls under it until the context exits."""
@@ -332,14 +425,8 @@ class CallRunner:
         async with self._long.borrowed(lease, self._seconds) as held:
             if limits:
                 await result_of(lease.add_limits(limits, self._wait, **self._options))
-            try:
-                current = await self._with_state(held)
-            except libvirt.libvirtError as error:
-                if not proxy.has_error_code(error, "VIR_ERR_NO_DOMAIN"):
-                    raise
-                # The job's migration may just have ended, which its call then reports.
-                current = held._replace(state=[libvirt.VIR_DOMAIN_SHUTOFF, 0])
-            yield current
+            # The job's migration may just have ended, which its call then reports.
+            yield await self._with_state(held, missing_ok=True)
 
     @property
     def _seconds(self) -> float:
@@ -351,4 +438,23 @@ class CallRunner:
         invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
         if call.needs.kind is None or held.long is None:  # an outer job has no monitor
             return await self._runtime.call(invoke)
-        return await self._long.run(call, held, invoke)
+        if signals.in_waits() is None:
+            return await self._long.run(call, held, invoke)
+        # A signal handler can run during this call. Its calls become steps of the job.
+        async with blocks.entered(
+            self._settings, self._vm, lambda _: nullcontext(held), lambda *_: None
+        ):
+            return await self._long.run(call, held, invoke)
+
+
+def _connections_of(call: PlannedCall) -> list[Direct]:
+    return [conn.retained() for conn in (call.conn, call.target) if proxy.is_connection(conn)]
+
+
+def _hangs(domain: Direct, seconds: float) -> bool:
+    """Return whether one command has occupied QEMU's monitor for at least ``seconds``."""
+    try:
+        state, _, milliseconds = domain.controlInfo()
+    except libvirt.libvirtError:  # the guest has stopped, or its driver has no monitor
+        return False
+    return bool(state == libvirt.VIR_DOMAIN_CONTROL_OCCUPIED and milliseconds >= seconds * 1000)

@@ -14,7 +14,7 @@ from typing import Any, Generic, Protocol, TypeVar
 T = TypeVar("T")
 Condition = Callable[[], Awaitable[bool]]
 Step = Callable[[], Awaitable[object]]
-Work = Callable[[], Coroutine[Any, Any, None]]
+Work = Callable[[], Coroutine[Any, Any, object]]
 
 
 class Worker(Generic[T]):

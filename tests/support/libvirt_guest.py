@@ -108,6 +108,8 @@ class Guest:
         return result
 
     def _call(self, name: str) -> int:
+        if self.state is GONE:
+            self.fail("NO_DOMAIN")
         self.calls.append(name)
         self.in_call()
         if name == "backupBegin":
