@@ -1,7 +1,7 @@
 """`install`: run each changing libvirt call of the process under its job.
 
 The methods of patches.py plan and run a call as `Domains` does. They differ where a program that
-knows nothing of jobs expects libvirt's behaviour; `_run` has these cases.
+knows nothing of jobs expects libvirt's behaviour; `run` has these cases.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import atexit
 import logging
 import os
 import re
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
@@ -24,9 +26,10 @@ from distjob.client import Client, connect
 from distjob.config import Settings, has_key, load
 from distjob.drivers.blocking import blocks_anyway
 from distjob.errors import ConfigError, DistjobError, LeaseLost, OutcomeUnknown
-from distjob.libvirt import blocks, green, native, proxy, signals
+from distjob.libvirt import blocks, definitions, green, native, proxy, signals
 from distjob.libvirt.backups import KeptBackups
 from distjob.libvirt.blocking import Threads, run_outside_event_loop
+from distjob.libvirt.finalizers import JobProcess
 from distjob.libvirt.keepalive import kept_alive, set_process_keepalive
 from distjob.libvirt.native import Direct
 from distjob.libvirt.outer import Claim, OuterJobs
@@ -73,7 +76,7 @@ def install(source: Source = None, *, keepalive: tuple[int, int] | None = None) 
     if source is None:
         source = os.environ.get("DISTJOB_EXEC_STORE") or None
     if not _installations:
-        patch_libvirt(_run)
+        patch_libvirt(run)
         hub.start()
         atexit.register(_close)
     _installations.append(_Installation(source))
@@ -100,6 +103,7 @@ class _Installation:
     def __init__(self, source: Source) -> None:
         self._source = _absolute(os.environ.get("DISTJOB_CONFIG") if source is None else source)
         self._processes: dict[int, _Process] = {}
+        self.job_process = None if isinstance(source, Client) else JobProcess(self._source)
 
     @property
     def process(self) -> _Process:
@@ -186,8 +190,10 @@ class _CallersThread(Threads):
             join()
 
 
-def _run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
+def run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
     """Make a changing call under its jobs. ``domain`` is None for a call on a connection."""
+    if sys.is_finalizing() and (process := _installations[-1].job_process):
+        return run_sync(_run_in_finalizer(process, vm, domain, call))
     in_block = any(blocks.all_open(vm))
     with signals.deferred(except_in_waits=in_block), kept_alive(call.conn, call.target):
         token = blocks_anyway.set(True)
@@ -195,6 +201,15 @@ def _run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
             return _run_under_jobs(vm, domain, call)
         finally:
             blocks_anyway.reset(token)
+
+
+async def _run_in_finalizer(
+    process: JobProcess, vm: str, domain: Direct | None, call: PlannedCall
+) -> Any:
+    checked = await definitions.prepare(SimpleNamespace(runtime=Threads(), jobs=None), vm, call)
+    with process.holding(vm, call, has_domain=domain is not None):
+        async with checked(Held()):
+            return call.invoke()
 
 
 def _run_under_jobs(vm: str, domain: Direct | None, call: PlannedCall) -> Any:

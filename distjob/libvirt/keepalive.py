@@ -155,12 +155,13 @@ def kept_alive(*conns: object) -> Iterator[None]:
     with ExitStack() as stack:
         for conn in map(native.direct, conns):
             if isinstance(conn, native.Direct):
-                ping = functools.partial(_ping, conn.retained())
-                stack.enter_context(periodic.repeating(id(conn.raw), ping))
+                request = functools.partial(ping, conn.retained())
+                stack.enter_context(periodic.repeating(id(conn.raw), request))
         yield
 
 
-def _ping(conn: native.Direct) -> None:
+def ping(conn: native.Direct) -> None:
+    """Send a request that the daemon answers at once."""
     with suppress(libvirt.libvirtError):  # the program's call reports a lost connection
         if conn.isAlive():
             conn.getLibVersion()

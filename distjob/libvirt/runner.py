@@ -451,8 +451,10 @@ def _connections_of(call: PlannedCall) -> list[Direct]:
     return [conn.retained() for conn in (call.conn, call.target) if proxy.is_connection(conn)]
 
 
-def _hangs(domain: Direct, seconds: float) -> bool:
+def _hangs(domain: Direct | None, seconds: float) -> bool:
     """Return whether one command has occupied QEMU's monitor for at least ``seconds``."""
+    if domain is None:
+        return False
     try:
         state, _, milliseconds = domain.controlInfo()
     except libvirt.libvirtError:  # the guest has stopped, or its driver has no monitor

@@ -1,0 +1,90 @@
+"""The calls with which a program recovers are not blocked, on real guests."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import ExitStack
+
+import pytest
+
+from distjob import JobTimeout
+from support.libvirt_install import open_program
+from support.libvirt_lab import TIMEOUT, Lab
+from support.wait import until
+
+pytestmark = [pytest.mark.xdist_group("drain"), pytest.mark.timeout(300)]
+APIS = ["threads", "asyncio", "install"]
+BACKUP = """<domainbackup mode='pull'><server transport='unix' socket='{name}.nbd'/>
+<disks><disk name='vda' type='file'><scratch file='{name}.scratch'/></disk></disks>
+</domainbackup>"""
+
+
+@pytest.fixture
+def lab(libvirt_pair):
+    with ExitStack() as stack:
+        yield Lab(libvirt_pair, "blocking", stack)
+
+
+def lookup(lab):
+    return lab.libvirt.open(lab.daemons[0].uri("qemu")).lookupByUUIDString(lab.vm)
+
+
+@pytest.mark.parametrize("api", [*APIS[:2], pytest.param("install", marks=pytest.mark.second_tier)])
+def test_hung_guest_is_destroyed(lab, api):
+    os.kill(int(next(lab.daemons[0].folder.rglob("web-1.pid")).read_text()), signal.SIGSTOP)
+    hung = lab.pool.submit(lab.owner.domains.domain(lookup(lab)).reset)
+    until(lambda: lab.guest.controlInfo()[0] == lab.libvirt.VIR_DOMAIN_CONTROL_OCCUPIED, TIMEOUT)
+    with open_program(api, lab.server, lab.a, wait=5) as program:
+        assert program.call(lab.guest, "destroy") == 0
+    assert isinstance(hung.exception(TIMEOUT), lab.libvirt.libvirtError)
+    assert (lab.guest.isActive(), lab.jobs.list()) == (0, [])
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_call_ends_an_orphan_only_after_its_work(lab, api):
+    with open_program("install", lab.server, lab.a):
+        lookup(lab).backupBegin(BACKUP.format(name=lab.name), None)
+    with open_program(api, lab.server, lab.a) as program, pytest.raises(JobTimeout):
+        program.call(lab.guest, "coreDump", f"{lab.name}.core")
+    lab.guest.destroy()
+    assert lab.job.left
+    with open_program(api, lab.server, lab.a, wait=TIMEOUT) as program:
+        assert program.call(lab.guest, "create") == 0
+    assert lab.jobs.list() == []
+
+
+def test_program_that_stops_anothers_backup_ends_its_job(lab):
+    for call in ("backupBegin", BACKUP.format(name=lab.name), None), ("abortJob",):
+        with open_program("install", lab.server, lab.a) as program:
+            program.call(lookup(lab), *call)
+    assert lab.jobs.list() == []
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_plain_call_resumes_an_interrupted_post_copy_migration(lab, api):
+    libvirt, uri = lab.libvirt, lab.daemons[1].uri("qemu").replace("qemu:", "qemu+unix:")
+    params = {"migrate_uri": "tcp://127.0.0.1", "bandwidth": 1, "bandwidth.postcopy": 1}
+    flags = sum(
+        getattr(libvirt, f"VIR_MIGRATE_{name}")
+        for name in ("LIVE", "UNSAFE", "PEER2PEER", "POSTCOPY")
+    )
+    first = lab.pool.submit(lab.owner.domains.domain(lookup(lab)).migrateToURI3, uri, params, flags)
+    until(
+        lambda: first.result() if first.done() else lab.guest.jobStats().get("data_processed"),
+        TIMEOUT,
+    )
+    lab.guest.migrateStartPostCopy()
+    until(
+        lambda: lab.b.lookupByUUIDString(lab.vm).state()[0] == libvirt.VIR_DOMAIN_RUNNING, TIMEOUT
+    )
+    lab.guest.abortJobFlags(libvirt.VIR_DOMAIN_ABORT_JOB_POSTCOPY)
+    assert isinstance(first.exception(TIMEOUT), libvirt.libvirtError)
+    params["bandwidth.postcopy"] = 1000
+    with open_program(api, lab.server, lab.a) as program:
+        with pytest.raises(JobTimeout):
+            program.call(lab.guest, "migrateToURI3", uri, params, flags)
+        flags |= libvirt.VIR_MIGRATE_POSTCOPY_RESUME
+        assert program.call(lab.guest, "migrateToURI3", uri, params, flags) == 0
+        until(lambda: not lab.jobs.list())
+    assert not lab.guest.isActive()
