@@ -7,13 +7,21 @@ knows nothing of jobs expects libvirt's behaviour; `run` has these cases.
 from __future__ import annotations
 
 import atexit
+import concurrent.futures.thread  # noqa: F401  for redis-py; fails once the main thread has ended
 import logging
 import os
 import re
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -103,6 +111,7 @@ class _Installation:
     def __init__(self, source: Source) -> None:
         self._source = _absolute(os.environ.get("DISTJOB_CONFIG") if source is None else source)
         self._processes: dict[int, _Process] = {}
+        self._is_closed = False
         self.job_process = None if isinstance(source, Client) else JobProcess(self._source)
 
     @property
@@ -131,8 +140,13 @@ class _Installation:
             )
         return connect(settings)
 
+    def for_call(self) -> AbstractContextManager[_Installation]:
+        """Return this installation. After `close`, the call of an exit handler gets its own."""
+        return closing(_Installation(self._source)) if self._is_closed else nullcontext(self)
+
     def close(self) -> None:
-        """Close this process's client. A call from a later exit handler opens a new one."""
+        """Close this process's client."""
+        self._is_closed = True
         process = self._processes.pop(os.getpid(), None)
         if process is not None and process.settings is not None:
             process.backups.close()
@@ -198,7 +212,8 @@ def run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
     with signals.deferred(except_in_waits=in_block), kept_alive(call.conn, call.target):
         token = blocks_anyway.set(True)
         try:
-            return _run_under_jobs(vm, domain, call)
+            with _installations[-1].for_call() as installation:
+                return _run_under_jobs(installation, vm, domain, call)
         finally:
             blocks_anyway.reset(token)
 
@@ -212,8 +227,10 @@ async def _run_in_finalizer(
             return call.invoke()
 
 
-def _run_under_jobs(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
-    installation, results = _installations[-1], []
+def _run_under_jobs(
+    installation: _Installation, vm: str, domain: Direct | None, call: PlannedCall
+) -> Any:
+    results = []
 
     def invoke() -> Any:
         results.append(call.invoke())

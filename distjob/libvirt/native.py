@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable
 from functools import cache, partial
+from types import ModuleType
 from typing import Any
 
 import libvirt
@@ -20,14 +21,12 @@ _CAPSULE_NAME = b"virConnectPtr"
 
 def unpatched(owner: Any, name: str) -> Callable[..., Any]:
     """Return the method of a libvirt object, or function of a module, that acquires no job."""
-    # A wrapper in a subclass or on the instance would call the patched method again.
-    for base in type(owner).__mro__:
-        if (original := getattr(vars(base).get(name), ORIGINAL, None)) is not None:
-            return partial(original, owner)
-    found: Callable[..., Any] = getattr(owner, name)
-    if (original := getattr(found, ORIGINAL, None)) is None:
+    # The program's own wrapper of a patched method would call that method again.
+    original: Callable[..., Any] | None = getattr(owner, "_distjob_originals", {}).get(name)
+    if original is None:
+        found: Callable[..., Any] = getattr(owner, name)
         return found
-    return partial(original, owner) if hasattr(found, "__self__") else original
+    return original if isinstance(owner, ModuleType) else partial(original, owner)
 
 
 def raw_of(value: Any) -> Any:

@@ -59,32 +59,3 @@ def test_program_that_stops_anothers_backup_ends_its_job(lab):
         with open_program("install", lab.server, lab.a) as program:
             program.call(lookup(lab), *call)
     assert lab.jobs.list() == []
-
-
-@pytest.mark.parametrize("api", APIS)
-def test_plain_call_resumes_an_interrupted_post_copy_migration(lab, api):
-    libvirt, uri = lab.libvirt, lab.daemons[1].uri("qemu").replace("qemu:", "qemu+unix:")
-    params = {"migrate_uri": "tcp://127.0.0.1", "bandwidth": 1, "bandwidth.postcopy": 1}
-    flags = sum(
-        getattr(libvirt, f"VIR_MIGRATE_{name}")
-        for name in ("LIVE", "UNSAFE", "PEER2PEER", "POSTCOPY")
-    )
-    first = lab.pool.submit(lab.owner.domains.domain(lookup(lab)).migrateToURI3, uri, params, flags)
-    until(
-        lambda: first.result() if first.done() else lab.guest.jobStats().get("data_processed"),
-        TIMEOUT,
-    )
-    lab.guest.migrateStartPostCopy()
-    until(
-        lambda: lab.b.lookupByUUIDString(lab.vm).state()[0] == libvirt.VIR_DOMAIN_RUNNING, TIMEOUT
-    )
-    lab.guest.abortJobFlags(libvirt.VIR_DOMAIN_ABORT_JOB_POSTCOPY)
-    assert isinstance(first.exception(TIMEOUT), libvirt.libvirtError)
-    params["bandwidth.postcopy"] = 1000
-    with open_program(api, lab.server, lab.a) as program:
-        with pytest.raises(JobTimeout):
-            program.call(lab.guest, "migrateToURI3", uri, params, flags)
-        flags |= libvirt.VIR_MIGRATE_POSTCOPY_RESUME
-        assert program.call(lab.guest, "migrateToURI3", uri, params, flags) == 0
-        until(lambda: not lab.jobs.list())
-    assert not lab.guest.isActive()

@@ -56,6 +56,12 @@ def test_method_that_the_program_wraps_takes_one_job_and_runs_once(impatient):
     vars(dom).pop("suspend"), vars(dom).pop("XMLDesc")
 
 
+def test_method_that_the_program_wraps_on_the_class_runs_once(impatient, libvirt):
+    suspend = libvirt.virDomain.suspend
+    libvirt.virDomain.suspend = lambda dom: [suspend(dom)]
+    assert impatient.raw.suspend() == [0]
+
+
 def test_changing_calls_take_their_jobs_and_return_libvirts_objects(patched, libvirt, tmp_path):
     env, image = patched, str(tmp_path / "image")
     assert env.raw.suspend() == 0
@@ -306,7 +312,6 @@ def test_block_in_another_store_does_not_cover_a_plain_call(env, tmp_path):
         env.raw.suspend()
 
 
-@pytest.mark.filterwarnings("ignore:a blocking distjob client")
 def test_plain_calls_use_the_job_of_an_asyncio_block(impatient):
     env = impatient
 

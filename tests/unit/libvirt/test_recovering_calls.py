@@ -1,0 +1,109 @@
+"""When a call ends an orphan, kills a hung guest, or resumes post-copy without a job of its own."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from distjob import JobTimeout
+from support.libvirt_guest import TARGET_URI, TIMEOUT, crash_in_call, job_state
+from support.libvirt_install import open_program
+from support.wait import until
+
+APIS = ["threads", "asyncio", "install"]
+
+
+@pytest.fixture
+def orphan(env, guest, monkeypatch):
+    """Leave the orphan of a dump. `install` finds the methods of ``guest`` on the class."""
+    for name in ("abortJob", "jobInfo", "jobStats"):
+        method = getattr(guest.raw, name)
+        monkeypatch.setattr(type(guest.raw), name, lambda self, *args, m=method: m(*args))
+    monkeypatch.setattr("distjob.libvirt.runner.RECONCILE_WAIT", TIMEOUT)
+    monkeypatch.setattr("distjob.libvirt.periodic.INTERVAL", 0.01)
+    crash_in_call(env, guest, "dump", "coreDump")
+    return env.jobs.status(env.vm).long
+
+
+def test_call_that_does_not_wait_ends_a_finished_orphan(env, orphan, program):
+    assert (program.call(env.raw, "suspend"), env.jobs.list()) == (0, [])
+
+
+def test_call_leaves_a_working_orphan_and_its_ticket_unchanged(env, guest, orphan, program):
+    guest.working = "coreDump"
+    with pytest.raises(JobTimeout):
+        program.call(env.raw, "suspend")
+    assert (env.jobs.status(env.vm).long.ticket, guest.calls) == (orphan.ticket, [])
+
+
+def test_call_on_another_host_leaves_the_orphan(env, copy, orphan, program):
+    copy.state = [1, 1]
+    with pytest.raises(JobTimeout):
+        program.call(copy.raw, "suspend")
+
+
+@pytest.mark.parametrize("owner", ["alive", "a worker", "an operator"])
+def test_call_leaves_a_job_that_another_will_end(env, guest, owner):
+    if owner == "a worker":
+        crash_in_call(env, guest, "dump", "coreDump", on_error="detach")
+    elif owner == "an operator":
+        env.jobs.begin_async(env.vm, "maintenance", on_owner_loss="orphan").detach()
+    block = env.dom.job("dump" if owner == "alive" else "query")
+    with block, open_program("threads", env.server, env.conn, wait=0.6) as program:
+        with pytest.raises(JobTimeout):
+            program.call(env.raw, "suspend")
+        assert job_state(env) != "ended"
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_waiting_call_forwards_an_abort_and_then_ends_the_orphan(env, guest, orphan, api):
+    guest.working = "coreDump"
+    with ThreadPoolExecutor() as pool, open_program(api, env.server, env.conn, TIMEOUT) as program:
+        call = pool.submit(program.call, env.raw, "suspend")
+        until(lambda: env.jobs.status(env.vm).waiters)
+        env.jobs.abort(env.vm)
+        assert (call.result(), guest.calls) == (0, ["abortJob"])
+
+
+def test_timeout_does_not_wait_for_a_hung_query(env, guest, orphan, program, monkeypatch):
+    monkeypatch.setattr("distjob.libvirt.runner.RECONCILE_WAIT", 0.01)
+    answer = threading.Event()
+    guest.conn.lookupByUUIDString = lambda _: answer.wait() and guest.fail()
+    with pytest.raises(JobTimeout):
+        program.call(env.raw, "suspend")
+    answer.set()
+
+
+@pytest.mark.parametrize(
+    ("state", "milliseconds", "kills"),
+    [("OCCUPIED", 10**9, True), ("OCCUPIED", 10, False), ("JOB", 10**9, False), (None, 0, False)],
+)
+def test_destroy_kills_only_if_the_monitor_was_occupied_throughout(
+    env, libvirt, guest, state, milliseconds, kills
+):
+    info = state and [getattr(libvirt, f"VIR_DOMAIN_CONTROL_{state}"), 0, milliseconds]
+    env.raw.controlInfo = lambda: info or guest.fail("NO_SUPPORT")
+    with (
+        open_program("install", env.server, env.conn, wait=0.05),
+        env.jobs.begin(env.vm, "modify"),
+        pytest.raises(JobTimeout) as raised,
+    ):
+        env.raw.destroy()
+    assert (not env.raw.isActive(), "has been killed" in str(raised.value)) == (kills, kills)
+
+
+@pytest.mark.parametrize(
+    ("kind", "resumes", "waits"),
+    [
+        ("migration out", True, False),
+        ("migration out", False, True),
+        ("maintenance", True, True),
+    ],
+)
+def test_only_a_post_copy_recovery_passes_a_migration(env, libvirt, program, kind, resumes, waits):
+    flags = libvirt.VIR_MIGRATE_POSTCOPY_RESUME * resumes
+    with env.jobs.begin_async(env.vm, kind), pytest.raises(libvirt.libvirtError) as raised:
+        program.call(env.raw, "migrateToURI", TARGET_URI, flags)
+    assert isinstance(raised.value, JobTimeout) == waits
