@@ -103,7 +103,8 @@ class JobProcess:
 def serve(install: Callable[[Any], None], run: Run) -> None:
     """Hold the jobs of the parent's call. This is the child's program."""
     with socket.socket(fileno=0) as channel:
-        request, outcomes = _receive(channel), []
+        request = _receive(channel)
+        outcomes: list[str | None] = []
 
         def invoke() -> None:
             if outcomes:  # `destroy` repeats its call if the guest has restarted

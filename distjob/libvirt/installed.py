@@ -16,7 +16,6 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import (
     AbstractContextManager,
-    AsyncExitStack,
     closing,
     contextmanager,
     nullcontext,
@@ -45,7 +44,7 @@ from distjob.libvirt.patches import hub, is_patched, patch_libvirt
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runner import CallRunner
-from distjob.libvirt.runtime import Step, Worker
+from distjob.libvirt.runtime import JobStack, Step, Worker
 from distjob.rules.jobs import Job
 
 log = logging.getLogger("distjob")
@@ -244,7 +243,7 @@ def _run_under_jobs(
         if proxy.is_destroy(call):
             await runner.destroy_under_job(noted, block)
             return
-        async with AsyncExitStack() as stack:
+        async with JobStack() as stack:
             result, held = await runner.call_under(noted, block, stack)
             results[:] = [native.raw_of(result)]
             if block.long is None and held.long is not None and held.watch.in_background:

@@ -37,7 +37,7 @@ from distjob.libvirt.outer import OuterJobs, claim_in_environment
 from distjob.libvirt.plan import Held, check_limits, plan_requests
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.resume import START, resume
-from distjob.libvirt.runtime import result_of
+from distjob.libvirt.runtime import JobStack, result_of
 from distjob.rules.jobs import AsyncJobLike, OnOwnerLoss, OnOwnerLossLike
 
 RECONCILE_WAIT = 2.0
@@ -86,7 +86,7 @@ async def call_connection(
         vm, call = await settings.runtime.query(proxy.plan_on_connection, conn, method, *args)
         runner, call = CallRunner(settings, vm, None), call._replace(limits=limits)
         with blocks.calling(settings, vm) as block:
-            async with AsyncExitStack() as stack:
+            async with JobStack() as stack:
                 result, _ = await runner.call_under(call, block, stack)
                 if method == "saveImageDefineXML" or isinstance(result, libvirt.virDomain):
                     return result
@@ -136,7 +136,7 @@ class CallRunner:
         with blocks.calling(self._settings, self._vm) as block:
             if proxy.is_destroy(call):
                 return await self._destroy(call, await self._with_outer(block))
-            async with AsyncExitStack() as stack:
+            async with JobStack() as stack:
                 result, _ = await self.call_under(call, block, stack)
                 return result
 
@@ -222,7 +222,7 @@ class CallRunner:
         began = clock.monotonic()
         runner = CallRunner(self._settings, self._vm, None, needs_outer=self._needs_outer)
         try:
-            async with AsyncExitStack() as stack:
+            async with JobStack() as stack:
                 return (await runner.call_under(call, block, stack))[0]
         except JobTimeout:
             if not await self._runtime.query(_hangs, self._domain, clock.monotonic() - began):
@@ -262,6 +262,8 @@ class CallRunner:
             if not_running is None:
                 note_killed(error)
             raise
+        finally:
+            not_running = None  # a reference cycle would keep the domain's connection open
 
     @asynccontextmanager
     async def hold(self, call: PlannedCall, held: Held) -> AsyncIterator[Held]:
@@ -304,7 +306,7 @@ class CallRunner:
         may_move = (is_checked or call.is_block) and await tracking.may_move(
             self._settings, self._vm, self._domain, held
         )
-        async with AsyncExitStack() as stack:
+        async with JobStack() as stack:
             for request in requests:
                 begin = partial(request.open, self._settings.jobs, self._vm, held)
                 held = held.plus(request, await self._acquire(stack, call, begin, options))
@@ -405,7 +407,7 @@ class CallRunner:
     async def _adopt(self, kind: AsyncJobLike, api: str) -> AsyncIterator[Held]:
         await self._require_keepalive()
         await self._runtime.query(self._domain.state)
-        async with AsyncExitStack() as stack:
+        async with JobStack() as stack:
             adoption = self._settings.jobs.adopt(self._vm, kind, api=api, **self._options)
             lease = await self._runtime.enter(stack, adoption)
             held = await stack.enter_async_context(self._long.adopted(lease, self._seconds))

@@ -70,6 +70,19 @@ class Worker(Generic[T]):
             self.error = None  # its traceback refers to this object, and to the caller's domain
 
 
+class JobStack(AsyncExitStack):
+    """An exit stack whose errors are in no reference cycle, which would keep connections open."""
+
+    async def __aexit__(self, *raised: Any) -> None:
+        try:
+            await super().__aexit__(*raised)  # no job's context suppresses an error
+        except BaseException as error:
+            # The frame of the base class refers to the error, whose traceback refers to it.
+            if error.__traceback__ and (inner := error.__traceback__.tb_next):
+                inner.tb_frame.clear()
+            raise
+
+
 class Runtime(Protocol):
     """Calls libvirt and waits, in threads or on asyncio."""
 
