@@ -474,6 +474,8 @@ def test_end_of_an_own_block_job_causes_no_refusal(env):
 def test_change_that_no_own_block_job_explains_is_refused(env, device, block_job, change):
     xml = read_with_disk(env, device, block_job=block_job)
     env.conn.defineXML(xml.replace(*change))
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, xml)
     describe(env.dom, "own")
     with pytest.raises(StaleDefinition):
         env.domains.defineXML(env.conn, xml)
