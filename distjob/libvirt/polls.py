@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from weakref import WeakKeyDictionary
 
 import libvirt
@@ -27,9 +28,9 @@ RETRY_DELAYS = (0.0, 0.01, 0.02, 0.04)
 WAKE_DELAYS = (1.0, 2.0, 4.0, 8.0, 16.0)
 """Seconds between the extra calls that `waking` makes while a poll has not returned."""
 
-_LIBRARY = ctypes.CDLL(libvirt.libvirtmod.__file__)
 _Requests = WeakKeyDictionary[object, list[object]]
 _long_calls: _Requests = WeakKeyDictionary()
+_quiet: _Requests = WeakKeyDictionary()
 _polls: _Requests = WeakKeyDictionary()
 
 
@@ -70,10 +71,11 @@ def turn(domain: Direct) -> Iterator[bool]:
 def is_idle(domain: Direct) -> bool:
     """Return whether a guest runs, and no call uses its monitor. This does not wait for QEMU."""
     try:
-        if not domain.isActive():
-            return False
-        has_monitor = domain.connect().getType() == "QEMU"
-        return not has_monitor or domain.controlInfo()[0] == libvirt.VIR_DOMAIN_CONTROL_OK
+        with quietly(conn := domain.connect()):  # a transient guest is gone before its call returns
+            if not domain.isActive():
+                return False
+            has_monitor = conn.getType() == "QEMU"
+            return not has_monitor or domain.controlInfo()[0] == libvirt.VIR_DOMAIN_CONTROL_OK
     except libvirt.libvirtError:
         return False
 
@@ -120,7 +122,14 @@ def quietly(conn: Direct) -> Iterator[None]:
     # libvirt-python does not expose a connection's handler, so the program has set none.
     pointer = ctypes.c_void_p(raw.c_pointer())
     try:
-        _LIBRARY.virConnSetErrorFunc(pointer, None, _LIBRARY.virGetLastErrorCode)  # a no-op
-        yield
+        with _listed(_quiet, conn):
+            _library().virConnSetErrorFunc(pointer, None, _library().virGetLastErrorCode)  # a no-op
+            yield
     finally:
-        _LIBRARY.virConnSetErrorFunc(pointer, None, None)
+        if not _quiet.get(raw):
+            _library().virConnSetErrorFunc(pointer, None, None)
+
+
+@cache
+def _library() -> ctypes.CDLL:
+    return ctypes.CDLL(libvirt.libvirtmod.__file__)

@@ -39,6 +39,16 @@ def test_guest_with_an_occupied_monitor_is_not_polled(env, polls):
         assert not has_turn
 
 
+def test_error_handler_gets_the_programs_errors_but_not_those_of_a_probe(env, libvirt, polls):
+    env.raw.undefine()
+    env.raw.destroy()
+    libvirt.registerErrorHandler(handler := Mock(), None)
+    assert not polls.is_idle(env.raw)
+    with pytest.raises(libvirt.libvirtError):
+        env.raw.state()
+    handler.assert_called_once()
+
+
 def test_abort_needs_no_turn(env, me, dom, guest, polls):
     guest.in_call = lambda: (env.jobs.abort(env.vm), guest.work())
     with polls.turn(env.raw), pytest.raises(guest.libvirt.libvirtError, match="ABORTED"):
