@@ -287,7 +287,8 @@ def _value_of(result: RequestResult) -> Any:
     try:
         value = result.get_nowait()
     except faults.EXPECTED_ERRORS as error:
-        return error
+        # The result keeps the error, whose traceback would keep the result and all callers' frames.
+        return error.with_traceback(None)
     if not isinstance(value, list):
         return value
     errors = [(index, op) for index, op in enumerate(value) if isinstance(op, KazooException)]
