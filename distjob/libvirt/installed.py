@@ -23,7 +23,6 @@ from contextlib import (
 )
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
@@ -220,7 +219,7 @@ def run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
 async def _run_in_finalizer(
     process: JobProcess, vm: str, domain: Direct | None, call: PlannedCall
 ) -> Any:
-    checked = await definitions.prepare(SimpleNamespace(runtime=Threads(), jobs=None), vm, call)
+    checked = await definitions.prepare(Threads(), definitions.share(), vm, call)
     with process.holding(vm, call, has_domain=domain is not None):
         async with checked(Held()):
             return call.invoke()

@@ -159,7 +159,8 @@ class CallRunner:
             result = await self.run(call, block)
             await self.reconcile(call)
             return result, block
-        checked = await definitions.prepare(self._settings, self._vm, call)
+        known = definitions.of_client(self._settings.jobs)
+        checked = await definitions.prepare(self._runtime, known, self._vm, call)
         held = await stack.enter_async_context(self.hold(call, block))
         async with checked(held):
             return await self.run(call, held), held
@@ -191,6 +192,7 @@ class CallRunner:
         except RuntimeError:  # at the limit of threads, the orphan is left to the next call
             return False
         await self._runtime.wait(done, RECONCILE_WAIT)
+        conns.clear()
         if done.is_set():
             await result_of(join())
         return any(results)
@@ -346,6 +348,8 @@ class CallRunner:
             has_orphan = not error.resource and any(job.left for job in error.holders)
             if not (has_orphan and await self.reconcile(call)):
                 raise
+        finally:
+            conns.clear()
         return await self._runtime.enter(stack, begin({**options, "wait": 0}))
 
     async def _covered(self, call: PlannedCall, held: Held, *, is_checked: bool) -> Held:

@@ -83,6 +83,22 @@ def test_change_by_the_holder_during_the_wait_survives(env, other, api):
     assert "theirs" in other.XMLDesc(INACTIVE)
 
 
+@pytest.mark.parametrize("api", ["threads", "asyncio", "install"])
+@pytest.mark.parametrize("waiting", [("suspend",), ("setAutostart", 1)])
+def test_read_after_a_wait_does_not_hide_the_holders_change(env, other, api, waiting):
+    def edit():
+        xml = program.call(env.raw, "XMLDesc", INACTIVE)
+        program.call(env.raw, *waiting)
+        program.call(env.raw, "XMLDesc", INACTIVE)
+        with pytest.raises(StaleDefinition):
+            program.on_connection("defineXML", titled(xml))
+        assert "theirs" in program.call(env.raw, "XMLDesc", INACTIVE)
+        program.on_connection("defineXML", titled(xml))  # the caller means to remove it
+
+    with open_program(api, env.server, env.conn, wait=60) as program:
+        after_holder(env, partial(describe, other, "theirs"), edit)
+
+
 def test_own_changes_cause_no_refusal(env, program):
     xml = program.call(env.raw, "XMLDesc", INACTIVE)
     program.call(env.raw, "setMetadata", DESCRIPTION, "own", None, None, CONFIG)
