@@ -84,10 +84,11 @@ async def reconcile_vm(
     """Reconcile the VM's orphan, if any, for a call that has met it. Return whether it is gone.
 
     The call reports its own errors, so a failure here only leaves the orphan to the next attempt.
+    A call that returns empties ``conns``, so that a slow store does not keep them open.
     """
     try:
         job = (await result_of(settings.jobs.status(vm))).long
-        if job is None or not _is_libvirt_orphan(vm, job):
+        if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return job is None
         by_identity = await _by_identity(settings, conns)
         # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
@@ -102,7 +103,7 @@ async def _by_identity(
 ) -> dict[str, native.Direct]:
     return {
         (await settings.runtime.call(host_of, conn)).identity: conn
-        for conn in map(native.direct, conns)
+        for conn in map(native.direct, tuple(conns))
     }
 
 

@@ -18,6 +18,7 @@ the replicas is repeated even if the read shows it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from math import inf
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -226,7 +227,7 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
             self.failures += 1
             now = self.state.clock.monotonic()
             if self.failures == 1:
-                self.late_error = error if now >= self.deadline else None
+                self.late_error = copy(error) if now >= self.deadline else None
                 return
             if now < self.deadline and not error.full:
                 yield from perform(Wait(backoff(self.failures)))
@@ -241,7 +242,10 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
                 error = self.late_error
         if self.unanswered or self.maybe_applied:
             raise OutcomeUnknown(f"{self.key}: {error}", **self.key.fields) from error
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # a reference cycle would keep the caller's objects until a collection
 
 
 def _note_committed(
