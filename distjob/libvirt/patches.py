@@ -66,7 +66,7 @@ def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> N
     @wraps(original)
     def patched(*args: object, **kwargs: object) -> object:
         target = args[0] if args else kwargs.get(first)
-        if not _has_handle(target) or not (is_query or _accepts(original, args, kwargs)):
+        if not _has_handle(target) or not _accepts(original, args, kwargs):
             return original(*args, **kwargs)  # it raises before it reaches a guest
         rest = args[1:]
         if not args:

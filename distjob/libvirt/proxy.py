@@ -243,7 +243,8 @@ def bind_call(
     if row.migrates and isinstance(flags := arguments.get("flags"), int):
         call = call._replace(resumes_postcopy=bool(flags & _POSTCOPY_RESUME))
     if name == "XMLDesc":
-        call = call._replace(read_flags=as_integer(args[0] if args else kwargs.get("flags")))
+        flags = as_integer(args[0] if args else kwargs.get("flags", 0), invalid=-1)
+        call = call._replace(read_flags=flags)
     return _located(call, domain)
 
 
