@@ -19,6 +19,8 @@ from support.under_exec import environment, exec_command, write_settings
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = ROOT / "build" / "programs"
+CHANGED_GUESTS = ("6695eb01-f6a4-8304-79aa-97f2502e193f", "00000000-1111-2222-3333-444444444444")
+"""One guest of each suite, whose history shows that the calls have taken jobs."""
 
 
 def results(
@@ -71,5 +73,5 @@ def test_results_are_the_same_under_exec(name, python, path, tmp_path) -> None:
     assert list(plain.values()).count("passed") > 0.8 * len(plain)
     assert results([*exec_command(config), python], source, tmp_path / "exec", path) == plain
     with distjob.connect(config) as jobs:
-        assert jobs.history().entries
+        assert any(jobs.history(vm).entries for vm in CHANGED_GUESTS)
         assert not jobs.list()

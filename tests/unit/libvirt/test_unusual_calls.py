@@ -79,3 +79,24 @@ def test_programs_own_proxy_of_a_domain_takes_its_job(env, libvirt):
     with installed(env.jobs), pytest.raises(libvirt.libvirtError, match="not supported"):
         import_module("libvirt_qemu").qemuMonitorCommand(Proxy(), "stop", 0)
     assert env.pop_begun_jobs() == ["modify"]
+
+
+@pytest.mark.parametrize("autospec", [False, True])
+def test_wrapper_of_a_patched_method_is_called_once(env, libvirt, autospec):
+    with installed(env.jobs):
+        patched = libvirt.virDomain.suspend
+        options = {"autospec": autospec, "side_effect": lambda *_: patched(env.raw)}
+        with mock.patch.object(libvirt.virDomain, "suspend", **options) as wrapper:
+            assert env.raw.suspend() == 0
+    assert (wrapper.call_count, env.pop_begun_jobs()) == (1, ["suspend"])
+
+
+def test_method_of_a_subclass_may_have_another_signature(env, libvirt):
+    class Connection(libvirt.virConnect):
+        def defineXML(self, *, name):  # noqa: N802
+            return super().defineXML(DOMAIN % (name, ""))
+
+    env.conn.__class__ = Connection
+    with installed(env.jobs):
+        assert env.conn.defineXML(name="new").name() == "new"
+    assert env.pop_begun_jobs() == ["modify"]
