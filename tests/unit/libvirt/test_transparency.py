@@ -135,7 +135,10 @@ class World:
         try:
             result = call()
         except self.libvirt.libvirtError as error:
-            return type(error), error.get_error_code(), _stable(str(error))
+            code = error.get_error_code()
+            # On a read-only connection, the text may name distjob's read before a defineXML.
+            is_denied = code == self.libvirt.VIR_ERR_OPERATION_DENIED
+            return type(error), code, "" if is_denied else _stable(str(error))
         except Exception as error:  # noqa: BLE001
             return type(error), str(error)
         if (kind := type(result).__name__) not in self.objects:
