@@ -66,6 +66,8 @@ def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> N
     @wraps(original)
     def patched(*args: object, **kwargs: object) -> object:
         target = args[0] if args else kwargs.get(first)
+        if hasattr(target, "_o") and (reverted := proxy.reverted_domain(name, args[1:], kwargs)):
+            target = reverted.raw
         if not _has_handle(target) or not _accepts(original, args, kwargs):
             return original(*args, **kwargs)  # it raises before it reaches a guest
         rest = args[1:]

@@ -189,6 +189,11 @@ class Wrapper:
         self, name: str, args: Sequence[object], kwargs: Mapping[str, Any]
     ) -> PlannedCall:
         """Plan a method call. The keyword ``limits`` is for distjob, the rest is for libvirt."""
+        reverted = reverted_domain(name, args, kwargs)
+        if reverted is not None and (other := reverted.UUIDString()) != self.vm:
+            raise BadRequest(
+                f"VM {self.vm!r}: the snapshot belongs to VM {other!r}; call {name} on that domain"
+            )
         for_libvirt = {key: value for key, value in kwargs.items() if key != "limits"}
         call = bind_call(unwrap(self), name, args, for_libvirt, self._settings.unknown)
         call = call._replace(limits=kwargs.get("limits"))
@@ -297,6 +302,16 @@ def domain_of(raw: Wrappable) -> native.Direct:
     is_domain = class_name_of(raw) == "virDomain"
     domain: native.Direct = native.direct(raw if is_domain else native.raw_of(raw).getDomain())
     return domain
+
+
+def reverted_domain(
+    name: str, args: Sequence[object], kwargs: Mapping[str, object]
+) -> native.Direct | None:
+    """For ``revertToSnapshot``, return the snapshot's domain: libvirt ignores the method's own."""
+    if name != "revertToSnapshot":
+        return None
+    snapshot = unwrap(args[0] if args else kwargs.get("snap"))
+    return domain_of(snapshot) if isinstance(snapshot, libvirt.virDomainSnapshot) else None
 
 
 def is_connection(value: object) -> bool:

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from distjob import BadRequest, JobTimeout
 from support.libvirt import DOMAIN
 from support.libvirt_install import installed
 
@@ -100,3 +101,11 @@ def test_method_of_a_subclass_may_have_another_signature(env, libvirt):
     with installed(env.jobs):
         assert env.conn.defineXML(name="new").name() == "new"
     assert env.pop_begun_jobs() == ["modify"]
+
+
+def test_revert_through_another_domain_does_not_bypass_the_job(env, program):
+    snapshot = env.raw.snapshotCreateXML("<domainsnapshot/>")
+    other = env.conn.defineXML(DOMAIN % ("other", ""))
+    refusal = JobTimeout if program.api == "install" else BadRequest
+    with env.jobs.begin(env.vm, "modify"), pytest.raises(refusal, match=env.vm):
+        program.call(other, "revertToSnapshot", snapshot)
