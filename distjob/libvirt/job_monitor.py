@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import libvirt
 
 from distjob.errors import DistjobError
-from distjob.libvirt import polls
+from distjob.libvirt import effects, polls
 from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import completed_job, has_backup, is_active, state_of
 from distjob.libvirt.job_state import JobState
@@ -26,7 +26,7 @@ from distjob.libvirt.plan import LongHeld
 from distjob.libvirt.proxy import PlannedCall, has_error_code, is_connection, runs_in_background
 from distjob.libvirt.runtime import Step, result_of
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import CALL, own_labels
+from distjob.rules.labels import CALL, evidence_in, own_labels
 
 log = logging.getLogger("distjob")
 
@@ -299,6 +299,7 @@ class JobMonitor:
 
         Raises:
             libvirt.libvirtError: The job failed, or was stopped by an abort request.
+            OutcomeUnknown: The job was taken over, and libvirt does not have the result.
             LeaseLost: The lease is lost. libvirt's job may still be running.
         """
         self._held.check(ended_ok=True)
@@ -307,6 +308,12 @@ class JobMonitor:
         if self.state.stopping:
             raise libvirt.libvirtError("operation aborted: backup: the job was asked to stop")
         stats = completed_job(self.domain)
+        lease, own = self._held.long, own_labels(self._held.long.labels)
+        is_backup = stats.get("operation") == libvirt.VIR_DOMAIN_JOB_OPERATION_BACKUP
+        # The earlier owner may have died before its call reached libvirt.
+        is_older = self.state.resuming and effects.digest(stats) == evidence_in(own)[1]
+        if self.taken_over and CALL in own and (is_older or not is_backup):
+            raise effects.unknown_outcome(lease.vm, lease.job, "libvirt has no statistics of it")
         if not stats.get("success"):
             raise libvirt.libvirtError(
                 f"backup failed: {stats.get('errmsg') or 'libvirt gave no reason'}"

@@ -5,6 +5,7 @@ whether the async job may end. It consists of five small machines, which begin i
 
     Scope       CALL --enter_block--> BLOCK
                 CALL --take_over--> RESUMING --begin_call--> RESUMED
+                RESUMED --lack_evidence--> REPEATING --begin_call--> RESUMED
 
     OnStop      ABORT --enter_block, take_over--> DETACH --leave--> LEAVING
 
@@ -42,6 +43,8 @@ class Scope(Enum):
     """A block that has adopted or borrowed the job. Its next long call may be a repetition."""
     RESUMED = auto()
     """Such a block from its first long call on."""
+    REPEATING = auto()
+    """Such a block before it repeats a call that may have succeeded."""
 
 
 class OnStop(Enum):
@@ -107,8 +110,13 @@ class JobState:
 
     def begin_call(self) -> None:
         """Note that a long call is made or resumed."""
-        if self._scope is Scope.RESUMING:
+        if self.taken_over:
             self._scope = Scope.RESUMED
+
+    def lack_evidence(self) -> None:
+        """Note that libvirt may refuse the next call because the earlier owner's has succeeded."""
+        if self._scope is Scope.RESUMED:
+            self._scope = Scope.REPEATING
 
     def call_succeeded(self, *, is_backup: bool) -> None:
         """Note a long call's success. libvirt runs one job at a time, so earlier work is over."""
@@ -165,7 +173,11 @@ class JobState:
 
     @property
     def taken_over(self) -> bool:
-        return self._scope in (Scope.RESUMING, Scope.RESUMED)
+        return self._scope in (Scope.RESUMING, Scope.RESUMED, Scope.REPEATING)
+
+    @property
+    def repeating(self) -> bool:
+        return self._scope is Scope.REPEATING
 
     @property
     def resuming(self) -> bool:

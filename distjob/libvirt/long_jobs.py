@@ -20,8 +20,15 @@ from typing import Any
 import libvirt
 
 from distjob._base import is_interruption
-from distjob.errors import BackendUnavailable, DistjobError, JobEvicted, NotOwner, OutcomeUnknown
-from distjob.libvirt import proxy, tracking
+from distjob.errors import (
+    BackendUnavailable,
+    DistjobError,
+    JobEvicted,
+    NotOwner,
+    OutcomeUnknown,
+    WrongHost,
+)
+from distjob.libvirt import effects, proxy, tracking
 from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import operation_of, postcopy_has_failed, state_of
 from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of, operation_for
@@ -127,7 +134,9 @@ class LongJob:
         except BaseException as error:
             is_over = False
             try:
-                is_over = not is_interruption(error) and await self._is_over(held)
+                # After WrongHost, the recorded migration may have succeeded.
+                is_open = is_interruption(error) or isinstance(error, WrongHost)
+                is_over = not is_open and await self._is_over(held)
             finally:
                 if not is_over and has_call(lease.labels):
                     lease._held.detaches_on_error = True  # noqa: SLF001
@@ -158,12 +167,12 @@ class LongJob:
 
     async def is_working(self, held: LongHeld) -> bool:
         """Return whether libvirt runs the kind of job that the recorded call of ``held`` begins."""
-        call = own_labels(held.long.labels).get(CALL)
-        if call is None or await self.runtime.query(state_of, self.domain) is not State.BUSY:
+        call, domain = own_labels(held.long.labels).get(CALL), monitor_of(held).domain
+        if call is None or await self.runtime.query(state_of, domain) is not State.BUSY:
             return False
         expected = operation_for(held.long.kind, call)
         # The target of a migration reports no operation, and neither does a job that just starts.
-        running = await self.runtime.query(operation_of, self.domain)
+        running = await self.runtime.query(operation_of, domain)
         return expected is None or running in (expected, None)
 
     async def _is_over(self, held: LongHeld) -> bool:
@@ -263,7 +272,7 @@ class LongJob:
     async def run(self, call: PlannedCall, held: LongHeld, invoke: Callable[[], Any]) -> Any:
         """Make a long call in another thread. Report its progress, and forward an abort request."""
         lease, monitor = held.long, monitor_of(held)
-        before = own_labels(lease.labels)
+        before, is_repeated = own_labels(lease.labels), monitor.state.repeating
         await tracking.before_call(self.settings, self.vm, call, held)
         worker = Worker(monitor.follow(self.domain, call, invoke))
         continues_alone = not proxy.is_connection(call.target)
@@ -295,7 +304,12 @@ class LongJob:
                     monitor.note_interrupted(finish)
         if not returned:
             raise self.not_held(held, call)
-        return worker.result()
+        try:
+            return worker.result()
+        except libvirt.libvirtError as error:
+            if is_repeated and not monitor.state.stopping:
+                raise effects.unknown_outcome(self.vm, lease.job, error) from error
+            raise
 
     async def _await_call(
         self, held: LongHeld, worker: Worker[Any], before: dict[str, str], was_unknown: bool

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import libvirt
@@ -76,6 +78,8 @@ class PlannedCall(NamedTuple):
     """The XML, if the call is ``defineXML``."""
     resumes_postcopy: bool = False
     """Whether the call continues a post-copy migration that was interrupted."""
+    arguments: Mapping[str, object] = MappingProxyType({})
+    """The arguments of a long call, by which a new owner recognizes it."""
 
     @property
     def changes(self) -> bool:
@@ -247,6 +251,10 @@ def bind_call(
     call = PlannedCall(row.label, needs, invoke, target=native.direct(target), newer=row.newer)
     if row.migrates and isinstance(flags := arguments.get("flags"), int):
         call = call._replace(resumes_postcopy=bool(flags & _POSTCOPY_RESUME))
+    if needs.kind is not None:
+        with suppress(TypeError):  # the call itself reports it
+            bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
+            call = call._replace(arguments={"self": raw, **bound.arguments})
     if name == "XMLDesc":
         flags = as_integer(args[0] if args else kwargs.get("flags", 0), invalid=-1)
         call = call._replace(read_flags=flags)
@@ -425,6 +433,7 @@ def plan_on_connection(
     vm, name = domain_xml.identity_of(xml)
     invoke = partial(function, subject, *args)
     call = PlannedCall(row.label, row.required_jobs({}, constant), invoke, conn=conn, name=name)
+    call = call._replace(arguments={str(n): value for n, value in enumerate((subject, *args))})
     is_define = method.startswith("defineXML")
     return vm, call._replace(definition=xml) if is_define else call
 

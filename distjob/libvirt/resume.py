@@ -3,6 +3,10 @@
 The new owner runs the same code again, and reaches the same call. The job's labels say whether the
 earlier owner had made it. libvirt's job is followed if it belongs to that call. Any other job of
 libvirt, such as one that virsh has begun, is waited for, and is never aborted or reported.
+
+If the work is over, the call returns if there is evidence of its success, and is otherwise made
+again. If libvirt refuses it then, and nothing shows that the first one failed, the outcome is
+unknown. The job keeps the recorded call, so that the next owner comes to the same conclusion.
 """
 
 from __future__ import annotations
@@ -15,7 +19,8 @@ import libvirt
 
 from distjob._util import clock
 from distjob.errors import JobTimeout, WrongHost
-from distjob.libvirt import proxy, tracking
+from distjob.libvirt import effects, proxy, tracking
+from distjob.libvirt.effects import Verdict
 from distjob.libvirt.evidence import State, has_arrived
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, postcopy_has_failed, state_of
 from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
@@ -23,12 +28,12 @@ from distjob.libvirt.job_state import Background
 from distjob.libvirt.long_jobs import LongJob
 from distjob.libvirt.plan import LongHeld
 from distjob.libvirt.proxy import PlannedCall
-from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import CALL, CALL_ID, SOURCE, SOURCE_ID, TARGET, own_labels
+from distjob.rules.labels import CALL, CALL_ID, SOURCE, SOURCE_ID, TARGET, evidence_in, own_labels
 
 START = object()
 """The result of `resume` if libvirt must get the call."""
-_SAVED = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_SAVED]
+_FORGOTTEN = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_UNKNOWN]
+"""The state of a guest that has stopped before the daemon's restart."""
 _OPERATION_NAMES = {
     getattr(libvirt, name): name.partition("OPERATION_")[2].lower().replace("_", " ")
     for name in dir(libvirt)
@@ -73,20 +78,31 @@ async def _earlier_result(job: LongJob, call: PlannedCall, held: LongHeld) -> An
         return 0
     if monitor.in_background:
         await _follow(job, call, held)
-    result = START
+    verdict, result = Verdict.NOT_DONE, None
+    # A worker runs its handler again from the start, also if the call had already returned.
+    is_open = CALL in own or (held.long.accepted is not None and effects.lasts(call))
     if is_same and call.target is not None:
-        result = await _migration_result(job, call, own_labels(held.long.labels), host)
-    elif is_same and CALL in own and call.needs.kind is AsyncJob.SAVE:
-        result = 0 if await job.runtime.query(_is_saved, job.domain) else START
-    if at_source or result is not START:
+        verdict, result = await _judge_migration(job, call, own_labels(held.long.labels), host)
+    elif is_same and is_open and at_source:
+        try:
+            await _await_other_job(job, call, held)
+        except JobTimeout:  # the job must not be kept for work that is not its own
+            await tracking.forget_call(held)
+            raise
+        verdict, result = await job.runtime.query(effects.judge, call, job.vm, evidence_in(own)[1])
+    if verdict is Verdict.UNKNOWN:
+        monitor.state.settle()
+        monitor.state.lack_evidence()
+    elif at_source or verdict is Verdict.DONE:
         await tracking.forget_call(held)
-    return result
+    return result if verdict is Verdict.DONE else START
 
 
 def _is_same(own: Mapping[str, str], new: Mapping[str, str], *, at_source: bool) -> bool:
     """Return whether the labels ``own`` record the call that ``new`` describes."""
     if CALL_ID in own:
-        return own[CALL_ID] == new[CALL_ID]
+        # Earlier releases recorded no arguments.
+        return own[CALL_ID] == new[CALL_ID] and evidence_in(own)[0] in ("", evidence_in(new)[0])
     # 0.4.0 recorded only the name of the call, and one of two names of its target.
     return own.get(CALL) == new[CALL] and (at_source or own.get(TARGET) == new.get(TARGET))
 
@@ -106,9 +122,9 @@ async def _follow(job: LongJob, call: PlannedCall, held: LongHeld) -> None:
         raise _aborted(call) if monitor_of(held).state.stopping else job.not_held(held, call)
 
 
-async def _migration_result(
+async def _judge_migration(
     job: LongJob, call: PlannedCall, own: Mapping[str, str], host: str
-) -> Any:
+) -> tuple[Verdict, object]:
     query = job.runtime.query
     state = await query(state_of, job.domain)
     if state is State.STRANDED:
@@ -119,22 +135,21 @@ async def _migration_result(
     if proxy.is_connection(call.target):
         has_left = host != own.get(SOURCE_ID) or state in (State.MIGRATED, State.STOPPED)
         new = await query(find_domain, call.target, job.vm) if has_left else None
-        return new if await query(state_of, new) is State.ACTIVE else START
+        return Verdict.DONE if await query(state_of, new) is State.ACTIVE else Verdict.NOT_DONE, new
     placed = await tracking.placed_hosts(job.settings.jobs, job.vm)
     if has_arrived(own, host, state, placed):
-        return 0
-    if host == own.get(SOURCE_ID) and await query(find_domain, call.conn, job.vm) is None:
+        return Verdict.DONE, 0
+    if host != own.get(SOURCE_ID):
+        return Verdict.NOT_DONE, None
+    if (domain := await query(find_domain, call.conn, job.vm)) is None:
         raise WrongHost(
             f"VM {job.vm!r}: the guest is no longer on host {own.get(SOURCE)}, and may have"
             " arrived. Look the domain up on the target and repeat the call",
             vm=job.vm,
             hosts=placed,
         )
-    return START
-
-
-def _is_saved(domain: Any) -> bool:
-    return state_of(domain) is State.STOPPED and list(domain.state()) == _SAVED
+    is_forgotten = list(await query(domain.state)) == _FORGOTTEN
+    return Verdict.UNKNOWN if is_forgotten else Verdict.NOT_DONE, None
 
 
 async def _await_other_job(job: LongJob, call: PlannedCall, held: LongHeld) -> None:

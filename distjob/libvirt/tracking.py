@@ -14,6 +14,7 @@ import libvirt
 
 from distjob._base import is_interruption
 from distjob.errors import DistjobError, WrongHost
+from distjob.libvirt import effects
 from distjob.libvirt.evidence import State, is_migration, unfinished
 from distjob.libvirt.hosts import LEFT_BY_MIGRATION, host_in_uri, host_of, state_of
 from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of
@@ -27,6 +28,7 @@ from distjob.rules.labels import (
     CALL,
     CALL_ID,
     CONTINUED,
+    EVIDENCE,
     EXCLUSIVE,
     PLACED,
     SOURCE,
@@ -43,7 +45,18 @@ from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
 
-_OF_ONE_CALL = (CALL, CALL_ID, SOURCE, TARGET, SOURCE_ID, TARGET_ID, PLACED, ARRIVING, SOURCE_STATE)
+_OF_ONE_CALL = (
+    CALL,
+    CALL_ID,
+    SOURCE,
+    TARGET,
+    SOURCE_ID,
+    TARGET_ID,
+    PLACED,
+    ARRIVING,
+    SOURCE_STATE,
+    EVIDENCE,
+)
 
 
 async def record(lease: LongLease, own: Mapping[str, str], name: str = "") -> None:
@@ -126,6 +139,8 @@ async def describe(runtime: Runtime, call: PlannedCall) -> dict[str, str]:
     if call.target is not None:  # a checksum, because a URI can be long or contain a secret
         target = labels.get(TARGET_ID) or str(call.target)
         labels[CALL_ID] = f"migration {zlib.crc32(target.encode(errors='replace')):x}"
+    else:
+        labels[EVIDENCE] = effects.fingerprint(call)
     return labels
 
 
@@ -134,6 +149,8 @@ async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held
     lease = held.long
     own = {key: value for key, value in own_labels(lease.labels).items() if key not in _OF_ONE_CALL}
     own |= await describe(settings.runtime, call)
+    if EVIDENCE in own and monitor_of(held).state.in_block:  # a single call writes no labels here
+        own[EVIDENCE] += "/" + await settings.runtime.query(effects.observe, call, vm)
     if call.resumes_postcopy:  # the placement record now has both hosts
         own |= {key: lease.labels[key] for key in (PLACED, ARRIVING) if key in lease.labels}
     if monitor_of(held).taken_over:

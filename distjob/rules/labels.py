@@ -42,6 +42,12 @@ CALL_ID = "_call_id"
 """The label that identifies the latest long call and its target, also after the call's end."""
 ARRIVING = "_arriving"
 """The label for the target's name in the placement record, once the migration has claimed it."""
+EVIDENCE = "_evidence"
+"""The key for a hash of the latest long call's arguments, and what was observed before that call.
+
+It is stored as a word of `_OWN`. So an earlier release drops it when it records another call, and
+does not count it among the caller's labels.
+"""
 
 _SHARED = (CALL, SOURCE, TARGET, OWNER)
 _PRIVATE = (SOURCE_ID, TARGET_ID, PLACED, SOURCE_STATE, EXCLUSIVE, CONTINUED, CALL_ID, ARRIVING)
@@ -91,6 +97,9 @@ def is_tracked(labels: Mapping[str, str]) -> bool:
 def own_labels(labels: Mapping[str, str]) -> dict[str, str]:
     """Return the labels with which distjob describes libvirt's work, under their usual keys."""
     own = {key: labels[key] for key in _PRIVATE if key in labels}
+    for word in labels.get(_OWN, "").split():
+        if word.startswith(f"{EVIDENCE}="):
+            own[EVIDENCE] = word.partition("=")[2]
     for key in _SHARED:
         if _DISPLACED[key] in labels:
             own[key] = labels[_DISPLACED[key]]
@@ -104,6 +113,9 @@ def with_own_labels(labels: Mapping[str, str], own: Mapping[str, str]) -> dict[s
     new = callers_labels(labels)
     checksums = []
     for key, value in own.items():
+        if key == EVIDENCE:
+            checksums.append(f"{key}={value}")
+            continue
         if key in _SHARED and key not in new:
             checksums.append(_checksum(key, value))
         new[_DISPLACED[key] if key in new else key] = value
@@ -115,6 +127,12 @@ def callers_labels(labels: Mapping[str, str]) -> dict[str, str]:
     hidden = {_OWN, *_PRIVATE, *_DISPLACED.values()}
     hidden.update(key for key in _SHARED if _is_own(labels, key))
     return {key: value for key, value in labels.items() if key not in hidden}
+
+
+def evidence_in(own: Mapping[str, str]) -> tuple[str, str]:
+    """Return the two parts of `EVIDENCE`. A part that was not recorded is empty."""
+    arguments, _, observed = own.get(EVIDENCE, "").partition("/")
+    return arguments, observed
 
 
 def has_call(labels: Mapping[str, str]) -> bool:

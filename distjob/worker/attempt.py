@@ -25,6 +25,7 @@ from distjob.errors import (
     JobEvicted,
     JobFailed,
     LeaseLost,
+    OutcomeUnknown,
     RecordError,
 )
 from distjob.history.rules import Outcome, error_fields
@@ -149,9 +150,11 @@ class Attempt:
             f"; the next is in {backoff(self._accepted):g} s" if count < self._attempts else "",
             exc_info=error,
         )
+        # The recorded call keeps such a job from failing: it is given up, with this reason.
+        is_unknown = isinstance(error, OutcomeUnknown) and has_call(lease.labels)
         if lease.ended and not self._held.detaches:
             await self._end_as_failed(_describe(cast("BaseException", error)))
-        elif error is not None and not (lease.ended or is_interruption(error)):
+        elif error is not None and not lease.ended and (is_unknown or not is_interruption(error)):
             await self._update(error=_describe(error))
             await self._conclude()
 

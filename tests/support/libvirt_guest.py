@@ -58,6 +58,8 @@ class Guest:
             setattr(raw, name, lambda target=None, name=name: self._call(name))
         raw.state = lambda: self._answer(self.state)
         raw.jobInfo = lambda: self._answer([2 if self.working else 0])
+        raw.isActive = lambda: bool(self.working) or self._answer(self.state)[0] != STOPPED[0]
+        raw.hasManagedSaveImage = lambda: self.state == SAVED
         raw.jobStats, raw.abortJob = self._stats, self._abort
         self.conn.isAlive = lambda: self.connected
         self.conn.lookupByUUIDString = lambda _: self._answer(raw)

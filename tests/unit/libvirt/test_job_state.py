@@ -37,7 +37,7 @@ def steps():
                 getattr(new := copy(old), name)(**given)
                 steps.append((old, name, new))
                 pending.append(new)
-    assert len(seen) == (1 + 3 * 3) * 3 * 4 * 2  # a single call never survives a stop
+    assert len(seen) == (1 + 4 * 3) * 3 * 4 * 2  # a single call never survives a stop
     return steps
 
 
@@ -48,6 +48,7 @@ def steps():
         ("taken_over", "take_over", ""),
         ("resuming", "take_over", "begin_call"),
         ("survives_stop", "enter_block take_over", ""),
+        ("repeating", "lack_evidence", "begin_call"),
         ("leaving", "leave", ""),
         ("stopping", "abort abort_one_call", "one_call_aborted"),
         ("in_background", "call_succeeded expect observe", "call_succeeded expect observe"),

@@ -287,8 +287,8 @@ def test_abort_request_that_arrives_while_an_interrupted_call_ends_stays_in_forc
 
 
 def test_exception_in_an_adoption_aborts_its_own_interrupted_call(env, guest):
-    def stop():
-        if threading.current_thread() is caller:
+    def stop(completed=0):
+        if threading.current_thread() is caller and not completed:
             env.raw.jobStats = dict
             until(lambda: guest.working)
             raise Stop

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, WrongHost
+from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, OutcomeUnknown, WrongHost
 from distjob.rules.labels import CALL_ID, own_labels, with_own_labels
 from support.libvirt_guest import (
     GONE,
@@ -149,13 +149,61 @@ def test_backup_is_begun_unless_the_earlier_owners_backup_runs(env, guest, earli
     assert guest.calls == ["backupBegin"]
 
 
-def test_backup_that_has_ended_before_the_adoption_is_begun_again(env, guest):
-    crash_in_call(env, guest, "backup", "backupBegin")
+@pytest.mark.parametrize(
+    "case", ["done", "failed", "older", "other job", "other arguments", "read"]
+)
+def test_backup_that_has_ended_is_begun_again_unless_it_has_succeeded(env, me, dom, guest, case):
+    guest.working = "backupBegin"
     guest.finish()
-    with env.dom.adopt("backup"):
-        env.dom.backupBegin()
+    crash_in_call(env, guest, "backup", "backupBegin", "first")
+    guest.working = {"older": "", "other job": "coreDump"}.get(case, guest.working)
+    guest.succeeds = case != "failed"
+    guest.finish()
+    guest.succeeds, guest.completed = True, {} if case == "read" else guest.completed
+    with me.block(dom.adopt("backup")):
+        assert me.do(dom.backupBegin("second" if case == "other arguments" else "first")) == 0
         guest.finish()
-    assert guest.calls == ["backupBegin"]
+    assert (guest.calls, job_state(env)) == (["backupBegin"] * (case != "done"), "ended")
+
+
+@pytest.mark.parametrize("working", ["", "coreDump"], ids=["older", "other job"])
+def test_exit_does_not_take_other_statistics_for_those_of_the_backup(env, guest, working):
+    guest.working = "backupBegin"
+    guest.finish()
+    crash_in_call(env, guest, "backup", "backupBegin")
+    guest.working = working
+    guest.finish()
+    with pytest.raises(OutcomeUnknown), env.dom.adopt("backup"):
+        pass
+
+
+@pytest.mark.parametrize("how", ["adopt", "lease"])
+@pytest.mark.parametrize(("state", "error"), [([5, 0], OutcomeUnknown), (STOPPED, None)])
+def test_refused_repetition_is_a_failure_only_with_evidence(
+    env, me, dom, guest, migration, *, how, state, error
+):
+    guest.finish(state)
+    guest.in_call = guest.fail
+    for _ in range(2 if error else 1):
+        with pytest.raises(error or guest.libvirt.libvirtError), owning(env, me, dom, how, KIND):
+            me.do(dom.migrateToURI(TARGET_URI))
+        assert job_state(env) == ("detached" if error else "ended")
+
+
+def test_job_of_a_guest_that_may_have_arrived_is_kept(env, me, dom, guest, migration):
+    guest.finish(GONE)
+    with pytest.raises(WrongHost), owning(env, me, dom, "lease", KIND):
+        me.do(dom.migrateToURI(TARGET_URI))
+    assert job_state(env) == "detached"
+
+
+@pytest.mark.parametrize(("call", "state"), [("managedSave", SAVED), ("create", RUNNING)])
+def test_state_from_before_the_call_is_no_evidence(env, guest, call, state):
+    guest.state = state
+    crash_in_call(env, guest, "maintenance", call)
+    with env.dom.adopt("maintenance"):
+        getattr(env.dom, call)()
+    assert guest.calls == [call]
 
 
 def test_only_the_first_migration_of_a_block_is_resumed(env, guest, migration):
