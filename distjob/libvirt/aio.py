@@ -18,11 +18,11 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, overload
 
 from distjob._validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
-from distjob.aio.lease import AsyncJobLease
+from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.opening import copy_doc
 from distjob.libvirt import blocking, periodic, proxy
 from distjob.libvirt.asyncio_events import allow_threads
@@ -156,6 +156,38 @@ class AsyncDomain(AsyncPart):
     Cancellation aborts a long call, except in a block whose job it detaches.
     """
 
+    @overload
+    def job(
+        self,
+        job: AsyncJobLike | AsyncJobLease,
+        *,
+        agent: AgentJobLike | None = ...,
+        mask: Iterable[JobLike] | None = ...,
+        on_owner_loss: OnOwnerLossLike = ...,
+        api: str = ...,
+        wait: Seconds | None = ...,
+        limits: Limits | None = ...,
+        labels: Mapping[str, str] | None = ...,
+        on_error: Literal["end", "detach"] = ...,
+        hold: Seconds | None = ...,
+    ) -> AbstractAsyncContextManager[Held[AsyncJobLease, AsyncJobLease]]: ...
+
+    @overload
+    def job(
+        self,
+        job: JobLike | None = ...,
+        *,
+        agent: AgentJobLike | None = ...,
+        mask: Iterable[JobLike] | None = ...,
+        on_owner_loss: OnOwnerLossLike = ...,
+        api: str = ...,
+        wait: Seconds | None = ...,
+        limits: Limits | None = ...,
+        labels: Mapping[str, str] | None = ...,
+        on_error: Literal["end", "detach"] = ...,
+        hold: Seconds | None = ...,
+    ) -> AbstractAsyncContextManager[Held[Lease, AsyncJobLease | None]]: ...
+
     @copy_doc(blocking.Domain.job)
     def job(
         self,
@@ -196,7 +228,7 @@ class AsyncDomain(AsyncPart):
         ticket: str | None = None,
         on_error: Literal["end", "detach"] = "end",
         hold: Seconds | None = None,
-    ) -> AsyncIterator[Held]:
+    ) -> AsyncIterator[Held[AsyncJobLease, AsyncJobLease]]:
         options = {"ticket": ticket, "on_error": on_error, "hold": hold}
         runner = CallRunner(self._settings, self.vm, self._domain, options=options)
         async with runner.adopt(kind, api) as held:

@@ -17,13 +17,13 @@ from contextlib import (
     nullcontext,
 )
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, overload
 
 from distjob._validation import Limits, Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
-from distjob.lease import AsyncJobLease
+from distjob.lease import AsyncJobLease, Lease
 from distjob.libvirt import periodic, proxy, signals
 from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
@@ -293,6 +293,40 @@ class Domain(Part):
     does: ``dom.migrate3(target, params, flags, limits={"host-a/out": 2})``.
     """
 
+    @overload
+    def job(
+        self,
+        job: AsyncJobLike | AsyncJobLease,
+        *,
+        agent: AgentJobLike | None = ...,
+        mask: Iterable[JobLike] | None = ...,
+        on_owner_loss: OnOwnerLossLike = ...,
+        api: str = ...,
+        wait: Seconds | None = ...,
+        limits: Limits | None = ...,
+        labels: Mapping[str, str] | None = ...,
+        on_error: Literal["end", "detach"] = ...,
+        hold: Seconds | None = ...,
+        cancel: threading.Event | None = ...,
+    ) -> AbstractContextManager[Held[AsyncJobLease, AsyncJobLease]]: ...
+
+    @overload
+    def job(
+        self,
+        job: JobLike | None = ...,
+        *,
+        agent: AgentJobLike | None = ...,
+        mask: Iterable[JobLike] | None = ...,
+        on_owner_loss: OnOwnerLossLike = ...,
+        api: str = ...,
+        wait: Seconds | None = ...,
+        limits: Limits | None = ...,
+        labels: Mapping[str, str] | None = ...,
+        on_error: Literal["end", "detach"] = ...,
+        hold: Seconds | None = ...,
+        cancel: threading.Event | None = ...,
+    ) -> AbstractContextManager[Held[Lease, AsyncJobLease | None]]: ...
+
     def job(
         self,
         job: JobLike | AsyncJobLike | AsyncJobLease | None = None,
@@ -381,7 +415,7 @@ class Domain(Part):
         ticket: str | None = None,
         on_error: Literal["end", "detach"] = "end",
         hold: Seconds | None = None,
-    ) -> Iterator[Held]:
+    ) -> Iterator[Held[AsyncJobLease, AsyncJobLease]]:
         """Adopt a detached or orphaned async job, and hold it for a block as `job` does.
 
         Use this on the destination of a migration, or to recover after a crash. An abort request is

@@ -245,7 +245,7 @@ def _run_under_jobs(
         async with JobStack() as stack:
             result, held = await runner.call_under(noted, block, stack)
             results[:] = [native.raw_of(result)]
-            if block.long is None and held.long is not None and held.watch.in_background:
+            if block.long is None and held.watch is not None and held.watch.in_background:
                 installation.process.backups.keep(vm, held, stack)
 
     try:

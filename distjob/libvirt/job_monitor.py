@@ -322,6 +322,6 @@ class JobMonitor:
 
 def monitor_of(held: LongHeld) -> JobMonitor:
     """Return the monitor of the async job in ``held``."""
-    if not isinstance(held.watch, JobMonitor):
-        raise TypeError("these jobs have no monitor")
+    if held.watch is None:
+        raise AssertionError("these jobs have no monitor")
     return held.watch

@@ -24,6 +24,7 @@ from weakref import WeakSet
 
 import libvirt
 
+from distjob._base import BaseLease
 from distjob._util.libvirt_keepalive import KeepAlive
 from distjob.errors import BadRequest
 from distjob.libvirt import green, native, periodic
@@ -173,9 +174,7 @@ def await_renewal(keepalive: KeepAlive, held: Held) -> None:
     This waits only while renewals are late or fail.
     """
     # The holder of an outer job watches its deadline itself.
-    leases = [
-        item for item in (held.long, held.lease, held.newest) if item not in (None, held.outer)
-    ]
+    leases = [item for item in (held.long, held.lease, held.newest) if isinstance(item, BaseLease)]
     while any(lease.remaining < keepalive.window for lease in leases):
         held.check()
         time.sleep(_RENEWAL_POLL)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     import typing_extensions
 
     from distjob import AsyncJobLease, Client, Lease, aio
+    from distjob.libvirt.job_monitor import JobMonitor
 
     # The defaults keep a program's plain ``Held`` annotation valid for both APIs.
     L_co = typing_extensions.TypeVar("L_co", covariant=True, default=Any)
@@ -97,13 +98,13 @@ class Held(NamedTuple, Generic[L_co, A_co]):
     """The domain's state and reason (``virDomainState``), read after the job was granted."""
     long: A_co = cast("Any", None)
     """The lease of the async job that this block or an enclosing block holds, if any."""
-    newest: Any = None
+    newest: AnyLease | OuterJobs | None = None
     """The most recently granted lease."""
     job: Job | None = None
     """The type of the held sync job, if any."""
     agent: AgentJob | None = None
     """The type of the held guest agent job, if any."""
-    watch: Any = None
+    watch: JobMonitor | None = None
     """Internal: the monitor of the libvirt job that runs under the async job."""
     moved: bool = False
     """Internal: whether the guest migrated to another host during the wait for these jobs."""
@@ -113,8 +114,7 @@ class Held(NamedTuple, Generic[L_co, A_co]):
     @property
     def fence(self) -> Fence:
         """The fence to pass to a guard: that of the newest grant, which covers all held jobs."""
-        fence: Fence = self.newest.fence
-        return fence
+        return cast("AnyLease | OuterJobs", self.newest).fence
 
     def inside(self: Held, outer: OuterJobs) -> Held:
         """Return a copy that also has the jobs ``outer``."""

@@ -24,6 +24,8 @@ from distjob.backend import Backend
 from distjob.config import Settings, load, open_backend
 from distjob.fencing import Fence, Guard
 from distjob.hooks import Event, Lost
+from distjob.libvirt import Domain
+from distjob.libvirt.aio import AsyncDomain
 from distjob.store import Store, Versioned
 from distjob.testing import crash, outage
 from distjob.testing.memory import MemoryServer, MemoryStore
@@ -146,3 +148,19 @@ def read_from_store(store: Store, backend: Backend) -> str:
     versioned = store.read("vm-42")
     assert_type(versioned, Versioned)
     return f"{versioned.version} {len(versioned.value or b'')} {backend.extra}"
+
+
+def blocks(dom: Domain) -> None:
+    with dom.job("migration out") as held:
+        held.lease.set_phase("copy")
+    with dom.job("modify") as short:
+        assert_type(short.lease, Lease)
+    with dom.adopt("save") as adopted:
+        assert_type(adopted.long, AsyncJobLease)
+
+
+async def async_blocks(dom: AsyncDomain, lease: aio.AsyncJobLease) -> None:
+    async with dom.job(lease) as held:
+        await held.lease.set_phase("copy")
+    async with dom.adopt("save") as adopted:
+        assert_type(adopted.lease, aio.AsyncJobLease)

@@ -14,6 +14,8 @@ from distjob import (
     connect,
 )
 from distjob.fencing import Guard
+from distjob.libvirt import Domain
+from distjob.libvirt.aio import AsyncDomain
 from distjob.store import Store
 
 
@@ -102,3 +104,13 @@ class IncompleteStore:
 def stores(lease: Lease) -> Store:
     lease.vm.append("x")  # wrong
     return IncompleteStore()  # wrong
+
+
+async def blocks(dom: Domain, async_dom: AsyncDomain) -> None:
+    with dom.job("save") as held:
+        held.lease.set_phaze("copy")  # wrong
+    with dom.job("modify") as short:
+        short.lease.set_phase("copy")  # wrong
+    async with async_dom.job("save") as other:
+        await other.lease.set_phaze("copy")  # wrong
+        other.lease.set_phase("copy")  # wrong
