@@ -58,7 +58,7 @@ class Guest:
             setattr(raw, name, lambda target=None, name=name: self._call(name))
         raw.state = lambda: self._answer(self.state)
         raw.jobInfo = lambda: self._answer([2 if self.working else 0])
-        raw.isActive = lambda: bool(self.working) or self._answer(self.state)[0] != STOPPED[0]
+        raw.isActive = self._is_active
         raw.hasManagedSaveImage = lambda: self.state == SAVED
         raw.jobStats, raw.abortJob = self._stats, self._abort
         self.conn.isAlive = lambda: self.connected
@@ -108,6 +108,10 @@ class Guest:
         if self.state is GONE:
             self.fail("NO_DOMAIN")
         return result
+
+    def _is_active(self) -> bool:
+        runs = self.working or self._answer(self.state)[0] != STOPPED[0]
+        return bool(runs and type(self.raw).isActive(self.raw))
 
     def _call(self, name: str) -> int:
         if self.state is GONE:
