@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 from weakref import WeakKeyDictionary
@@ -9,6 +10,7 @@ from xml.etree import ElementTree
 
 import libvirt
 
+from distjob._util import clock
 from distjob.libvirt.evidence import State
 from distjob.libvirt.native import Direct, raw_of
 from distjob.libvirt.polls import quietly
@@ -25,6 +27,7 @@ _POSTCOPY_FAILED = (
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED),
     (libvirt.VIR_DOMAIN_RUNNING, RUNNING_POSTCOPY_FAILED),
 )
+_OCCUPIED = (libvirt.VIR_DOMAIN_CONTROL_OCCUPIED, libvirt.VIR_DOMAIN_CONTROL_JOB)
 _STATES = {
     (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION): State.STRANDED,
@@ -147,6 +150,31 @@ def postcopy_has_failed(domain: Direct | None) -> bool:
         return domain is not None and tuple(domain.state()) in _POSTCOPY_FAILED
     except libvirt.libvirtError:
         return False
+
+
+class HangWatch:
+    """Tells whether QEMU's monitor has been occupied ever since this object was made."""
+
+    def __init__(self, domain: Direct | None) -> None:
+        self._domain, self._since = domain, clock.monotonic()
+        self._was_free = False
+
+    def hangs(self) -> bool:
+        """Ask libvirt, and return the answer so far. Call this regularly.
+
+        During a long job, libvirt reports the age of that job instead of the command's
+        (qemuDomainGetControlInfo), so only repeated questions show that commands return.
+        """
+        if self._domain is None or self._was_free:
+            return False
+        elapsed, is_occupied = clock.monotonic() - self._since, False
+        # The guest may have stopped, or its driver may have no monitor.
+        with suppress(libvirt.libvirtError), quietly(self._domain.connect()):
+            state, _, milliseconds = self._domain.controlInfo()
+            is_occupied = state in _OCCUPIED and milliseconds >= int(elapsed * 1000)
+        if not is_occupied:
+            self._was_free = True
+        return is_occupied
 
 
 def _has_job(domain: Direct) -> bool:

@@ -13,6 +13,7 @@ import os
 import re
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import (
     AbstractContextManager,
@@ -51,6 +52,8 @@ log = logging.getLogger("distjob")
 Source: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | Settings | Client | None
 
 _STOPS_A_BACKUP = (Job.ABORT, Job.DESTROY)
+_STOP_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0)
+"""Seconds before each look at stopped work, which ends only after ``abortJob`` has returned."""
 
 
 def install(source: Source = None, *, keepalive: tuple[int, int] | None = None) -> None:
@@ -259,7 +262,10 @@ def _run_under_jobs(
     if call.needs.job in _STOPS_A_BACKUP:
         installation.process.backups.await_end(vm)
         # Another process may have begun the work, and no later call may meet its orphan.
-        run_sync(CallRunner(installation.settings(), vm, None).reconcile(call))
+        for delay in _STOP_DELAYS:
+            time.sleep(delay)
+            if run_sync(CallRunner(installation.settings(), vm, None).reconcile(call)) is not False:
+                break
     return results[0]
 
 

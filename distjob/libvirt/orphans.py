@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -28,9 +28,9 @@ from distjob.errors import (
     RecordError,
     WrongJob,
 )
-from distjob.libvirt import native, proxy
+from distjob.libvirt import native, polls, proxy
 from distjob.libvirt.evidence import State, is_migration, unfinished
-from distjob.libvirt.hosts import find_domain, host_of, operation_of, state_of
+from distjob.libvirt.hosts import find_domain, host_of, is_active, operation_of, state_of
 from distjob.libvirt.job_monitor import JobMonitor, operation_for
 from distjob.libvirt.orphan_index import statuses_for
 from distjob.libvirt.plan import Held
@@ -80,8 +80,10 @@ async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> lis
 
 async def reconcile_vm(
     settings: proxy.DomainSettings, vm: str, conns: Sequence[native.Direct]
-) -> bool:
-    """Reconcile the VM's orphan, if any, for a call that has met it. Return whether it is gone.
+) -> bool | None:
+    """Reconcile the VM's orphan, if any, for a call that has met it.
+
+    Return True if the VM has no async job now, False if its orphan is kept, and otherwise None.
 
     The call reports its own errors, so a failure here only leaves the orphan to the next attempt.
     A call that returns empties ``conns``, so that a slow store does not keep them open.
@@ -89,13 +91,20 @@ async def reconcile_vm(
     try:
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
-            return job is None
+            return True if job is None else None
         by_identity = await _by_identity(settings, conns)
+        if await settings.runtime.call(_uses_monitor, by_identity.values(), vm):
+            return False  # a query would wait, and occupy a slot of the program's connection
         # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
         return (await _reconcile_one(settings, vm, job, by_identity, progress=False)).ended
     except (DistjobError, libvirt.libvirtError) as error:
         log.info("VM %r: a call could not reconcile the VM's async job: %s", vm, error)
-        return False
+        return None
+
+
+def _uses_monitor(conns: Iterable[native.Direct], vm: str) -> bool:
+    domains = filter(None, (find_domain(conn, vm) for conn in conns))
+    return any(is_active(domain) and not polls.is_idle(domain) for domain in domains)
 
 
 async def _by_identity(

@@ -21,14 +21,13 @@ from typing import Any
 import libvirt
 
 from distjob._base import BaseAsyncJobLease
-from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_wait
 from distjob.drivers.arguments import parse_labels
 from distjob.errors import BadRequest, DistjobError, JobTimeout, LeaseLost, QueueFull
-from distjob.libvirt import blocks, definitions, proxy, signals, tracking
+from distjob.libvirt import blocks, definitions, polls, proxy, signals, tracking
 from distjob.libvirt.errors import as_libvirt_errors, note_killed
 from distjob.libvirt.evidence import is_migration
-from distjob.libvirt.hosts import LEFT_BY_MIGRATION, is_active
+from distjob.libvirt.hosts import LEFT_BY_MIGRATION, HangWatch, is_active
 from distjob.libvirt.keepalive import check_connection
 from distjob.libvirt.long_jobs import LongJob
 from distjob.libvirt.native import Direct
@@ -176,8 +175,8 @@ class CallRunner:
         job = (await result_of(self._settings.jobs.status(self._vm))).long
         return job is not None and is_migration(tracking.kind_of(job), job.labels)
 
-    async def reconcile(self, call: PlannedCall) -> bool:
-        """Reconcile the VM's orphan over the connections of ``call``. Return whether it is gone."""
+    async def reconcile(self, call: PlannedCall) -> bool | None:
+        """Run `reconcile_vm` over the connections of ``call``, and wait briefly for its result."""
         conns, done, results = _connections_of(call), self._runtime.create_event(), []
 
         async def work() -> None:
@@ -190,12 +189,12 @@ class CallRunner:
         try:
             join = self._runtime.spawn(work)
         except RuntimeError:  # at the limit of threads, the orphan is left to the next call
-            return False
+            return None
         await self._runtime.wait(done, RECONCILE_WAIT)
         conns.clear()
         if done.is_set():
             await result_of(join())
-        return any(results)
+        return results[0] if results else None
 
     def block(self, call: PlannedCall) -> AbstractAsyncContextManager[Held]:
         """Hold the jobs of the block ``call``, and run the caller's calls under them."""
@@ -221,13 +220,15 @@ class CallRunner:
 
         A call to a hung QEMU ends its job only when QEMU is killed.
         """
-        began = clock.monotonic()
+        watch = HangWatch(self._domain)
         runner = CallRunner(self._settings, self._vm, None, needs_outer=self._needs_outer)
         try:
             async with JobStack() as stack:
+                look = partial(self._runtime.query, watch.hangs)
+                stack.enter_context(self._runtime.repeating(object(), look))
                 return (await runner.call_under(call, block, stack))[0]
         except JobTimeout:
-            if not await self._runtime.query(_hangs, self._domain, clock.monotonic() - began):
+            if not await self._runtime.query(watch.hangs):
                 raise
         return await self._destroy(call, await self._with_outer(block))
 
@@ -442,8 +443,11 @@ class CallRunner:
     async def run(self, call: PlannedCall, held: Held) -> Any:
         """Call libvirt under the jobs in ``held``, and monitor the call if it is a long one."""
         invoke = proxy.guarded(self._settings, self._vm, held, call.invoke)
-        if call.needs.kind is None or held.long is None:  # an outer job has no monitor
+        if call.needs.kind is None:
             return await self._runtime.call(invoke)
+        if held.long is None:  # the job of another has no monitor
+            with polls.long_call(call.conn):
+                return await self._runtime.call(invoke)
         if signals.in_waits() is None:
             return await self._long.run(call, held, invoke)
         # A signal handler can run during this call. Its calls become steps of the job.
@@ -455,14 +459,3 @@ class CallRunner:
 
 def _connections_of(call: PlannedCall) -> list[Direct]:
     return [conn.retained() for conn in (call.conn, call.target) if proxy.is_connection(conn)]
-
-
-def _hangs(domain: Direct | None, seconds: float) -> bool:
-    """Return whether one command has occupied QEMU's monitor for at least ``seconds``."""
-    if domain is None:
-        return False
-    try:
-        state, _, milliseconds = domain.controlInfo()
-    except libvirt.libvirtError:  # the guest has stopped, or its driver has no monitor
-        return False
-    return bool(state == libvirt.VIR_DOMAIN_CONTROL_OCCUPIED and milliseconds >= seconds * 1000)

@@ -83,8 +83,10 @@ async def may_move(settings: DomainSettings, vm: str, domain: Direct, held: Held
     """
     try:
         state = await settings.runtime.call(domain.state)
-    except libvirt.libvirtError:  # the call on the domain reports it
-        return False
+    except libvirt.libvirtError:
+        if not domain.connect().isAlive():  # only the first call gets the cause
+            raise
+        return False  # the call on the domain reports it
     if list(state) != LEFT_BY_MIGRATION or held.long is not None:
         return bool(state[0] != libvirt.VIR_DOMAIN_SHUTOFF)
     job = (await result_of(settings.jobs.status(vm))).long

@@ -9,6 +9,7 @@ from importlib import import_module
 import pytest
 
 from support.fixtures.hosts import guest_xml
+from support.libvirt_install import installed
 from support.servers import require_libvirt
 from support.wait import until
 from support.wrappers import APIS, Controller
@@ -24,15 +25,15 @@ def is_paused(domain):
 
 
 @pytest.mark.parametrize("api", APIS)
-@pytest.mark.parametrize("how", ["block", "adopt", "lease"])
+@pytest.mark.parametrize("how", ["block", "adopt", "lease", "call", "install"])
 def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, tmp_path, api, how):
     libvirt, (a, b) = require_libvirt(), hooked_hosts
     flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_POSTCOPY
 
-    def migrate(more=0, speed=1):
+    def migrate(more=0, speed=1, domain=None):
         params = {"migrate_uri": "tcp://127.0.0.1", "listen_address": "127.0.0.1"}
         params |= {"bandwidth": 1, "bandwidth.postcopy": speed}
-        return me.do(dom.migrateToURI3(b.uri, params, flags | more))
+        return me.do((domain or dom).migrateToURI3(b.uri, params, flags | more))
 
     def interrupt():
         until(lambda: raw.jobStats().get("memory_processed"), TIMEOUT)
@@ -43,8 +44,8 @@ def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, tmp_path, api, 
         until(lambda: b.conn.lookupByName("web").state() == failed, TIMEOUT)
         until(lambda: is_paused(raw), TIMEOUT)
 
-    def recover():
-        assert migrate(libvirt.VIR_MIGRATE_POSTCOPY_RESUME, 1000) == 0
+    def recover(domain=None):
+        assert migrate(libvirt.VIR_MIGRATE_POSTCOPY_RESUME, 1000, domain) == 0
 
     with ExitStack() as stack:
         pool = stack.enter_context(ThreadPoolExecutor())
@@ -73,5 +74,10 @@ def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, tmp_path, api, 
                 with pytest.raises(libvirt.libvirtError, match="_RESUME"):
                     migrate()
                 recover()
+        elif how == "call":
+            recover()
+        elif how == "install":
+            with installed(store):
+                recover(raw)
         assert me.do(me.jobs.status(dom.vm)).idle
         assert (a.conn.numOfDomains(), b.conn.numOfDomains()) == (0, 1)

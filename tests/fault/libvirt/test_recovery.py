@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -31,10 +32,16 @@ def lookup(lab):
 
 
 @pytest.mark.parametrize("api", [*APIS[:2], pytest.param("install", marks=pytest.mark.second_tier)])
-def test_hung_guest_is_destroyed(lab, api):
+@pytest.mark.parametrize("call", ["reset", pytest.param("snapshot", marks=pytest.mark.third_tier)])
+def test_hung_guest_is_destroyed(lab, api, call):
+    dom, disks = (
+        lab.owner.domains.domain(lookup(lab)),
+        lab.libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_DISK_ONLY,
+    )
+    snapshot = partial(dom.snapshotCreateXML, "<domainsnapshot/>", disks)
     os.kill(int(next(lab.daemons[0].folder.rglob("web-1.pid")).read_text()), signal.SIGSTOP)
-    hung = lab.pool.submit(lab.owner.domains.domain(lookup(lab)).reset)
-    until(lambda: lab.guest.controlInfo()[0] == lab.libvirt.VIR_DOMAIN_CONTROL_OCCUPIED, TIMEOUT)
+    hung = lab.pool.submit(dom.reset if call == "reset" else snapshot)
+    until(lambda: lab.guest.controlInfo()[0] != lab.libvirt.VIR_DOMAIN_CONTROL_OK, TIMEOUT)
     with open_program(api, lab.server, lab.a, wait=5) as program:
         assert program.call(lab.guest, "destroy") == 0
     assert isinstance(hung.exception(TIMEOUT), lab.libvirt.libvirtError)

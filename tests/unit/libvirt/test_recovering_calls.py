@@ -78,7 +78,13 @@ def test_timeout_does_not_wait_for_a_hung_query(env, guest, orphan, program, mon
 
 @pytest.mark.parametrize(
     ("state", "milliseconds", "kills"),
-    [("OCCUPIED", 10**9, True), ("OCCUPIED", 10, False), ("JOB", 10**9, False), (None, 0, False)],
+    [
+        ("OCCUPIED", 10**9, True),
+        ("OCCUPIED", 10, False),
+        ("JOB", 10**9, True),
+        ("OK", 10**9, False),
+        (None, 0, False),
+    ],
 )
 def test_destroy_kills_only_if_the_monitor_was_occupied_throughout(
     env, libvirt, guest, state, milliseconds, kills
@@ -92,6 +98,26 @@ def test_destroy_kills_only_if_the_monitor_was_occupied_throughout(
     ):
         env.raw.destroy()
     assert (not env.raw.isActive(), "has been killed" in str(raised.value)) == (kills, kills)
+
+
+def test_destroy_spares_a_long_job_whose_commands_return(env, libvirt, monkeypatch):
+    def time_out_after_a_look(*_, **__):
+        until(lambda: len(states) == 1)
+        raise JobTimeout("another has the job")
+
+    states = [libvirt.VIR_DOMAIN_CONTROL_JOB, libvirt.VIR_DOMAIN_CONTROL_OK]
+    env.raw.controlInfo = lambda: [states.pop(), 0, 10**9]
+    monkeypatch.setattr("distjob.Client.begin", time_out_after_a_look)
+    with open_program("install", env.server, env.conn), pytest.raises(JobTimeout):
+        env.raw.destroy()
+    assert env.raw.isActive()
+
+
+def test_call_sends_no_query_to_an_occupied_monitor(env, libvirt, guest, orphan, program):
+    guest.conn.getType = lambda: "QEMU"
+    env.raw.controlInfo = lambda: [libvirt.VIR_DOMAIN_CONTROL_JOB, 0, 1]
+    with pytest.raises(JobTimeout):
+        program.call(env.raw, "suspend")
 
 
 @pytest.mark.parametrize(
