@@ -9,7 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -27,11 +36,12 @@ from distjob.aio.opening import copy_doc
 from distjob.libvirt import blocking, periodic, proxy
 from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
+from distjob.libvirt.native import ConnectionLike, DomainLike
 from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import Held
+from distjob.libvirt.plan import AnyClient, Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
-from distjob.libvirt.runtime import Condition, Step, Work, Worker
+from distjob.libvirt.runtime import Condition, Event, Step, Work, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -75,19 +85,19 @@ class AsyncDomains:
         self._settings = DomainSettings(_Tasks(), jobs, wait, guard, unknown, keepalive=keepalive)
 
     @copy_doc(blocking.Domains.domain)
-    def domain(self, dom: Any) -> AsyncDomain:
+    def domain(self, dom: DomainLike) -> AsyncDomain:
         return AsyncDomain(self._settings, dom)
 
     @copy_doc(blocking.Domains.createXML)
     async def createXML(  # noqa: N802
-        self, conn: Any, xml: str, flags: int = 0, *, limits: Limits | None = None
+        self, conn: ConnectionLike, xml: str, flags: int = 0, *, limits: Limits | None = None
     ) -> AsyncDomain:
         return await self._create(conn, "createXML", xml, flags, limits=limits)
 
     @copy_doc(blocking.Domains.restore)
     async def restore(
         self,
-        conn: Any,
+        conn: ConnectionLike,
         file: str,
         dxml: str | None = None,
         flags: int = 0,
@@ -99,7 +109,7 @@ class AsyncDomains:
     @copy_doc(blocking.Domains.createXMLWithFiles)
     async def createXMLWithFiles(  # noqa: N802
         self,
-        conn: Any,
+        conn: ConnectionLike,
         xml: str,
         files: Sequence[int],
         flags: int = 0,
@@ -109,27 +119,34 @@ class AsyncDomains:
         return await self._create(conn, "createXMLWithFiles", xml, files, flags, limits=limits)
 
     @copy_doc(blocking.Domains.defineXML)
-    async def defineXML(self, conn: Any, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
+    async def defineXML(self, conn: ConnectionLike, xml: str, flags: int = 0) -> AsyncDomain:  # noqa: N802
         return await self._create(conn, *proxy.define_call(xml, flags))
 
     @copy_doc(blocking.Domains.restoreParams)
     async def restoreParams(  # noqa: N802
-        self, conn: Any, params: Mapping[str, Any], flags: int = 0, *, limits: Limits | None = None
+        self,
+        conn: ConnectionLike,
+        params: Mapping[str, object],
+        flags: int = 0,
+        *,
+        limits: Limits | None = None,
     ) -> AsyncDomain:
         return await self._create(conn, "restoreParams", params, flags, limits=limits)
 
     @copy_doc(blocking.Domains.saveImageDefineXML)
     async def saveImageDefineXML(  # noqa: N802
-        self, conn: Any, file: str, dxml: str, flags: int = 0
+        self, conn: ConnectionLike, file: str, dxml: str, flags: int = 0
     ) -> int:
         call = call_connection(self._settings, conn, "saveImageDefineXML", file, dxml, flags)
         return int(await call)
 
     @copy_doc(blocking.Domains.reconcile)
-    async def reconcile(self, *conns: Any) -> list[Orphan]:
+    async def reconcile(self, *conns: ConnectionLike) -> list[Orphan]:
         return await reconcile(self._settings, conns)
 
-    async def _create(self, conn: Any, *call: Any, limits: Limits | None = None) -> AsyncDomain:
+    async def _create(
+        self, conn: ConnectionLike, *call: Any, limits: Limits | None = None
+    ) -> AsyncDomain:
         raw = await call_connection(self._settings, conn, *call, limits=limits)
         return AsyncDomain(self._settings, raw)
 
@@ -137,13 +154,13 @@ class AsyncDomains:
 class AsyncPart(Wrapper):
     """A wrapped snapshot or checkpoint, and the base class of `AsyncDomain`. Calls acquire jobs."""
 
-    async def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    async def _call(self, name: str, *args: object, **kwargs: object) -> Any:
         with as_libvirt_errors():
             call = self._plan_call(name, args, kwargs)
             result = await CallRunner(self._settings, self.vm, self._domain).call(call)
         return proxy.wrap_result(result, self._wrap)
 
-    def _wrap(self, raw: Any) -> AsyncPart:
+    def _wrap(self, raw: proxy.Wrappable) -> AsyncPart:
         wrapper = AsyncDomain if proxy.class_name_of(raw) == "virDomain" else AsyncPart
         return wrapper(self._settings, raw)
 
@@ -238,7 +255,7 @@ class AsyncDomain(AsyncPart):
 class _Tasks:
     """The `Runtime` of the asyncio wrappers."""
 
-    client_class: type[Any] = AsyncClient
+    client_class: type[AnyClient] = AsyncClient
 
     def create_event(self) -> asyncio.Event:
         return asyncio.Event()
@@ -251,20 +268,22 @@ class _Tasks:
             async with asyncio.timeout(seconds):  # Before 3.12, wait_for can lose a cancellation.
                 await event.wait()
 
-    async def enter(self, stack: AsyncExitStack, manager: Any) -> Any:
+    async def enter(self, stack: AsyncExitStack, manager: AbstractAsyncContextManager[T]) -> T:
         return await stack.enter_async_context(manager)
 
-    async def query(self, function: Callable[..., T], *args: Any) -> T:
+    async def query(self, function: Callable[..., T], *args: object) -> T:
         worker = Worker(partial(function, *args))
         await _start(worker)
         return worker.result()
 
-    async def call(self, function: Callable[..., T], *args: Any) -> T:
+    async def call(self, function: Callable[..., T], *args: object) -> T:
         worker = Worker(partial(function, *args))
         await self.repeat_until(worker.is_done, partial(asyncio.wait, [_start(worker)]), proxy.noop)
         return worker.result()
 
-    async def repeat_until(self, is_done: Condition, step: Step, stop: Callable[[], None]) -> None:
+    async def repeat_until(
+        self, is_done: Condition, step: Step, stop: Callable[[], object]
+    ) -> None:
         # The loop is not in a shielded task, which the event loop would cancel when it shuts down.
         cancelled: asyncio.CancelledError | None = None
         try:
@@ -282,12 +301,12 @@ class _Tasks:
             cancelled = None  # a reference cycle would keep the domain's connection open
 
     async def run_worker(
-        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], None]
+        self, worker: Worker[T], wakeup: Event, step: Step, stop: Callable[[], object]
     ) -> None:
         _start(worker).add_done_callback(lambda _: wakeup.set())
         await self.repeat_until(worker.is_done, step, stop)
 
-    def spawn(self, work: Work) -> Callable[[], Any]:
+    def spawn(self, work: Work) -> Callable[[], Awaitable[object] | None]:
         task = asyncio.create_task(work())
         _background.add(task)
         task.add_done_callback(_background.discard)
@@ -323,7 +342,7 @@ _repeated: set[Hashable] = set()
 """The keys whose work `_Tasks.repeating` has run in the current interval."""
 
 
-def _start(worker: Worker[Any]) -> asyncio.Future[None]:
+def _start(worker: Worker[T]) -> asyncio.Future[None]:
     """Run ``worker`` in a new thread. Migrations can take hours and would exhaust a pool."""
     loop = asyncio.get_running_loop()
     finished: asyncio.Future[None] = loop.create_future()

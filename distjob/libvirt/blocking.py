@@ -8,7 +8,16 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -28,12 +37,12 @@ from distjob.libvirt import periodic, proxy, signals
 from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.keepalive import kept_alive
-from distjob.libvirt.native import Direct
+from distjob.libvirt.native import ConnectionLike, Direct, DomainLike
 from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import Held
+from distjob.libvirt.plan import AnyClient, Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
-from distjob.libvirt.runtime import Condition, Step, Work, Worker
+from distjob.libvirt.runtime import Condition, Event, Step, Work, Worker
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,
@@ -76,7 +85,7 @@ class Domains:
         """
         self._settings = DomainSettings(Threads(), jobs, wait, guard, unknown, keepalive=keepalive)
 
-    def domain(self, dom: Any) -> Domain:
+    def domain(self, dom: DomainLike) -> Domain:
         """Wrap a libvirt domain. This does not begin a job.
 
         Args:
@@ -92,7 +101,7 @@ class Domains:
         return Domain(self._settings, dom)
 
     def createXML(  # noqa: N802
-        self, conn: Any, xml: str, flags: int = 0, *, limits: Limits | None = None
+        self, conn: ConnectionLike, xml: str, flags: int = 0, *, limits: Limits | None = None
     ) -> Domain:
         """Create and start a transient domain under an async ``start`` job.
 
@@ -116,7 +125,7 @@ class Domains:
 
     def restore(
         self,
-        conn: Any,
+        conn: ConnectionLike,
         file: str,
         dxml: str | None = None,
         flags: int = 0,
@@ -145,7 +154,7 @@ class Domains:
 
     def createXMLWithFiles(  # noqa: N802
         self,
-        conn: Any,
+        conn: ConnectionLike,
         xml: str,
         files: Sequence[int],
         flags: int = 0,
@@ -170,7 +179,7 @@ class Domains:
         """
         return self._create(conn, "createXMLWithFiles", xml, files, flags, limits=limits)
 
-    def defineXML(self, conn: Any, xml: str, flags: int = 0) -> Domain:  # noqa: N802
+    def defineXML(self, conn: ConnectionLike, xml: str, flags: int = 0) -> Domain:  # noqa: N802
         """Define a persistent domain, or replace its definition, under a ``modify`` job.
 
         Args:
@@ -190,7 +199,12 @@ class Domains:
         return self._create(conn, *proxy.define_call(xml, flags))
 
     def restoreParams(  # noqa: N802
-        self, conn: Any, params: Mapping[str, Any], flags: int = 0, *, limits: Limits | None = None
+        self,
+        conn: ConnectionLike,
+        params: Mapping[str, object],
+        flags: int = 0,
+        *,
+        limits: Limits | None = None,
     ) -> Domain:
         """Start a domain from a saved image as `restore` does, with typed parameters.
 
@@ -211,7 +225,7 @@ class Domains:
         return self._create(conn, "restoreParams", params, flags, limits=limits)
 
     def saveImageDefineXML(  # noqa: N802
-        self, conn: Any, file: str, dxml: str, flags: int = 0
+        self, conn: ConnectionLike, file: str, dxml: str, flags: int = 0
     ) -> int:
         """Replace the domain XML in a saved image, under a ``modify`` job.
 
@@ -230,7 +244,7 @@ class Domains:
         """
         return int(self._call(conn, "saveImageDefineXML", file, dxml, flags))
 
-    def reconcile(self, *conns: Any) -> list[Orphan]:
+    def reconcile(self, *conns: ConnectionLike) -> list[Orphan]:
         """End the orphans whose work libvirt has finished, and update the others.
 
         An orphan is ended only if its work is certainly over. For work that continues on one of
@@ -255,10 +269,10 @@ class Domains:
         with kept_alive(*filter(proxy.is_connection, conns)):
             return run_sync(reconcile(self._settings, conns))
 
-    def _create(self, conn: Any, *call: Any, limits: Limits | None = None) -> Domain:
+    def _create(self, conn: ConnectionLike, *call: Any, limits: Limits | None = None) -> Domain:
         return Domain(self._settings, self._call(conn, *call, limits=limits))
 
-    def _call(self, conn: Any, *call: Any, limits: Limits | None = None) -> Any:
+    def _call(self, conn: ConnectionLike, *call: Any, limits: Limits | None = None) -> Any:
         with signals.deferred(except_in_waits=True), kept_alive(conn):
             return run_sync(call_connection(self._settings, conn, *call, limits=limits))
 
@@ -266,7 +280,7 @@ class Domains:
 class Part(Wrapper):
     """A wrapped snapshot or checkpoint, and the base class of `Domain`. Calls acquire jobs."""
 
-    def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _call(self, name: str, *args: object, **kwargs: object) -> Any:
         with as_libvirt_errors():
             call = self._plan_call(name, args, kwargs)
             runner = CallRunner(self._settings, self.vm, self._domain)
@@ -277,7 +291,7 @@ class Part(Wrapper):
                     result = run_sync(runner.call(call))
         return proxy.wrap_result(result, self._wrap)
 
-    def _wrap(self, raw: Any) -> Part:
+    def _wrap(self, raw: proxy.Wrappable) -> Part:
         return (Domain if proxy.class_name_of(raw) == "virDomain" else Part)(self._settings, raw)
 
 
@@ -477,7 +491,7 @@ class _Blocking:
 class Threads:
     """The `Runtime` of the blocking wrappers."""
 
-    client_class: type[Any] = Client
+    client_class: type[AnyClient] = Client
 
     def create_event(self) -> ThreadEvent:
         return ThreadEvent()
@@ -489,10 +503,10 @@ class Threads:
         with deferral.opened() if (deferral := signals.in_waits()) else nullcontext():
             event.wait(seconds)
 
-    async def enter(self, stack: AsyncExitStack, manager: Any) -> Any:
+    async def enter(self, stack: AsyncExitStack, manager: AbstractContextManager[T]) -> T:
         return stack.enter_context(manager)
 
-    async def call(self, function: Callable[..., T], *args: Any) -> T:
+    async def call(self, function: Callable[..., T], *args: object) -> T:
         return function(*args)
 
     query = call
@@ -522,7 +536,7 @@ class Threads:
             interrupted = None  # a reference cycle would keep the domain's connection open
 
     async def run_worker(
-        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], object]
+        self, worker: Worker[T], wakeup: Event, step: Step, stop: Callable[[], object]
     ) -> None:
         def run() -> None:
             worker.run()
@@ -535,7 +549,7 @@ class Threads:
         start = partial(self.call, start_thread, thread)
         await self.repeat_until(worker.is_done, step, lambda: worker.cancel() or stop(), start)
 
-    def spawn(self, work: Work) -> Callable[[], Any]:
+    def spawn(self, work: Work) -> Callable[[], Awaitable[object] | None]:
         allow_threads()
         thread = threading.Thread(
             target=lambda: run_sync(work()), name="distjob-libvirt", daemon=True

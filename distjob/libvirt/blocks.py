@@ -12,12 +12,11 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Any
 
 from distjob.errors import DistjobError, NotOwner
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings
-from distjob.libvirt.runtime import Runtime
+from distjob.libvirt.runtime import Event, Runtime
 
 _NOTHING_HELD = Held()
 _RECHECK_INTERVAL = 1.0
@@ -32,14 +31,14 @@ class _Block:
         self.held = held
         self.ended = False
         self.callers: set[object] = set()
-        self.wakeup: Any = None
+        self.wakeup: Event | None = None
 
     def leave(self, caller: object, *, wake: bool) -> None:
         self.callers.discard(caller)
         if wake and self.wakeup is not None:
             self.wakeup.set()
 
-    async def end(self, runtime: Runtime, abort: Callable[[], Any]) -> None:
+    async def end(self, runtime: Runtime, abort: Callable[[], object]) -> None:
         """Accept no more calls, and wait for those in progress while the jobs are held.
 
         An interruption calls ``abort``, and is raised after the wait.
@@ -48,7 +47,7 @@ class _Block:
         self.callers.discard(runtime.caller())  # Ctrl-C can leave it behind
         if not self.callers:
             return
-        self.wakeup = runtime.create_event()
+        self.wakeup = wakeup = runtime.create_event()
 
         async def is_done() -> bool:
             try:
@@ -59,8 +58,8 @@ class _Block:
 
         async def wait() -> None:
             if self.callers:
-                await runtime.wait(self.wakeup, _RECHECK_INTERVAL)
-                self.wakeup.clear()
+                await runtime.wait(wakeup, _RECHECK_INTERVAL)
+                wakeup.clear()
 
         await runtime.repeat_until(is_done, wait, abort)
 
@@ -122,7 +121,7 @@ async def entered(
     settings: DomainSettings,
     vm: str,
     hold: Callable[[Held], AbstractAsyncContextManager[Held]],
-    abort: Callable[..., Any],
+    abort: Callable[..., object],
 ) -> AsyncIterator[Held]:
     """Open a block. ``hold`` gets the jobs that are already held, and adds those of the block.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any
 
 import libvirt
 
@@ -30,7 +29,7 @@ def convert(error: DistjobError, code: int = libvirt.VIR_ERR_OPERATION_FAILED) -
     It gets ``code`` unless libvirt has a job error of its kind.
     """
     if not isinstance(error, libvirt.libvirtError):
-        plain: Any = type(error)
+        plain: type = type(error)
         error.__class__ = _combined(plain)
         vars(error)["err"] = _raw_error(error, code)
     return error
@@ -43,7 +42,7 @@ def note_killed(error: DistjobError) -> None:
 
 
 @cache
-def _combined(plain: Any) -> type[DistjobError]:
+def _combined(plain: type[DistjobError]) -> type[DistjobError]:
     def reduce(error: DistjobError) -> tuple[object, ...]:
         return libvirt_error, (plain, error.args, vars(error))
 

@@ -26,7 +26,7 @@ from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.hosts import find_domain
 from distjob.libvirt.keepalive import ping
 from distjob.libvirt.patches import Run
-from distjob.libvirt.proxy import PlannedCall, is_connection
+from distjob.libvirt.proxy import PlannedCall
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 
 _CHILD = (
@@ -51,7 +51,7 @@ class JobProcess:
             "source": self._source,
             "vm": vm,
             "has_domain": has_domain,
-            "uris": [conn.getURI() for conn in (call.conn, call.target) if is_connection(conn)],
+            "uris": [conn.getURI() for conn in call.connections],
             "needs": call.needs,
             "newer": call.newer,
             "fields": {

@@ -17,6 +17,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from importlib import import_module
+from types import ModuleType
 from typing import Any, TypeVar
 
 from distjob.backend.greenlets import patched_by
@@ -61,7 +62,7 @@ def _is_hub_callback() -> bool:
     return hub is sys.modules["greenlet"].getcurrent()
 
 
-def offload(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def offload(function: Callable[..., T], /, *args: object, **kwargs: object) -> T:
     """Call a function that may block in C code, and let other greenlets run in the meantime.
 
     A timeout or a kill of the greenlet is raised only after the function has returned, so that the
@@ -102,7 +103,7 @@ def offload(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         interrupted = worker.error = None  # a reference cycle would keep the connection open
 
 
-def _plain_os() -> Any:
+def _plain_os() -> ModuleType:
     """Return the module with the functions of `os` that do not use a hub."""
     return sys.modules[os.name]
 
@@ -140,7 +141,7 @@ class Hub:
         """Whether the caller runs in the hub's thread."""
         return bool(_native("get_ident")() == self._thread)
 
-    def prepare(self, runs_in_hub: Callable[[Any], bool]) -> None:
+    def prepare(self, runs_in_hub: Callable[[object], bool]) -> None:
         """Accept calls from the thread pool of the library that has patched this process, if any.
 
         ``runs_in_hub`` selects the functions that ``tpool.execute`` calls directly.
@@ -152,13 +153,13 @@ class Hub:
             gevent = sys.modules["gevent"]
             self._spawn = partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
 
-    def _patch_tpool(self, runs_in_hub: Callable[[Any], bool]) -> None:
+    def _patch_tpool(self, runs_in_hub: Callable[[object], bool]) -> None:
         tpool: Any = import_module("eventlet.tpool")
         if hasattr(original := tpool.execute, "distjob_hub"):
             return
 
         @wraps(original)
-        def execute(meth: Callable[..., T], *args: Any, **kwargs: Any) -> Any:
+        def execute(meth: Callable[..., T], *args: object, **kwargs: object) -> Any:
             if runs_in_hub(meth):
                 return meth(*args, **kwargs)
             self._listen()

@@ -48,7 +48,7 @@ class Host(NamedTuple):
     """The host's UUID, driver and name. Neither the UUID nor the name alone is always unique."""
 
 
-_hosts: WeakKeyDictionary[Any, Host] = WeakKeyDictionary()
+_hosts: WeakKeyDictionary[libvirt.virConnect, Host] = WeakKeyDictionary()
 
 
 def host_of(conn: Direct) -> Host:
@@ -70,14 +70,15 @@ def host_in_uri(uri: str) -> str:
     return as_label(parts.hostname or parse_qs(parts.query).get("socket", ["unknown"])[0])
 
 
-def find_domain(conn: Direct, vm: str) -> Any:
+def find_domain(conn: Direct, vm: str) -> Direct | None:
     """Return the ``virDomain`` with the UUID ``vm``, or None if the host does not have it."""
     try:
-        return conn.lookupByUUIDString(vm)
+        domain: Direct = conn.lookupByUUIDString(vm)
     except libvirt.libvirtError as error:
         if has_error_code(error, "VIR_ERR_NO_DOMAIN"):
             return None
         raise
+    return domain
 
 
 def is_active(domain: Direct | None) -> bool:

@@ -24,7 +24,7 @@ from contextlib import (
 )
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar, cast
 from weakref import WeakSet
 
 from distjob._util.libvirt_keepalive import parse_keepalive
@@ -44,11 +44,12 @@ from distjob.libvirt.patches import hub, is_patched, patch_libvirt
 from distjob.libvirt.plan import Held
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runner import CallRunner
-from distjob.libvirt.runtime import JobStack, Step, Worker
+from distjob.libvirt.runtime import Event, JobStack, Step, Worker
 from distjob.rules.jobs import Job
 
 log = logging.getLogger("distjob")
 
+T = TypeVar("T")
 Source: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | Settings | Client | None
 
 _STOPS_A_BACKUP = (Job.ABORT, Job.DESTROY)
@@ -183,7 +184,7 @@ class _CallersThread(Threads):
     """Makes long calls in the caller's thread, as plain libvirt does, and polls in another."""
 
     async def run_worker(
-        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], object]
+        self, worker: Worker[T], wakeup: Event, step: Step, stop: Callable[[], object]
     ) -> None:
         if green.is_green():  # each call leaves the hub's thread anyway
             await super().run_worker(worker, wakeup, step, stop)
@@ -274,15 +275,14 @@ def _enclosing(installation: _Installation, vm: str) -> Iterator[tuple[DomainSet
     """Yield the settings for a call, and the jobs of the caller's block in the same store."""
     own, same_store = installation.settings(), installation.process.same_store
     for settings, held in blocks.all_open(vm):
-        is_blocking = isinstance(settings.jobs, Client)
         if settings.jobs not in same_store:
             held.check()
             leases = filter(None, (held.outer, held.long, held.lease, held.newest))
             check = partial(proxy.admit, own, vm, held)
             claim = Claim([(lease.ticket, lease.fence) for lease in leases], check)
-            if not (outer := OuterJobs(claim, own.jobs.status(vm))).is_valid:
+            if not (outer := OuterJobs(claim, cast("Client", own.jobs).status(vm))).is_valid:
                 continue
-            if not is_blocking:
+            if not isinstance(settings.jobs, Client):
                 with blocks.calling(settings, vm, own.runtime):
                     yield own, Held().inside(outer)
                 return

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import libvirt
 
@@ -23,8 +23,8 @@ from distjob.libvirt.hosts import completed_job, has_backup, is_active, state_of
 from distjob.libvirt.job_state import JobState
 from distjob.libvirt.native import Direct
 from distjob.libvirt.plan import LongHeld
-from distjob.libvirt.proxy import PlannedCall, has_error_code, is_connection, runs_in_background
-from distjob.libvirt.runtime import Step, result_of
+from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
+from distjob.libvirt.runtime import Event, Step, result_of
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import CALL, evidence_in, own_labels
 
@@ -65,14 +65,6 @@ class _Note(Enum):
     TARGET_NAMED = auto()
 
 
-class Wakeup(Protocol):
-    """An event of threads or of asyncio."""
-
-    def set(self) -> None: ...
-
-    def clear(self) -> None: ...
-
-
 class Progress(NamedTuple):
     """The arguments for `AsyncJobLease.set_progress`."""
 
@@ -91,7 +83,7 @@ class JobMonitor:
     def __init__(
         self,
         domain: Direct | None,
-        wakeup: Wakeup,
+        wakeup: Event,
         held: LongHeld,
         admit: Callable[[], None],
         wait: float = 0.0,
@@ -259,7 +251,7 @@ class JobMonitor:
 
         def invoke_and_note() -> Any:
             on_target = (
-                polls.long_call(call.target) if is_connection(call.target) else nullcontext()
+                polls.long_call(call.target) if isinstance(call.target, Direct) else nullcontext()
             )
             with polls.long_call(call.conn), on_target:
                 result = invoke()

@@ -36,7 +36,7 @@ _RENEWAL_POLL = 0.05
 """Seconds between two looks at a lease that waits for its renewal."""
 _REJECTED_INTERVAL = 2**31 - 1
 """An interval that virKeepAliveStart rejects, unless the client's own timer already runs."""
-_with_keepalive: WeakSet[Any] = WeakSet()
+_with_keepalive: WeakSet[libvirt.virConnect] = WeakSet()
 """The connections that are known to have keep-alive."""
 _installed: list[KeepAlive] = []
 _loop: dict[str, int] = {}
@@ -72,7 +72,7 @@ def _ensure_event_loop_at_open() -> None:
 
     def after_event_loop(open_connection: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(open_connection)
-        def open_with_loop(*args: Any, **kwargs: Any) -> Any:
+        def open_with_loop(*args: object, **kwargs: object) -> Any:
             ensure_event_loop()
             return open_connection(*args, **kwargs)
 
@@ -111,7 +111,7 @@ def _noting_success(set_keepalive: Callable[..., int]) -> Callable[..., int]:
     """Wrap ``setKeepAlive``, so that `_has_keepalive` does not stop the program's own timer."""
 
     @functools.wraps(set_keepalive)
-    def set_and_note(conn: Any, *args: Any, **kwargs: Any) -> int:
+    def set_and_note(conn: libvirt.virConnect, *args: object, **kwargs: object) -> int:
         if (result := set_keepalive(conn, *args, **kwargs)) == 0:
             _with_keepalive.add(conn)
         return result
@@ -119,7 +119,7 @@ def _noting_success(set_keepalive: Callable[..., int]) -> Callable[..., int]:
     return set_and_note
 
 
-def check_connection(vm: str, conn: Any) -> None:
+def check_connection(vm: str, conn: native.Direct) -> None:
     """Raise BadRequest unless the daemon expects keep-alive messages on ``conn``."""
     if (raw := native.raw_of(conn)) in _with_keepalive:
         return
@@ -131,7 +131,7 @@ def check_connection(vm: str, conn: Any) -> None:
     _with_keepalive.add(raw)
 
 
-def _has_keepalive(conn: Any) -> bool:
+def _has_keepalive(conn: native.Direct) -> bool:
     """Ask ``setKeepAlive``, the only call that tells, without starting or stopping a timer.
 
     With the client's timer, libvirt 9.0 polls without a pause during each call.

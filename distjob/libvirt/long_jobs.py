@@ -347,7 +347,7 @@ class LongJob:
                 while not await is_over():
                     await self.poll_once(held, is_over)
 
-        join: Callable[[], Awaitable[None] | None] = self.runtime.spawn(poll)
+        join: Callable[[], Awaitable[object] | None] = self.runtime.spawn(poll)
         try:
             yield
         finally:

@@ -6,35 +6,45 @@ import ctypes
 from collections.abc import Callable
 from functools import cache, partial
 from types import ModuleType
-from typing import Any
+from typing import Any, Protocol, TypeAlias
 
 import libvirt
 
 from distjob.libvirt import green
 
-ORIGINAL = "distjob_original"
-"""The attribute of a patched function that has libvirt's function."""
+ORIGINALS = "_distjob_originals"
+"""The attribute of a patched class or module that has libvirt's functions, by name."""
 _LOCAL_METHODS = frozenset({"name", "UUIDString", "getURI", "c_pointer"})
 """Methods that the object answers itself, without a request to the daemon."""
 _CAPSULE_NAME = b"virConnectPtr"
 
 
-def unpatched(owner: Any, name: str) -> Callable[..., Any]:
+class _Proxy(Protocol):
+    """An object that forwards to one of libvirt's, such as eventlet's ``tpool.Proxy``."""
+
+    def __getattr__(self, name: str, /) -> object: ...
+
+
+ConnectionLike: TypeAlias = libvirt.virConnect | _Proxy
+DomainLike: TypeAlias = libvirt.virDomain | _Proxy
+
+
+def unpatched(owner: object, name: str) -> Callable[..., Any]:
     """Return the method of a libvirt object, or function of a module, that acquires no job."""
     # The program's own wrapper of a patched method would call that method again.
-    original: Callable[..., Any] | None = getattr(owner, "_distjob_originals", {}).get(name)
+    original: Callable[..., Any] | None = getattr(owner, ORIGINALS, {}).get(name)
     if original is None:
         found: Callable[..., Any] = getattr(owner, name)
         return found
     return original if isinstance(owner, ModuleType) else partial(original, owner)
 
 
-def raw_of(value: Any) -> Any:
+def raw_of(value: object) -> Any:
     """Return the libvirt object behind a `Direct` or a ``tpool.Proxy``, or else ``value``."""
     return value.raw if isinstance(value, Direct) else green.without_proxy(value)
 
 
-def direct(value: Any) -> Any:
+def direct(value: object) -> Any:
     """Return a `Direct` for a domain or a connection, and any other value unchanged."""
     if isinstance(value, Direct):
         return value
@@ -49,7 +59,9 @@ class Direct:
     working after ``close()``, as the domain does. Domains and connections in results are `Direct`.
     """
 
-    def __init__(self, raw: Any, domain: Any = None) -> None:
+    def __init__(
+        self, raw: libvirt.virDomain | libvirt.virConnect, domain: libvirt.virDomain | None = None
+    ) -> None:
         self.raw = raw
         self._domain = domain
         """For a connection, a ``virDomain`` that keeps it open."""
@@ -78,7 +90,7 @@ class Direct:
         return lambda *args: direct(green.offload(method, *args))
 
 
-def _connection_of(domain: Any) -> Any:
+def _connection_of(domain: libvirt.virDomain) -> libvirt.virConnect:
     """Return a new ``virConnect`` for the connection that a ``virDomain`` keeps open.
 
     ``close()`` makes libvirt-python's object unusable, and it does not expose virDomainGetConnect.

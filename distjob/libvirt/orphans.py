@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 from uuid import UUID
 
 import libvirt
@@ -19,6 +19,7 @@ import libvirt
 from distjob._base import merge_statuses
 from distjob._internal import run_with_vms_of_shard
 from distjob.backend.runtime import run_sync
+from distjob.client import Client
 from distjob.errors import (
     BadRequest,
     DistjobError,
@@ -69,7 +70,7 @@ class Orphan(NamedTuple):
     """Why the job was ended or kept, for display."""
 
 
-async def reconcile(settings: proxy.DomainSettings, conns: Sequence[Any]) -> list[Orphan]:
+async def reconcile(settings: proxy.DomainSettings, conns: Sequence[object]) -> list[Orphan]:
     """Do the work of `Domains.reconcile`."""
     if not conns or not all(proxy.is_connection(conn) for conn in conns):
         got = ", ".join(type(conn).__name__ for conn in conns) or "none"
@@ -116,12 +117,12 @@ async def _by_identity(
     }
 
 
-def reconcile_host(settings: proxy.DomainSettings, conn: Any) -> list[Orphan]:
+def reconcile_host(settings: proxy.DomainSettings, conn: libvirt.virConnect) -> list[Orphan]:
     """Reconcile for one host's ``sync``, at a cost that does not grow with other hosts' jobs."""
     identity = host_of(conn := native.direct(conn)).identity
     guests = [domain.UUIDString() for domain in conn.listAllDomains()]
     find = partial(statuses_for, identity, _daemons_of)
-    statuses = merge_statuses(run_with_vms_of_shard(settings.jobs, guests, find))
+    statuses = merge_statuses(run_with_vms_of_shard(cast("Client", settings.jobs), guests, find))
     return run_sync(_reconcile_all(settings, statuses, {identity: conn}))
 
 
@@ -135,7 +136,7 @@ def _daemons_of(status: VMStatus) -> set[str]:
 
 
 async def _reconcile_all(
-    settings: proxy.DomainSettings, statuses: Sequence[VMStatus], conns: dict[str, Any]
+    settings: proxy.DomainSettings, statuses: Sequence[VMStatus], conns: dict[str, native.Direct]
 ) -> list[Orphan]:
     results = []
     for status in statuses:
@@ -147,7 +148,7 @@ async def _reconcile_all(
     return results
 
 
-def _does_the_work(domain: Any, job: JobStatus) -> bool:
+def _does_the_work(domain: native.Direct, job: JobStatus) -> bool:
     """Return whether the domain's libvirt job is of the type that ``job`` or its call began."""
     call = own_labels(job.labels).get(CALL) or job.labels.get(CALL, "")
     expected = operation_for(kind_of(job), call)
@@ -221,7 +222,11 @@ async def _reconcile_one(
 
 
 async def _update(
-    settings: proxy.DomainSettings, vm: str, job: JobStatus, labels: dict[str, str], worker: Any
+    settings: proxy.DomainSettings,
+    vm: str,
+    job: JobStatus,
+    labels: dict[str, str],
+    worker: native.Direct | None,
 ) -> None:
     """Own the job briefly, to set its labels and progress and to forward an abort request."""
     if job.left is Left.ORPHANED or OWNER not in labels:

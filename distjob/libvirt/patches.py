@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import cache, partial, wraps
+from types import ModuleType
 from typing import Any, TypeAlias
 
 import libvirt
@@ -22,7 +23,10 @@ Run: TypeAlias = Callable[[str, native.Direct | None, PlannedCall], Any]
 """Makes a changing call on a VM under its jobs. The domain is None for a call on a connection."""
 _Args: TypeAlias = tuple[object, ...]
 _Keywords: TypeAlias = dict[str, object]
-_Route: TypeAlias = Callable[[Any, _Args, _Keywords], Any]
+_Route: TypeAlias = Callable[[object, _Args, _Keywords], object]
+
+_PATCHED = "distjob_patched"
+"""The attribute that marks a replacement. Its bound methods and decorators have it too."""
 
 hub = green.Hub()
 
@@ -45,7 +49,7 @@ def patch_libvirt(run: Run) -> None:
     _prepare_hub_on_open()
 
 
-def _patch_row(run: Run, owner: Any, name: str, row: Call | None) -> None:
+def _patch_row(run: Run, owner: type | ModuleType, name: str, row: Call | None) -> None:
     if row is None or row.may_change:
         _patch(owner, name, partial(_on_domain, run, name))
     elif row.may_need_a_job:
@@ -59,7 +63,7 @@ def _query(
     return green.offload(original, target, *args, **kwargs)
 
 
-def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> None:
+def _patch(owner: type | ModuleType, name: str, route: _Route, *, is_query: bool = False) -> None:
     original = getattr(owner, name)
     first = original.__code__.co_varnames[0]
 
@@ -78,10 +82,10 @@ def _patch(owner: Any, name: str, route: _Route, *, is_query: bool = False) -> N
         with as_libvirt_errors():
             return hub.run(partial(route, target, rest, kwargs))
 
-    setattr(patched, native.ORIGINAL, original)
+    setattr(patched, _PATCHED, True)
     setattr(owner, name, patched)
-    # The program may wrap or mock `patched` in its turn, which hides the attribute.
-    owner._distjob_originals = {**vars(owner).get("_distjob_originals", {}), name: original}  # noqa: SLF001
+    # The program may wrap or mock `patched` in its turn, so the owner keeps the original.
+    setattr(owner, native.ORIGINALS, {**vars(owner).get(native.ORIGINALS, {}), name: original})
 
 
 def _has_handle(target: object) -> bool:
@@ -104,7 +108,7 @@ def _signature(function: Callable[..., object]) -> inspect.Signature:
 
 def is_patched(function: object) -> bool:
     """Return whether ``function`` is one of the replacements."""
-    return hasattr(function, native.ORIGINAL)
+    return hasattr(function, _PATCHED)
 
 
 def _prepare_hub_on_open() -> None:

@@ -67,7 +67,7 @@ class JobRequest(NamedTuple):
     kind: AsyncJob | None = None
     mask: Mask = ()
 
-    def open(self, jobs: Any, vm: str, held: Held, options: Mapping[str, Any]) -> Any:
+    def open(self, jobs: AnyClient, vm: str, held: Held, options: Mapping[str, Any]) -> Any:
         """Request the job, and return a context manager for its lease (an async one on asyncio).
 
         ``options`` has the keyword arguments of `Client.begin_async`, except for the mask.
@@ -82,7 +82,7 @@ class JobRequest(NamedTuple):
         if self.job is Job.ASYNC_NESTED:
             return held.long.nested(**only())
         if self.job is None:
-            return jobs.begin_agent(vm, self.agent, **only("labels"))
+            return jobs.begin_agent(vm, cast("AgentJob", self.agent), **only("labels"))
         return jobs.begin(vm, self.job, agent=self.agent, **only("labels", "limits"))
 
 

@@ -23,7 +23,7 @@ from distjob.libvirt import domain_xml, green, native, unidentified
 from distjob.libvirt.calls import RequiredJobs, as_integer, table
 from distjob.libvirt.errors import convert
 from distjob.libvirt.keepalive import await_renewal, ensure_event_loop, process_keepalive
-from distjob.libvirt.plan import Held, check_limits, jobs_for_block
+from distjob.libvirt.plan import AnyClient, Held, check_limits, jobs_for_block
 from distjob.libvirt.runtime import Runtime
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job
@@ -60,14 +60,14 @@ class PlannedCall(NamedTuple):
     label: str
     needs: RequiredJobs
     invoke: Callable[[], Any]
-    api: str = ""
-    """The job's ``api`` label, which other clients see. If empty, ``label`` is used."""
-    conn: Any = None
-    """The connection to the host that gets the call, as a `native.Direct`."""
+    conn: native.Direct
+    """The connection to the host that gets the call."""
     name: str = ""
     """The domain's name."""
-    target: Any = None
-    """The target of a migration: a connection, as a `native.Direct`, or a URI."""
+    api: str = ""
+    """The job's ``api`` label, which other clients see. If empty, ``label`` is used."""
+    target: native.Direct | str | None = None
+    """The target of a migration: a connection or a URI."""
     limits: Limits | None = None
     """The resources in which the call's job needs a permit."""
     newer: tuple[int, RequiredJobs] | None = None
@@ -80,6 +80,11 @@ class PlannedCall(NamedTuple):
     """Whether the call continues a post-copy migration that was interrupted."""
     arguments: Mapping[str, object] = MappingProxyType({})
     """The arguments of a long call, by which a new owner recognizes it."""
+
+    @property
+    def connections(self) -> list[native.Direct]:
+        """The call's connection, and its target if that is a connection."""
+        return [self.conn, self.target] if isinstance(self.target, native.Direct) else [self.conn]
 
     @property
     def changes(self) -> bool:
@@ -110,7 +115,7 @@ class DomainSettings:
     def __init__(
         self,
         runtime: Runtime,
-        jobs: Any,
+        jobs: AnyClient,
         wait: Seconds | None,
         guard: GuardLike | None,
         unknown: object | None,
@@ -235,7 +240,7 @@ def bind_call(
                 f" knows libvirt up to 12.9; this is {libvirt_version()}). Call dom.raw.{name}(...)"
                 " inside dom.job('modify'), or set a default with Domains(jobs, unknown='modify')"
             )
-        return _located(PlannedCall(f"{class_name}.{name}", RequiredJobs(unknown), invoke), domain)
+        return _on(domain, f"{class_name}.{name}", RequiredJobs(unknown), invoke)
     arguments: Mapping[str, object] = {}
     if row.depends_on_arguments or row.migrates:
         bound = inspect.signature(method).bind(*raw_args, **raw_kwargs)
@@ -248,7 +253,8 @@ def bind_call(
     elif row.migrates and not isinstance(target, str):
         target = ""
     needs = row.required_jobs(arguments, constant)
-    call = PlannedCall(row.label, needs, invoke, target=native.direct(target), newer=row.newer)
+    call = _on(domain, row.label, needs, invoke)
+    call = call._replace(target=native.direct(target), newer=row.newer)
     if row.migrates and isinstance(flags := arguments.get("flags"), int):
         call = call._replace(resumes_postcopy=bool(flags & _POSTCOPY_RESUME))
     if needs.kind is not None:
@@ -258,12 +264,14 @@ def bind_call(
     if name == "XMLDesc":
         flags = as_integer(args[0] if args else kwargs.get("flags", 0), invalid=-1)
         call = call._replace(read_flags=flags)
-    return _located(call, domain)
+    return call
 
 
-def _located(call: PlannedCall, domain: native.Direct) -> PlannedCall:
-    """Return ``call`` with the connection and the name of ``domain``. This does not block."""
-    return call._replace(conn=domain.connect(), name=domain.name())
+def _on(
+    domain: native.Direct, label: str, needs: RequiredJobs, invoke: Callable[[], object]
+) -> PlannedCall:
+    """Return a call with the connection and the name of ``domain``. This does not block."""
+    return PlannedCall(label, needs, invoke, domain.connect(), domain.name())
 
 
 def is_destroy(call: PlannedCall) -> bool:
@@ -277,15 +285,15 @@ def runs_in_background(kind: AsyncJob | None) -> bool:
 
 
 def plan_block(
-    vm: str, job: object, agent: object, mask: Iterable[object] | None, api: str
+    domain: native.Direct, job: object, agent: object, mask: Iterable[object] | None, api: str
 ) -> PlannedCall:
     """Represent a ``dom.job(...)`` block as a call that needs jobs but does nothing.
 
     Raises BadRequest for invalid arguments.
     """
-    needs = jobs_for_block(vm, job, agent, mask)
+    needs = jobs_for_block(domain.UUIDString(), job, agent, mask)
     name = str(job or agent)
-    return PlannedCall(f"the block dom.job({name!r})", needs, noop, api or name)
+    return _on(domain, f"the block dom.job({name!r})", needs, noop)._replace(api=api or name)
 
 
 def noop() -> None:

@@ -16,7 +16,7 @@ from contextlib import (
 )
 from functools import partial
 from types import MappingProxyType
-from typing import Any
+from typing import Any, cast
 
 import libvirt
 
@@ -33,7 +33,7 @@ from distjob.libvirt.long_jobs import LongJob
 from distjob.libvirt.native import Direct
 from distjob.libvirt.orphans import reconcile_vm
 from distjob.libvirt.outer import OuterJobs, claim_in_environment
-from distjob.libvirt.plan import Held, check_limits, plan_requests
+from distjob.libvirt.plan import Held, LongLease, check_limits, plan_requests
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.resume import START, resume
 from distjob.libvirt.runtime import JobStack, result_of
@@ -47,7 +47,7 @@ _DEFAULTS = {"on_owner_loss": OnOwnerLoss.ORPHAN, "on_error": "end", "api": ""}
 
 def open_block(
     settings: DomainSettings,
-    domain: Any,
+    domain: Direct,
     job: object,
     agent: object,
     mask: Iterable[object] | None,
@@ -66,19 +66,24 @@ def open_block(
                 f"VM {vm!r}: dom.job() got {job!r}. Pass a lease on the domain's UUID, from the"
                 " client that its Domains uses"
             )
-        return CallRunner(settings, vm, domain, wait=wait, options=given).under(job, limits)
-    call = proxy.plan_block(vm, job, agent, mask, given.pop("api", ""))
+        lease = cast("LongLease", job)
+        return CallRunner(settings, vm, domain, wait=wait, options=given).under(lease, limits)
+    call = proxy.plan_block(domain, job, agent, mask, given.pop("api", ""))
     if "on_error" in given and call.needs.kind is None:
         raise BadRequest(f"VM {vm!r}: only an async job can be detached; remove on_error=")
     parse_labels(vm, given.get("labels"))
     runner = CallRunner(
         settings, vm, domain, given.pop("on_owner_loss", OnOwnerLoss.ORPHAN), wait, options=given
     )
-    return runner.block(call._replace(conn=domain.connect(), name=domain.name(), limits=limits))
+    return runner.block(call._replace(limits=limits))
 
 
 async def call_connection(
-    settings: DomainSettings, conn: Any, method: str, *args: Any, limits: Limits | None = None
+    settings: DomainSettings,
+    conn: libvirt.virConnect,
+    method: str,
+    *args: object,
+    limits: Limits | None = None,
 ) -> Any:
     """Call ``conn.method(*args)`` under its job. Return the new ``virDomain``, if any."""
     with as_libvirt_errors():
@@ -106,7 +111,7 @@ class CallRunner:
         self,
         settings: DomainSettings,
         vm: str,
-        domain: Any,
+        domain: Direct | None,
         on_owner_loss: OnOwnerLossLike = OnOwnerLoss.ORPHAN,
         wait: Seconds | None = None,
         *,
@@ -123,6 +128,11 @@ class CallRunner:
         self._needs_outer = needs_outer
         self._long = LongJob(settings, vm, domain)
 
+    @property
+    def _existing(self) -> Direct:
+        """The domain of a block, or of a call on a domain. Their runners always have one."""
+        return cast("Direct", self._domain)
+
     async def call(self, call: PlannedCall) -> Any:
         """Acquire the jobs that ``call`` needs, make the call, and return libvirt's result."""
         if call.needs == proxy.NO_JOB:
@@ -130,7 +140,7 @@ class CallRunner:
             if call.read_flags is None:
                 return await self._runtime.query(call.invoke)
             reads = definitions.of_client(self._settings.jobs)
-            read = reads.reader(self._domain, call.read_flags, call.invoke, held)
+            read = reads.reader(self._existing, call.read_flags, call.invoke, held)
             return await self._runtime.query(read)
         with blocks.calling(self._settings, self._vm) as block:
             if proxy.is_destroy(call):
@@ -307,7 +317,7 @@ class CallRunner:
             "on_owner_loss": self._on_owner_loss,
         }
         may_move = (is_checked or call.is_block) and await tracking.may_move(
-            self._settings, self._vm, self._domain, held
+            self._settings, self._vm, self._existing, held
         )
         async with JobStack() as stack:
             for request in requests:
@@ -334,8 +344,8 @@ class CallRunner:
         self,
         stack: AsyncExitStack,
         call: PlannedCall,
-        begin: Callable[[Mapping[str, Any]], object],
-        options: Mapping[str, Any],
+        begin: Callable[[Mapping[str, object]], object],
+        options: Mapping[str, object],
     ) -> Any:
         """Wait for one job and return its lease. Reconcile an orphan that blocks it."""
         conns = _connections_of(call)
@@ -384,9 +394,8 @@ class CallRunner:
         if (keepalive := self._settings.keepalive) is None:
             return
         keepalive.check_ttl(self._settings.ttl)
-        for conn in (self._domain.connect(),) if call is None else (call.conn, call.target):
-            if proxy.is_connection(conn):
-                await self._runtime.query(check_connection, self._vm, conn)
+        for conn in (self._existing.connect(),) if call is None else call.connections:
+            await self._runtime.query(check_connection, self._vm, conn)
 
     async def _with_state(self, held: Held, *, missing_ok: bool = False) -> Held:
         """Return ``held`` with the domain's current state. Raises libvirtError if it is gone.
@@ -411,20 +420,22 @@ class CallRunner:
     @asynccontextmanager
     async def _adopt(self, kind: AsyncJobLike, api: str) -> AsyncIterator[Held]:
         await self._require_keepalive()
-        await self._runtime.query(self._domain.state)
+        await self._runtime.query(self._existing.state)
         async with JobStack() as stack:
             adoption = self._settings.jobs.adopt(self._vm, kind, api=api, **self._options)
             lease = await self._runtime.enter(stack, adoption)
             held = await stack.enter_async_context(self._long.adopted(lease, self._seconds))
             yield await self._with_state(held)
 
-    def under(self, lease: Any, limits: Limits | None) -> AbstractAsyncContextManager[Held]:
+    def under(self, lease: LongLease, limits: Limits | None) -> AbstractAsyncContextManager[Held]:
         """Run the caller's calls under an async job that the caller holds, and ends itself."""
         hold = partial(self._under, lease, limits)
         return blocks.entered(self._settings, self._vm, hold, self._long.stop)
 
     @asynccontextmanager
-    async def _under(self, lease: Any, limits: Limits | None, outer: Held) -> AsyncIterator[Held]:
+    async def _under(
+        self, lease: LongLease, limits: Limits | None, outer: Held
+    ) -> AsyncIterator[Held]:
         if outer.lease is not None:
             raise BadRequest(f"VM {self._vm!r}: dom.job(lease) must be the outermost block")
         await self._require_keepalive()
@@ -458,4 +469,4 @@ class CallRunner:
 
 
 def _connections_of(call: PlannedCall) -> list[Direct]:
-    return [conn.retained() for conn in (call.conn, call.target) if proxy.is_connection(conn)]
+    return [conn.retained() for conn in call.connections]

@@ -9,12 +9,25 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import AbstractContextManager, AsyncExitStack
-from typing import Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from distjob.libvirt.plan import AnyClient
 
 T = TypeVar("T")
 Condition = Callable[[], Awaitable[bool]]
 Step = Callable[[], Awaitable[object]]
 Work = Callable[[], Coroutine[Any, Any, object]]
+
+
+class Event(Protocol):
+    """An event for threads or for asyncio. Only the `Runtime` that created it can wait for it."""
+
+    def set(self) -> None: ...
+
+    def clear(self) -> None: ...
+
+    def is_set(self) -> bool: ...
 
 
 class Worker(Generic[T]):
@@ -86,9 +99,9 @@ class JobStack(AsyncExitStack):
 class Runtime(Protocol):
     """Calls libvirt and waits, in threads or on asyncio."""
 
-    client_class: type[Any]
+    client_class: type[AnyClient]
 
-    def create_event(self) -> Any: ...
+    def create_event(self) -> Event: ...
 
     def caller(self) -> object:
         """Return the identity of the current thread or task."""
@@ -99,30 +112,32 @@ class Runtime(Protocol):
     async def enter(self, stack: AsyncExitStack, manager: Any) -> Any:
         """Enter a context manager that the client has returned."""
 
-    async def query(self, function: Callable[..., T], *args: Any) -> T:
+    async def query(self, function: Callable[..., T], *args: object) -> T:
         """Call a function that may block. A cancellation ends the wait, but not the function."""
 
-    async def call(self, function: Callable[..., T], *args: Any) -> T:
+    async def call(self, function: Callable[..., T], *args: object) -> T:
         """Call a function that may block, and defer a cancellation until it has returned."""
 
-    async def repeat_until(self, is_done: Condition, step: Step, stop: Callable[[], None]) -> None:
+    async def repeat_until(
+        self, is_done: Condition, step: Step, stop: Callable[[], object]
+    ) -> None:
         """Repeat ``step`` until ``is_done``. After an interruption, call ``stop`` and continue.
 
         The interruption is raised at the end, so that the job is held while libvirt is working.
         """
 
     async def run_worker(
-        self, worker: Worker[Any], wakeup: Any, step: Step, stop: Callable[[], None]
+        self, worker: Worker[T], wakeup: Event, step: Step, stop: Callable[[], object]
     ) -> None:
         """Run ``worker`` in a thread that sets ``wakeup`` last, and `repeat_until` it is done."""
 
-    def spawn(self, work: Work) -> Callable[[], Any]:
+    def spawn(self, work: Work) -> Callable[[], Awaitable[object] | None]:
         """Start ``work`` in a new thread or task. Return a function that waits for its end."""
 
     def repeating(self, key: Hashable, work: Work) -> AbstractContextManager[None]:
         """Run ``work`` regularly in the background while the body is slow. See periodic.py."""
 
 
-async def result_of(value: Any) -> Any:
+async def result_of(value: object) -> Any:
     """Return the result of a method of a client or a lease, awaiting it on asyncio."""
     return await value if inspect.isawaitable(value) else value
