@@ -42,21 +42,8 @@ def contains_change(xml: str, old: str, new: str) -> bool:
 
 
 def outline(xml: str) -> list[int]:
-    """Return a value that is equal for definitions that differ only as after a block job."""
-    return _contents(xml, _is_disk_source)
-
-
-def _is_disk_source(path: list[Element]) -> bool:
-    disk, inside = path[:3], path[3:]
-    if not is_at(disk, "devices", "disk") or disk[-1].attributes.get("device") != "disk":
-        return False
-    return not inside or inside[0].name in (
-        "source",
-        "backingStore",
-        "driver",
-        "auth",
-        "encryption",
-    )
+    """Return a value that is equal for definitions that differ only in their backing chains."""
+    return _contents(xml, lambda path: is_at(path[:4], "devices", "disk", "backingStore"))
 
 
 def _contents(xml: str, is_ignored: Callable[[list[Element]], bool] = lambda _: False) -> list[int]:

@@ -427,6 +427,7 @@ class _Attempt:
         if self.adopted_in is not None:
             for extension in state.extensions:
                 extension.job_adopted(held, self.adopted_in)
+        held.queued = self.queued
         self.emit_begun(held)
         return held
 

@@ -42,6 +42,7 @@ class HeldJob:
         "phase",
         "progress",
         "progress_due",
+        "queued",
         "session",
         "ticket",
         "token",
@@ -65,6 +66,8 @@ class HeldJob:
         """The record of the grant, until `fence` replaces it with the result."""
         self.session = session
         self.granted_at = granted_at
+        self.queued = False
+        """The request has waited behind another job."""
         self.ended = False
         """The holder has started to end or detach the job."""
         self.error = ""

@@ -88,6 +88,7 @@ def test_change_by_the_holder_during_the_wait_survives(env, other, api):
 def test_read_after_a_wait_does_not_hide_the_holders_change(env, other, api, waiting):
     def edit():
         xml = program.call(env.raw, "XMLDesc", INACTIVE)
+        describe(other, "theirs")
         program.call(env.raw, *waiting)
         program.call(env.raw, "XMLDesc", INACTIVE)
         with pytest.raises(StaleDefinition):
@@ -96,7 +97,16 @@ def test_read_after_a_wait_does_not_hide_the_holders_change(env, other, api, wai
         program.on_connection("defineXML", titled(xml))  # the caller means to remove it
 
     with open_program(api, env.server, env.conn, wait=60) as program:
-        after_holder(env, partial(describe, other, "theirs"), edit)
+        after_holder(env, lambda: None, edit)
+
+
+def test_change_is_removed_after_a_call_that_has_not_waited(env, program, other):
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    describe(other, "theirs")
+    program.call(env.raw, "setAutostart", 1)
+    program.call(env.raw, "XMLDesc", INACTIVE)
+    program.on_connection("defineXML", titled(xml))
+    assert "theirs" not in other.XMLDesc(INACTIVE)
 
 
 def test_own_changes_cause_no_refusal(env, program):
@@ -386,8 +396,6 @@ def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch)
 
 # -- a program without a rival --------------------------------------------------------------------
 
-DISK = "<devices><disk device='{}'><source file='/top'/><target dev='hda'/></disk>"
-
 
 @pytest.fixture
 def reported(libvirt):
@@ -463,33 +471,38 @@ def test_domain_that_was_read_as_transient_can_be_defined_by_two_threads(env, ot
     env.domains.defineXML(env.conn, xml)
 
 
-def read_with_disk(env, device="disk", *, block_job=True):
-    env.conn.defineXML(env.raw.XMLDesc(INACTIVE).replace("<devices>", DISK.format(device)))
+CHAIN = """<devices><disk type='file'><source file='/top'/><target dev='vda'/>
+<backingStore type='file'><format type='raw'/><source file='/middle'/></backingStore></disk>"""
+
+
+def read_with_disk(env, *, block_job=True):
+    env.conn.defineXML(env.raw.XMLDesc(INACTIVE).replace("<devices>", CHAIN))
+    env.dom.XMLDesc(INACTIVE)
     if block_job:
         env.raw.blockCommit = lambda: 0
         env.dom.blockCommit()
     return env.dom.XMLDesc(INACTIVE)
 
 
-def test_end_of_an_own_block_job_causes_no_refusal(env):
+@pytest.mark.parametrize("then", ["a read", "a change", "a definition"])
+def test_own_block_job_explains_one_change_of_the_backing_chain(env, then):
     xml = read_with_disk(env)
-    env.conn.defineXML(xml.replace("/top", "/base"))
-    describe(env.dom, "own")
-    env.conn.defineXML(env.raw.XMLDesc(INACTIVE).replace("/base", "/copy"))
-    env.domains.defineXML(env.conn, xml)
+    env.conn.defineXML(xml.replace("/middle", "/base"))
+    if then == "a read":
+        env.dom.XMLDesc(INACTIVE)
+    else:
+        if then == "a change":
+            describe(env.dom, "own")
+        env.domains.defineXML(env.conn, xml)
+    env.conn.defineXML(xml.replace("/middle", "/theirs"))
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, xml)
 
 
-@pytest.mark.parametrize(
-    ("device", "block_job", "change"),
-    [
-        ("disk", False, ("/top", "/base")),
-        ("cdrom", True, ("/top", "/base")),
-        ("disk", True, ("</disk>", "<serial>1</serial></disk>")),
-    ],
-)
-def test_change_that_no_own_block_job_explains_is_refused(env, device, block_job, change):
-    xml = read_with_disk(env, device, block_job=block_job)
-    env.conn.defineXML(xml.replace(*change))
+@pytest.mark.parametrize(("block_job", "file"), [(False, "/middle"), (True, "/top")])
+def test_change_that_no_own_block_job_explains_is_refused(env, block_job, file):
+    xml = read_with_disk(env, block_job=block_job)
+    env.conn.defineXML(xml.replace(file, "/base"))
     with pytest.raises(StaleDefinition):
         env.domains.defineXML(env.conn, xml)
     describe(env.dom, "own")
@@ -499,9 +512,9 @@ def test_change_that_no_own_block_job_explains_is_refused(env, device, block_job
 
 def test_own_block_job_does_not_hide_the_holders_change_of_a_disk(env):
     xml = read_with_disk(env)
-    change = partial(env.conn.defineXML, xml.replace("/top", "/base"))
+    env.conn.defineXML(xml.replace("/middle", "/base"))
     with pytest.raises(StaleDefinition):
-        after_holder(env, change, env.domains.defineXML, env.conn, xml)
+        after_holder(env, lambda: None, env.domains.defineXML, env.conn, xml)
 
 
 def test_extra_reads_report_no_error_to_the_program(env, program, reported):
