@@ -33,7 +33,7 @@ from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
 from distjob.lease import AsyncJobLease, Lease
-from distjob.libvirt import periodic, proxy, signals
+from distjob.libvirt import collector, periodic, proxy, signals
 from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.keepalive import kept_alive
@@ -273,6 +273,7 @@ class Domains:
         return Domain(self._settings, self._call(conn, *call, limits=limits))
 
     def _call(self, conn: ConnectionLike, *call: Any, limits: Limits | None = None) -> Any:
+        collector.collect_if_due()
         with signals.deferred(except_in_waits=True), kept_alive(conn):
             return run_sync(call_connection(self._settings, conn, *call, limits=limits))
 
@@ -287,6 +288,7 @@ class Part(Wrapper):
             if call.needs == proxy.NO_JOB:
                 result = run_sync(runner.call(call))
             else:
+                collector.collect_if_due()
                 with signals.deferred(except_in_waits=True), kept_alive(call.conn, call.target):
                     result = run_sync(runner.call(call))
         return proxy.wrap_result(result, self._wrap)

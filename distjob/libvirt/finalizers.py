@@ -7,14 +7,14 @@ the call itself. They exchange three lines of JSON: the call, the grant or refus
 
 from __future__ import annotations
 
+import _socket  # unlike `socket` and `os`, this and `posix` need no greenlets
 import json
 import os
 import pickle
-import select
-import socket
+import posix
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import libvirt
@@ -63,9 +63,7 @@ class JobProcess:
         }
         with self._child(vm, call) as channel:
             _send(channel, request)
-            (readable := select.poll()).register(channel, select.POLLIN)
-            while not readable.poll(periodic.INTERVAL * 1000):
-                ping(call.conn)
+            _await_reply(channel, call.conn)
             if (reply := _receive(channel)) is None:
                 raise _refusal(vm, call, "has exited")
             if reply:
@@ -81,12 +79,13 @@ class JobProcess:
             _send(channel, "done")
 
     @contextmanager
-    def _child(self, vm: str, call: PlannedCall) -> Iterator[socket.socket]:
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
+    def _child(self, vm: str, call: PlannedCall) -> Iterator[_socket.socket]:
+        ours, theirs = _socket.socketpair()
+        with closing(ours), closing(theirs):
+            theirs.settimeout(None)  # the program may have set a default
             as_stdin = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
             try:  # in its own process group, so that Ctrl-C does not end the job during the call
-                pid = os.posix_spawn(
+                pid = posix.posix_spawn(
                     self._command[0], self._command, os.environ, file_actions=as_stdin, setpgroup=0
                 )
             except (OSError, ValueError) as error:
@@ -97,12 +96,12 @@ class JobProcess:
             finally:
                 ours.close()
                 with suppress(ChildProcessError):  # the program ignores SIGCHLD
-                    os.waitpid(pid, 0)
+                    posix.waitpid(pid, 0)
 
 
 def serve(install: Callable[[Any], None], run: Run) -> None:
     """Hold the jobs of the parent's call. This is the child's program."""
-    with socket.socket(fileno=0) as channel:
+    with closing(_socket.socket(fileno=0)) as channel:
         request = _receive(channel)
         outcomes: list[str | None] = []
 
@@ -143,6 +142,17 @@ def _planned(request: dict[str, Any], invoke: Callable[[], None]) -> PlannedCall
     return call._replace(target=targets[0]) if targets else call
 
 
+def _await_reply(channel: _socket.socket, conn: native.Direct) -> None:
+    channel.settimeout(periodic.INTERVAL)
+    while True:
+        with suppress(TimeoutError):
+            with suppress(ConnectionError):
+                channel.recv(1, _socket.MSG_PEEK)
+            channel.settimeout(None)
+            return
+        ping(conn)
+
+
 def _refusal(vm: str, call: PlannedCall, cause: str) -> ClientClosed:
     return ClientClosed(
         f"VM {vm!r}: {call.label} was not called: Python is exiting, and the process for its job"
@@ -150,12 +160,12 @@ def _refusal(vm: str, call: PlannedCall, cause: str) -> ClientClosed:
     )
 
 
-def _send(channel: socket.socket, message: object) -> None:
+def _send(channel: _socket.socket, message: object) -> None:
     with suppress(ConnectionError):  # the other process has exited, which `_receive` reports
         channel.sendall(json.dumps(message).encode() + b"\n")
 
 
-def _receive(channel: socket.socket) -> Any:
+def _receive(channel: _socket.socket) -> Any:
     """Return the next message, or None if the other process has exited."""
     data = b""
     with suppress(ConnectionError):

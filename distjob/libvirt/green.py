@@ -43,7 +43,7 @@ def start_native_thread(function: Callable[[], None]) -> None:
 
 def is_green() -> bool:
     """Return whether the threads of this process are greenlets."""
-    return patched_by("eventlet") or patched_by("gevent")
+    return not sys.is_finalizing() and (patched_by("eventlet") or patched_by("gevent"))
 
 
 def _wait_readable(descriptor: int) -> None:

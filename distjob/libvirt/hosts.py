@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlsplit
@@ -27,6 +28,8 @@ _POSTCOPY_FAILED = (
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED),
     (libvirt.VIR_DOMAIN_RUNNING, RUNNING_POSTCOPY_FAILED),
 )
+MIN_HANG = 5.0
+"""Seconds below which a command to QEMU is only slow, however short a caller's wait is."""
 _OCCUPIED = (libvirt.VIR_DOMAIN_CONTROL_OCCUPIED, libvirt.VIR_DOMAIN_CONTROL_JOB)
 _STATES = {
     (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
@@ -176,6 +179,14 @@ class HangWatch:
         if not is_occupied:
             self._was_free = True
         return is_occupied
+
+    def confirm(self) -> bool:
+        """Return `hangs`, but True only after `MIN_HANG`. This blocks until then."""
+        while self.hangs():
+            if clock.monotonic() - self._since >= MIN_HANG:
+                return True
+            time.sleep(MIN_HANG / 20)
+        return False
 
 
 def _has_job(domain: Direct) -> bool:

@@ -32,8 +32,15 @@ from distjob.backend.runtime import run_sync
 from distjob.client import Client, connect
 from distjob.config import Settings, has_key, load
 from distjob.drivers.blocking import blocks_anyway
-from distjob.errors import ConfigError, DistjobError, LeaseLost, OutcomeUnknown
-from distjob.libvirt import blocks, definitions, green, native, proxy, signals
+from distjob.errors import (
+    ConfigError,
+    DistjobError,
+    JobTimeout,
+    LeaseLost,
+    OutcomeUnknown,
+    QueueFull,
+)
+from distjob.libvirt import blocks, collector, definitions, green, native, proxy, signals
 from distjob.libvirt.backups import KeptBackups
 from distjob.libvirt.blocking import Threads, run_outside_event_loop
 from distjob.libvirt.finalizers import JobProcess
@@ -124,7 +131,9 @@ class _Installation:
     def settings(self) -> DomainSettings:
         """Return the settings of the runner. Connect if this process has no client yet."""
         process = self.process
-        with process.connecting:
+        if process.settings is not None:
+            return process.settings
+        with collector.paused(), process.connecting:  # the imports would cause many collections
             if process.settings is None:
                 process.settings = DomainSettings(
                     _CallersThread(), self._connect(), None, None, Job.MODIFY
@@ -171,6 +180,7 @@ def _names_a_store(source: Any, settings: Settings) -> bool:
 def _close() -> None:
     for installation in _installations:
         installation.close()
+    collector.clear_type_caches()
 
 
 _installations: list[_Installation] = []
@@ -210,6 +220,7 @@ def run(vm: str, domain: Direct | None, call: PlannedCall) -> Any:
     """Make a changing call under its jobs. ``domain`` is None for a call on a connection."""
     if sys.is_finalizing() and (process := _installations[-1].job_process):
         return run_sync(_run_in_finalizer(process, vm, domain, call))
+    collector.collect_if_due()
     in_block = any(blocks.all_open(vm))
     with signals.deferred(except_in_waits=in_block), kept_alive(call.conn, call.target):
         token = blocks_anyway.set(True)
@@ -255,7 +266,7 @@ def _run_under_jobs(
     try:
         with _enclosing(installation, vm) as (settings, block):
             run_outside_event_loop(call_under(settings, block))
-    except (LeaseLost, OutcomeUnknown) as error:
+    except (LeaseLost, OutcomeUnknown, JobTimeout, QueueFull) as error:
         if not results:
             raise
         # The program would take an error to mean that nothing has changed, and might roll back.

@@ -40,12 +40,12 @@ class _Timer:
 
     def _run(self) -> None:
         # The entries are read again after the release, because `start` may just have seen the lock.
-        while self._running.acquire(blocking=False):
+        while (running := self._running).acquire(blocking=False):
             try:
                 time.sleep(DELAY)
                 self._start_due(clock.monotonic())
             finally:
-                self._running.release()
+                running.release()  # a greenlet survives a fork, which replaces the lock
             if not self.entries:
                 return
 

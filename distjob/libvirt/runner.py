@@ -237,8 +237,8 @@ class CallRunner:
                 look = partial(self._runtime.query, watch.hangs)
                 stack.enter_context(self._runtime.repeating(object(), look))
                 return (await runner.call_under(call, block, stack))[0]
-        except JobTimeout:
-            if not await self._runtime.query(watch.hangs):
+        except (JobTimeout, QueueFull):
+            if not await self._runtime.query(watch.confirm):
                 raise
         return await self._destroy(call, await self._with_outer(block))
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # `signal` takes 50 times longer to list handlers
 import ctypes
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -33,10 +34,11 @@ class Deferral:
     def __init__(self) -> None:
         self._pending: dict[int, _Handler] = {}
         self._is_open = False
+        self._pid = os.getpid()
 
     def receive(self, handler: _Handler, number: int, frame: FrameType | None) -> None:
         """Handle a signal in place of ``handler``."""
-        if self._is_open:
+        if self._is_open or os.getpid() != self._pid:  # in a forked child, the call never ends
             handler(number, frame)
         else:
             self._pending[number] = handler

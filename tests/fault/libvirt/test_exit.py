@@ -76,6 +76,20 @@ def test_finalizer_gets_a_timeout_beside_a_job_and_otherwise_libvirts_error(tmp_
         assert (output, jobs.list()) == (f"error {libvirt.VIR_ERR_INVALID_ARG}", [])
 
 
+@pytest.mark.parametrize(
+    "first",
+    [
+        "import typing; annotated: typing.Optional[Guest]",
+        "import socket; socket.setdefaulttimeout(0.01)",
+        "from gevent import monkey; monkey.patch_all()",
+        "import eventlet; eventlet.monkey_patch()",
+    ],
+)
+def test_finalizer_works_beside_other_modules(tmp_path, first):
+    program = start(sqlite(tmp_path, 60), "dom.XMLDesc(); dom.destroy()", first=first)
+    assert program.communicate()[0] == "done"
+
+
 @pytest.mark.parametrize("executable", ["/bin/true", "/nonexistent"])
 def test_finalizer_is_refused_if_no_process_holds_its_job(tmp_path, executable):
     first = f"sys.executable = {executable!r}; import distjob.libvirt; distjob.libvirt.install()"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 
@@ -87,17 +88,30 @@ def test_timeout_does_not_wait_for_a_hung_query(env, guest, orphan, program, mon
     ],
 )
 def test_destroy_kills_only_if_the_monitor_was_occupied_throughout(
-    env, libvirt, guest, state, milliseconds, kills
+    env, libvirt, guest, state, milliseconds, kills, monkeypatch
 ):
+    monkeypatch.setattr("distjob.libvirt.hosts.MIN_HANG", 0)
     info = state and [getattr(libvirt, f"VIR_DOMAIN_CONTROL_{state}"), 0, milliseconds]
     env.raw.controlInfo = lambda: info or guest.fail("NO_SUPPORT")
     with (
         open_program("install", env.server, env.conn, wait=0.05),
         env.jobs.begin(env.vm, "modify"),
-        pytest.raises(JobTimeout) as raised,
+        nullcontext() if kills else pytest.raises(JobTimeout),
     ):
         env.raw.destroy()
-    assert (not env.raw.isActive(), "has been killed" in str(raised.value)) == (kills, kills)
+    assert env.raw.isActive() != kills
+
+
+def test_destroy_without_a_wait_spares_a_guest_whose_command_is_slow(env, libvirt):
+    states = [libvirt.VIR_DOMAIN_CONTROL_OK, libvirt.VIR_DOMAIN_CONTROL_OCCUPIED]
+    env.raw.controlInfo = lambda: [states.pop(), 0, 10**9]
+    with (
+        open_program("install", env.server, env.conn),
+        env.jobs.begin(env.vm, "modify"),
+        pytest.raises(JobTimeout),
+    ):
+        env.raw.destroy()
+    assert env.raw.isActive()
 
 
 def test_destroy_spares_a_long_job_whose_commands_return(env, libvirt, monkeypatch):
@@ -107,6 +121,7 @@ def test_destroy_spares_a_long_job_whose_commands_return(env, libvirt, monkeypat
 
     states = [libvirt.VIR_DOMAIN_CONTROL_JOB, libvirt.VIR_DOMAIN_CONTROL_OK]
     env.raw.controlInfo = lambda: [states.pop(), 0, 10**9]
+    monkeypatch.setattr("distjob.libvirt.hosts.MIN_HANG", 0)
     monkeypatch.setattr("distjob.Client.begin", time_out_after_a_look)
     with open_program("install", env.server, env.conn), pytest.raises(JobTimeout):
         env.raw.destroy()

@@ -1,4 +1,4 @@
-"""Signal handlers can call libvirt, wherever the signal meets another call."""
+"""Signal handlers and finalizers can call libvirt, wherever they interrupt another call."""
 
 from __future__ import annotations
 
@@ -109,6 +109,44 @@ def test_handler_ends_the_wait_of_a_wrapped_call_and_can_replace_itself(run):
                 print(exited.code, signal.getsignal(signal.SIGTERM).name)
     """
     assert run("Domains", script) == ["1", "SIG_IGN"]
+
+
+def test_child_that_is_forked_during_a_call_runs_its_handlers(run):
+    script = """
+        import os
+        def fork(self):
+            if not os.fork():
+                send()
+                os._exit(0)
+            print(os.waitstatus_to_exitcode(os.wait()[1]))
+
+        libvirt.virDomain.suspend = fork
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(7))
+        domain().suspend()
+    """
+    assert run("install", script) == ["7"]
+
+
+@both_apis
+def test_garbage_collector_runs_no_finalizer_during_a_call(run, api, tmp_path):
+    script = f"""
+        import gc
+        class Guest:
+            def __del__(self):
+                results.append(dom.setAutostart(0))
+
+        dom, results, kept = domain(), [], []
+        distjob.libvirt.install("sqlite:///{tmp_path}/jobs.db")
+        gc.collect()
+        for _ in range(40):
+            guest = Guest()
+            guest.cycle, guest = guest, None
+            kept.append([set() for _ in range(40)])
+            dom.setAutostart(1)
+        gc.collect()
+        print(len(results))
+    """
+    assert run(api, script) == ["40"]
 
 
 def test_handler_of_c_code_stays_in_front_of_pythons(run):
