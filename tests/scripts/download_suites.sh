@@ -19,12 +19,15 @@ version=$("$venv/bin/pip" show libvirt-python | sed -n 's/^Version: //p')
 "$venv/bin/pip" download -q --no-deps --no-binary libvirt-python "libvirt-python==$version"
 unpack libvirt-python libvirt?python-*.tar.gz
 
-# Debian 13's virt-manager, from the host's mirror. The host's apt state is not changed.
+# The virt-manager of Debian 13 or of the host's Ubuntu. The host's apt state is not changed.
+system=$(. /etc/os-release && echo "$ID")
 codename=$(. /etc/os-release && echo "$VERSION_CODENAME")
 # shellcheck disable=SC2016  # apt expands these
 mirror=$(apt-get indextargets --no-release-info --format '$(RELEASE) $(COMPONENT) $(REPO_URI)' |
     sed -n "s/^\($codename\|stable\|testing\) main //p" | head -n 1)
-echo "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >sources.list
+suite="trixie main"
+[ "$system" != ubuntu ] || suite="$codename universe"
+echo "deb-src [signed-by=/usr/share/keyrings/$system-archive-keyring.gpg] $mirror $suite" >sources.list
 mkdir -p lists/partial
 apt() {
     apt-get -qq -o "Dir::Etc::SourceList=$work/sources.list" -o Dir::Etc::SourceParts=/dev/null \
