@@ -517,6 +517,22 @@ def test_own_block_job_does_not_hide_the_holders_change_of_a_disk(env):
         after_holder(env, lambda: None, env.domains.defineXML, env.conn, xml)
 
 
+def test_own_change_after_a_wait_does_not_hide_the_holders_change_of_a_disk(env):
+    xml = read_with_disk(env)
+    change = partial(env.conn.defineXML, xml.replace("/middle", "/base"))
+    after_holder(env, change, describe, env.dom, "own")
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, xml)
+
+
+def test_change_during_a_call_that_cannot_make_it_is_anothers(env, other):
+    xml = env.dom.XMLDesc(INACTIVE)
+    env.raw.suspend = partial(describe, other, "theirs")
+    after_holder(env, lambda: None, env.dom.suspend)
+    with pytest.raises(StaleDefinition):
+        env.domains.defineXML(env.conn, xml)
+
+
 def test_extra_reads_report_no_error_to_the_program(env, program, reported):
     xml = program.call(env.raw, "XMLDesc")
     import_module("distjob.libvirt.native").Direct(env.raw).destroy()

@@ -45,12 +45,15 @@ def test_call_on_another_host_leaves_the_orphan(env, copy, orphan, program):
         program.call(copy.raw, "suspend")
 
 
-@pytest.mark.parametrize("owner", ["alive", "a worker", "an operator"])
+@pytest.mark.parametrize("owner", ["alive", "a worker", "an operator", "an adopter"])
 def test_call_leaves_a_job_that_another_will_end(env, guest, owner):
     if owner == "a worker":
         crash_in_call(env, guest, "dump", "coreDump", on_error="detach")
     elif owner == "an operator":
         env.jobs.begin_async(env.vm, "maintenance", on_owner_loss="orphan").detach()
+    elif owner == "an adopter":
+        with env.dom.job("dump") as held:
+            held.lease.detach()
     block = env.dom.job("dump" if owner == "alive" else "query")
     with block, open_program("threads", env.server, env.conn, wait=0.6) as program:
         with pytest.raises(JobTimeout):
