@@ -19,6 +19,10 @@ MAX_DEPTH = 256
 """The levels of elements below the root."""
 MAX_NAME = 50_000
 MAX_ENTITY_DEPTH = 40
+MAX_DECLARED_ATTRIBUTES = 100
+"""expat goes through the attributes that a DOCTYPE declares again for each element."""
+_HEAD_BYTES = 100_000
+"""The part of an oversized document that is read. libvirt prints a guest's UUID near the start."""
 
 _BLANKS = " \t\r\n"
 # These are compiled on first use, because a guest's start waits for the hook's imports.
@@ -51,9 +55,10 @@ def walk(xml: bytes, visit: Callable[[list[Element]], None]) -> None:
     """Call ``visit`` at the end of each element, with the elements from the root down to it.
 
     Raises:
-        ValueError: The XML is malformed or exceeds a limit. All before that place was visited.
+        ValueError: The XML is malformed or exceeds a limit. All before that place was visited,
+            but only the head of an oversized document.
     """
-    data = xml[:MAX_BYTES]
+    data = xml if len(xml) <= MAX_BYTES else xml[:_HEAD_BYTES]
     # Namespace processing is off, because it rejects prefixes and URIs that libvirt accepts.
     parser = expat.ParserCreate(_encoding_of(data), intern=None)
     path: list[Element] = []
@@ -170,6 +175,7 @@ class _Doctype:
 
     def __init__(self, xml: bytes) -> None:
         self._references = xml.count(b"&") + xml.count(b"%")
+        self._attributes = 0
         self._entities: dict[str, tuple[int, int]] = {}
         """The expanded size and the depth, by reference. Both are 0 before the declaration."""
 
@@ -186,7 +192,11 @@ class _Doctype:
             raise ValueError(f"its entities may expand to more than {MAX_BYTES} bytes")
         self._entities[reference] = (size, depth)
 
-    @staticmethod
-    def add_attribute(_tag: str, name: str, _type: str, default: str | None, *_: object) -> None:
+    def add_attribute(
+        self, _tag: str, name: str, _type: str, default: str | None, *_: object
+    ) -> None:
+        self._attributes += 1
+        if self._attributes > MAX_DECLARED_ATTRIBUTES:
+            raise ValueError(f"its DOCTYPE declares more than {MAX_DECLARED_ATTRIBUTES} attributes")
         if name == "xmlns" and default:  # libvirt applies this default, which can hide <uuid>
             raise ValueError("its DOCTYPE sets a default namespace")

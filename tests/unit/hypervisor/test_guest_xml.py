@@ -118,3 +118,14 @@ def test_exceeded_limit_after_the_uuid_prevents_only_the_mark(part, cause) -> No
     assert guest.uuid == UUID
     with pytest.raises(BadRequest, match=cause):
         guest.with_mark("new")
+
+
+def test_only_the_head_of_an_oversized_document_is_read() -> None:
+    with pytest.raises(BadRequest, match="larger"):
+        GuestXML(domain("<a/>" * 50_000 + "<" * 10_000_000)).with_mark("new")
+
+
+def test_doctype_with_many_attributes_is_refused() -> None:
+    declared = b"".join(b'a%d CDATA "x" ' % number for number in range(101))
+    with pytest.raises(BadRequest, match="more than 100 attributes"):
+        GuestXML(b"<!DOCTYPE domain [<!ATTLIST a %s>]>%s" % (declared, domain("")))
