@@ -27,10 +27,10 @@ _REASONS = {
 }
 _PREFIXES = frozenset(
     {"command", "env", "exec", "ionice", "nice", "nohup", "setsid", "stdbuf", "time", "timeout"}
-    | {"opentelemetry-instrument"}
+    | {"flock", "opentelemetry-instrument"}
 )
 """Commands that run the rest of their arguments."""
-_SHELLS = frozenset({"bash", "dash", "sh", "zsh"})
+_SHELLS = frozenset({".", "source", "bash", "dash", "sh", "zsh"})
 _MARKS = {b"libvirt.so": "uses libvirt without Python", b"\xff Go buildinf:": "is a Go program"}
 _VIRSH = re.compile(r"(?<![\w.])(?<!\w-)virsh(?![\w./-])")
 _QUOTED_VIRSH = re.compile(r"""["'](sudo )?(/[\w/]*/)?virsh["' ]""")
@@ -41,7 +41,7 @@ def unreachable_part(command: Sequence[str]) -> str | None:
     """Return a clause that says which part of ``command`` is out of reach and why, or None."""
     if not command:
         return None
-    name, arguments = Path(command[0]).name, command[1:]
+    name, arguments = Path(command[0]).name or command[0], command[1:]
     if name in _REASONS:
         return f"{name} {_REASONS[name]}"
     if name in _PREFIXES or "=" in command[0]:
@@ -63,20 +63,25 @@ def _after_prefix(name: str, arguments: Sequence[str]) -> str | None:
             return f"env {word} gives its command a new environment"
         if word.startswith("PYTHONPATH=") and not re.search(r"\$\{?PYTHONPATH", word):
             return "the command replaces PYTHONPATH"
+    if name == "flock":  # its first operand is the lock file
+        rest = ["sh", "-c", *rest[2:]] if rest[1:2] in (["-c"], ["--command"]) else rest[1:]
     return unreachable_part(rest)
 
 
 def _in_shell(arguments: Sequence[str]) -> str | None:
     """Examine each command in the script of ``sh -c``, or else the script file."""
-    if len(arguments) < 2 or not re.fullmatch(r"-\w*c", arguments[0]):
-        words = iter(arguments)
-        for word in words:
-            if not word.startswith(("-", "+")):
-                return _in_script(word, _VIRSH)
-            if re.fullmatch(r"[-+]\w*[oO]", word):
-                next(words, None)
-        return None
-    for part in re.split(r"[;&|\n()`]+", arguments[1]):
+    words, is_inline = iter(arguments), False
+    for word in words:
+        if not word.startswith(("-", "+")):
+            return _in_commands(word) if is_inline else _in_script(word, _VIRSH)
+        is_inline = is_inline or bool(re.match(r"-\w*c", word))
+        if re.fullmatch(r"[-+]\w*[oO]", word):
+            next(words, None)
+    return None
+
+
+def _in_commands(script: str) -> str | None:
+    for part in re.split(r"[;&|\n()`]+", script):
         with suppress(ValueError):  # the part ends inside quotation marks
             if reason := unreachable_part(shlex.split(part)):
                 return reason

@@ -132,6 +132,23 @@ def test_script_that_an_interpreter_is_given_is_searched_for_virsh(tmp_path, int
     assert "backup uses virsh" in unreachable_part([*interpreter.split(), str(file)])
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["bash", "-e", "-c", "virsh start a"],
+        ["bash", "-euo", "pipefail", "-c", "./backup"],
+        ["sh", "-c", ". ./backup"],
+        ["flock", "-w", "5", "lock", "./backup"],
+        ["flock", "lock", "-c", "true; ./backup"],
+    ],
+)
+def test_virsh_is_found_behind_options_and_wrappers(tmp_path, monkeypatch, command) -> None:
+    (file := tmp_path / "backup").write_text("virsh start a")
+    file.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    assert "virsh" in unreachable_part(command)
+
+
 def test_script_in_a_pipe_is_left_for_its_interpreter(config) -> None:
     assert run(config, "sh", "/dev/stdin", input="echo ran").stdout == "ran\n"
 
