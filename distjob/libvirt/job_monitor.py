@@ -34,6 +34,8 @@ POLL_INTERVAL = 1.0
 """Seconds between polls. A lease does not write its progress more often than this anyway."""
 ABORT_INTERVAL = 0.1
 """Seconds between ``abortJob`` calls while an abort is pending."""
+ABORT_PATIENCE = 3
+"""The polls for which an abort waits for an idle monitor. Others' queries can keep it occupied."""
 _OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {
     AsyncJob.MIGRATION_OUT: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
     AsyncJob.MIGRATION_IN: (libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT, "virDomainMigrate"),
@@ -100,6 +102,7 @@ class JobMonitor:
         self._noted: set[_Note] = set()
         self._await_interrupted: Step | None = None
         self._phase = ""
+        self._skipped_aborts = 0
 
     @property
     def domain(self) -> Direct | None:
@@ -190,8 +193,11 @@ class JobMonitor:
             if not self.state.stopping:
                 return self._progress(domain) if has_turn else None
             # An abort may take the last slot, because it frees one.
-            if has_turn or polls.is_idle(domain):
+            if has_turn or self._skipped_aborts >= ABORT_PATIENCE or polls.is_idle(domain):
+                self._skipped_aborts = 0
                 self._abort(domain)
+            else:
+                self._skipped_aborts += 1
             return None
 
     def still_held(self) -> bool:

@@ -55,6 +55,13 @@ def test_abort_needs_no_turn(env, me, dom, guest, polls):
         me.do(dom.coreDump())
 
 
+def test_abort_is_sent_although_the_monitor_is_never_idle(env, me, dom, guest):
+    env.conn.getType, env.raw.controlInfo = lambda: "QEMU", lambda: [1, 0, 0]
+    guest.in_call = lambda: (env.jobs.abort(env.vm), guest.work())
+    with pytest.raises(guest.libvirt.libvirtError, match="ABORTED"):
+        me.do(dom.coreDump())
+
+
 def test_end_of_a_backup_is_noticed_without_a_turn(env, me, dom, guest, polls):
     env.raw.jobInfo = Mock(side_effect=AssertionError)
     env.raw.backupGetXMLDesc = lambda: (
