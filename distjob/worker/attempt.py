@@ -150,8 +150,7 @@ class Attempt:
             f"; the next is in {backoff(self._accepted):g} s" if count < self._attempts else "",
             exc_info=error,
         )
-        # The recorded call keeps such a job from failing: it is given up, with this reason.
-        is_unknown = isinstance(error, OutcomeUnknown) and has_call(lease.labels)
+        is_unknown = isinstance(error, OutcomeUnknown)  # `next_step` never fails such a job
         if lease.ended and not self._held.detaches:
             await self._end_as_failed(_describe(cast("BaseException", error)))
         elif error is not None and not lease.ended and (is_unknown or not is_interruption(error)):

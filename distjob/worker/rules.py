@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from distjob.errors import JobFailed
+from distjob.errors import JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
 from distjob.rules.jobs import Slot
 from distjob.rules.ownerless import Acceptance
@@ -81,7 +81,8 @@ def next_step(accepted: Acceptance, attempts: int, *, aborting: bool, in_progres
     is over if the handler was never started, or has raised an ordinary exception.
     """
     was_started = accepted.attempts > 0 or accepted.interrupted
-    may_be_working = in_progress or (was_started and not accepted.error)
+    is_unknown = accepted.error.partition(":")[0] == OutcomeUnknown.__name__
+    may_be_working = in_progress or is_unknown or (was_started and not accepted.error)
     if aborting and not may_be_working:
         return "abort"
     if accepted.attempts < attempts:
