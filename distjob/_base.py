@@ -315,7 +315,7 @@ class BaseResourceLease(BaseLease):
 class BaseAsyncJobLease(BaseLease):
     """The additional attributes and local checks of an async job's lease."""
 
-    __slots__ = ()
+    __slots__ = ("__weakref__",)
 
     @property
     def kind(self) -> AsyncJob:

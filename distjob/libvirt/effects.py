@@ -7,8 +7,10 @@ older call never counts. These functions block. Migrations have their own rules,
 
 from __future__ import annotations
 
+import errno
 import hashlib
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 
@@ -27,7 +29,12 @@ from distjob.rules.jobs import AsyncJob
 
 _SAVED = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_SAVED]
 _DUMPED = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_CRASHED]
-_BOOTED = [libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_RUNNING_BOOTED]
+_RESTORED = (
+    [libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_RUNNING_RESTORED],
+    [libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION],
+)
+_BACKUP_EXISTS = re.compile(r"store '.*' for backup of '.*' exists|moment .* already exists")
+"""libvirt's refusals of an existing target and checkpoint. Their codes have other causes too."""
 
 
 class Verdict(Enum):
@@ -71,13 +78,31 @@ def _observe(call: PlannedCall, vm: str, domain: Direct | None) -> str:
         return "present" if name in domain.snapshotListNames() else "absent"
     if not is_active(domain):
         return "off"
-    is_save = call.needs.kind is AsyncJob.SAVE
-    return "on+image" if is_save and _has_image(call, vm, domain) is not False else "on"
+    if call.needs.kind is not AsyncJob.SAVE:
+        return "on"
+    if (path := _save_path(call)) is not None:
+        return _observe_file(call.conn, path)
+    return "on" if _has_image(call, vm, domain) is False else "on+image"
 
 
-def lasts(call: PlannedCall) -> bool:
-    """Return whether the evidence for ``call`` is a state in which libvirt refuses a repetition."""
-    return call.needs.kind not in (AsyncJob.BACKUP, AsyncJob.DUMP) and not _is_revert(call)
+def _observe_file(conn: Direct, path: object) -> str:
+    """Find out whether a file exists on the daemon's host. Opening it would hang for a FIFO."""
+    try:
+        conn.saveImageGetXMLDesc(f"{path}/distjob")  # ENOTDIR if the file exists
+    except ValueError:  # the call itself reports an invalid path
+        return ""
+    except libvirt.libvirtError as error:
+        if has_error_code(error, "VIR_ERR_NO_SUPPORT"):
+            return ""
+        if has_error_code(error, "VIR_ERR_SYSTEM_ERROR") and error.get_int1() == errno.ENOENT:
+            return "on"
+    return "on+file"
+
+
+def _save_path(call: PlannedCall) -> object:
+    """Return the target of a save, or None for a managed save."""
+    params = call.arguments.get("params")
+    return params.get("file") if isinstance(params, Mapping) else call.arguments.get("to")
 
 
 def judge(call: PlannedCall, vm: str, before: str) -> tuple[Verdict, object]:
@@ -107,15 +132,51 @@ def _judge(
         return Verdict.UNKNOWN, None
     if call.needs.kind is AsyncJob.SNAPSHOT:
         return _judge_snapshot(call, domain, before, _observe(call, vm, domain))
-    return _judge_by_statistics(call, domain, before), 0
+    verdict = _judge_by_statistics(call, domain, before)
+    # A backup's statistics name no target, so they count only in `refusal_shows_success`.
+    is_unproven = verdict is Verdict.DONE and call.needs.kind is AsyncJob.BACKUP
+    return Verdict.UNKNOWN if is_unproven else verdict, 0
+
+
+def refusal_shows_success(
+    call: PlannedCall, domain: Direct | None, evidence: tuple[str, str], refusal: str
+) -> bool:
+    """Return whether a backup has succeeded since ``evidence``, and the call's target exists."""
+    arguments, before = evidence
+    is_recorded = call.needs.kind is AsyncJob.BACKUP and arguments == fingerprint(call)
+    if domain is not None and is_recorded and before and _BACKUP_EXISTS.search(refusal):
+        with suppress(libvirt.libvirtError):
+            return _judge_by_statistics(call, domain, before) is Verdict.DONE
+    return False
+
+
+def running_backup_serves(call: PlannedCall, domain: Direct | None) -> bool | None:
+    """Return whether the running backup has the mode of ``call`` and, if it pushes, its targets.
+
+    The result is None if libvirt describes no backup.
+    """
+    with suppress(libvirt.libvirtError), quietly(call.conn):
+        if domain is not None:
+            running, wanted = domain.backupGetXMLDesc(), call.arguments.get("backupXML")
+            return _is_pull(running) == _is_pull(wanted) and _targets(wanted) <= _targets(running)
+    return None
+
+
+def is_pull_backup(call: PlannedCall) -> bool:
+    """Return whether ``call`` begins a backup that runs until the program ends it."""
+    return _is_pull(call.arguments.get("backupXML"))
 
 
 def _judge_save(call: PlannedCall, vm: str, domain: Direct | None, before: str) -> Verdict:
     if before == "off" or is_active(domain):
         return Verdict.NOT_DONE
+    if before == "on+file":  # libvirt does not tell an older image from a new one
+        return Verdict.UNKNOWN
     has_image = _has_image(call, vm, domain)
     # The reason is lost with a transient guest and at the daemon's restart.
     is_saved = domain is not None and list(domain.state()) == _SAVED
+    if domain is not None and _save_path(call) is not None and domain.hasManagedSaveImage():
+        is_saved = False  # by another call
     if (is_saved and has_image is not False) or (has_image and before == "on"):
         return Verdict.DONE
     return Verdict.UNKNOWN
@@ -123,10 +184,8 @@ def _judge_save(call: PlannedCall, vm: str, domain: Direct | None, before: str) 
 
 def _has_image(call: PlannedCall, vm: str, domain: Direct | None) -> bool | None:
     """Return whether the target of a save is a complete image of the guest; None if unknown."""
-    params = call.arguments.get("params")
-    path = params.get("file") if isinstance(params, Mapping) else call.arguments.get("to")
     try:
-        if path is not None:
+        if (path := _save_path(call)) is not None:
             return domain_xml.identity_of(call.conn.saveImageGetXMLDesc(path))[0] == vm
         # After its restart, the daemon takes an incomplete file for an image until it reads it.
         return bool(domain and domain.hasManagedSaveImage() and domain.managedSaveGetXMLDesc())
@@ -139,7 +198,9 @@ def _has_image(call: PlannedCall, vm: str, domain: Direct | None) -> bool | None
 def _judge_start(call: PlannedCall, domain: Direct | None, before: str) -> Verdict:
     if before == "on" or domain is None or not is_active(domain):
         return Verdict.NOT_DONE
-    is_anothers = call.label.startswith("virDomainRestore") and list(domain.state()) == _BOOTED
+    is_anothers = (
+        call.label.startswith("virDomainRestore") and list(domain.state()) not in _RESTORED
+    )
     return Verdict.DONE if before and not is_anothers else Verdict.UNKNOWN
 
 
@@ -167,8 +228,7 @@ def _judge_by_statistics(call: PlannedCall, domain: Direct, before: str) -> Verd
         is_dumped = _has_flag(call, libvirt.VIR_DUMP_CRASH) and list(domain.state()) == _DUMPED
         return Verdict.DONE if is_dumped else Verdict.UNKNOWN
     # A pull-mode backup "succeeds" whether or not the program has read the data.
-    is_pull = _read_xml(call.arguments.get("backupXML")).get("mode") == "pull"
-    return Verdict.NOT_DONE if is_pull else Verdict.DONE
+    return Verdict.UNKNOWN if is_pull_backup(call) else Verdict.DONE
 
 
 def _is_revert(call: PlannedCall) -> bool:
@@ -183,17 +243,27 @@ def _snapshot_name(call: PlannedCall) -> str:
     """Return the name of the snapshot that ``call`` creates or deletes, if it has one."""
     if isinstance(snapshot := call.arguments.get("self"), libvirt.virDomainSnapshot):
         return str(snapshot.getName())
-    return _read_xml(call.arguments.get("xmlDesc")).get("name", "")
+    return next(iter(_select(call.arguments.get("xmlDesc"), Element.text, "name")), "")
 
 
-def _read_xml(xml: object) -> dict[str, str]:
-    """Return the ``mode`` of a backup's XML, and the ``name`` of a snapshot's."""
-    found: dict[str, str] = {}
+def _is_pull(xml: object) -> bool:
+    return "pull" in _select(xml, lambda root: root.attributes.get("mode", ""))
+
+
+def _targets(xml: object) -> set[str]:
+    def path_of(target: Element) -> str:
+        return target.attributes.get("file") or target.attributes.get("dev", "")
+
+    return set(_select(xml, path_of, "disks", "disk", "target"))
+
+
+def _select(xml: object, read: Callable[[Element], str], *names: str) -> list[str]:
+    """Apply ``read`` to each element at the path ``names`` below the root."""
+    found: list[str] = []
 
     def visit(path: list[Element]) -> None:
-        found["mode"] = path[0].attributes.get("mode", "")
-        if is_at(path, "name"):
-            found.setdefault("name", path[-1].text())
+        if is_at(path, *names) if names else len(path) == 1:
+            found.append(read(path[-1]))
 
     if isinstance(xml, str):
         with suppress(ValueError):  # libvirt reports it

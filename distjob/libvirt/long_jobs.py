@@ -37,7 +37,7 @@ from distjob.libvirt.native import Direct
 from distjob.libvirt.plan import Held, LongHeld, LongLease
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
-from distjob.rules.labels import CALL, has_call, own_labels
+from distjob.rules.labels import CALL, evidence_in, has_call, own_labels
 
 
 class LongJob:
@@ -307,9 +307,13 @@ class LongJob:
         try:
             return worker.result()
         except libvirt.libvirtError as error:
-            if is_repeated and not monitor.state.stopping:
+            if not is_repeated or monitor.state.stopping:
+                raise
+            facts = call, self.domain, evidence_in(before), str(error)
+            if not await self.runtime.query(effects.refusal_shows_success, *facts):
                 raise effects.unknown_outcome(self.vm, lease.job, error) from error
-            raise
+        await tracking.forget_call(held)
+        return 0
 
     async def _await_call(
         self, held: LongHeld, worker: Worker[Any], before: dict[str, str], was_unknown: bool

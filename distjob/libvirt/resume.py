@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 import libvirt
 
@@ -26,9 +27,19 @@ from distjob.libvirt.hosts import find_domain, host_of, operation_of, postcopy_h
 from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
 from distjob.libvirt.job_state import Background
 from distjob.libvirt.long_jobs import LongJob
-from distjob.libvirt.plan import LongHeld
+from distjob.libvirt.plan import LongHeld, LongLease
 from distjob.libvirt.proxy import PlannedCall
-from distjob.rules.labels import CALL, CALL_ID, SOURCE, SOURCE_ID, TARGET, evidence_in, own_labels
+from distjob.rules.labels import (
+    CALL,
+    CALL_ID,
+    CONTINUED,
+    RERUN,
+    SOURCE,
+    SOURCE_ID,
+    TARGET,
+    evidence_in,
+    own_labels,
+)
 
 START = object()
 """The result of `resume` if libvirt must get the call."""
@@ -39,6 +50,8 @@ _OPERATION_NAMES = {
     for name in dir(libvirt)
     if name.startswith("VIR_DOMAIN_JOB_OPERATION_")
 }
+_caught_up: WeakSet[LongLease] = WeakSet()
+"""The leases whose further calls no earlier owner has made. A lease can have several blocks."""
 
 
 async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
@@ -58,11 +71,19 @@ async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
         monitor.state.begin_call()
         if (result := await _earlier_result(job, call, held)) is not START:
             return result
+    if _reruns(held.long):
+        monitor.state.lack_evidence()
     if not monitor.state.may_be_working:
         await _await_other_job(job, call, held)
     if held.long.abort_requested and operation_for(held.long.kind, call.label) is not None:
         raise _aborted(call)
     return START
+
+
+def _reruns(lease: LongLease) -> bool:
+    """Return whether the owner runs an earlier owner's code again, also the calls that returned."""
+    starts_over = lease.accepted is not None or lease.labels.get(CONTINUED) == RERUN
+    return starts_over and lease not in _caught_up
 
 
 async def _earlier_result(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
@@ -73,29 +94,51 @@ async def _earlier_result(job: LongJob, call: PlannedCall, held: LongHeld) -> An
     if CALL in own:
         monitor.state.doubt()
     monitor.state.expect(Background.JOB if await job.is_working(held) else Background.NONE)
-    if monitor.in_background and is_same and proxy.runs_in_background(call.needs.kind):
+    if monitor.in_background and await _joins_backup(job, call, held, is_same=is_same):
+        _caught_up.add(held.long)
         monitor.state.call_succeeded(is_backup=True)
         return 0
     if monitor.in_background:
         await _follow(job, call, held)
-    verdict, result = Verdict.NOT_DONE, None
-    # A worker runs its handler again from the start, also if the call had already returned.
-    is_open = CALL in own or (held.long.accepted is not None and effects.lasts(call))
+    verdict, result = None if CALL_ID in own else Verdict.NOT_DONE, None
     if is_same and call.target is not None:
         verdict, result = await _judge_migration(job, call, own_labels(held.long.labels), host)
-    elif is_same and is_open and at_source:
-        try:
-            await _await_other_job(job, call, held)
-        except JobTimeout:  # the job must not be kept for work that is not its own
-            await tracking.forget_call(held)
-            raise
-        verdict, result = await job.runtime.query(effects.judge, call, job.vm, evidence_in(own)[1])
+    elif at_source and (is_same or CALL_ID in own) and (CALL in own or _reruns(held.long)):
+        verdict, result = await _judge_effect(job, call, held, is_same=is_same)
+    if verdict in (Verdict.DONE, Verdict.NOT_DONE):
+        _caught_up.add(held.long)
     if verdict is Verdict.UNKNOWN:
         monitor.state.settle()
         monitor.state.lack_evidence()
     elif at_source or verdict is Verdict.DONE:
         await tracking.forget_call(held)
     return result if verdict is Verdict.DONE else START
+
+
+async def _joins_backup(job: LongJob, call: PlannedCall, held: LongHeld, *, is_same: bool) -> bool:
+    """Return whether libvirt's running job is the backup that ``call`` asks for."""
+    if not proxy.runs_in_background(call.needs.kind):
+        return False
+    serves = await job.runtime.query(effects.running_backup_serves, call, job.domain)
+    if serves is False:  # it counts as another's job, because it may never end
+        monitor_of(held).state.expect(Background.NONE)
+        return False
+    # Each owner may choose another address for a pull backup.
+    return is_same or bool(serves and effects.is_pull_backup(call))
+
+
+async def _judge_effect(
+    job: LongJob, call: PlannedCall, held: LongHeld, *, is_same: bool
+) -> tuple[Verdict, object]:
+    try:
+        await _await_other_job(job, call, held)
+    except JobTimeout:  # the job must not be kept for work that is not its own
+        await tracking.forget_call(held)
+        raise
+    if not is_same:  # the earlier owner may have made this call before the recorded one
+        return Verdict.UNKNOWN, None
+    before = evidence_in(own_labels(held.long.labels))[1]
+    return await job.runtime.query(effects.judge, call, job.vm, before)
 
 
 def _is_same(own: Mapping[str, str], new: Mapping[str, str], *, at_source: bool) -> bool:

@@ -31,6 +31,7 @@ from distjob.rules.labels import (
     EVIDENCE,
     EXCLUSIVE,
     PLACED,
+    RERUN,
     SOURCE,
     SOURCE_ID,
     SOURCE_STATE,
@@ -121,7 +122,7 @@ async def labels_for(
     if call.needs.kind is None:
         return labels
     own = await describe(runtime, call)
-    return with_own_labels(labels, own | ({CONTINUED: "yes"} if continued else {}))
+    return with_own_labels(labels, own | ({CONTINUED: RERUN} if continued else {}))
 
 
 async def describe(runtime: Runtime, call: PlannedCall) -> dict[str, str]:
@@ -155,8 +156,8 @@ async def before_call(settings: DomainSettings, vm: str, call: PlannedCall, held
         own[EVIDENCE] += "/" + await settings.runtime.query(effects.observe, call, vm)
     if call.resumes_postcopy:  # the placement record now has both hosts
         own |= {key: lease.labels[key] for key in (PLACED, ARRIVING) if key in lease.labels}
-    if monitor_of(held).taken_over:
-        own[CONTINUED] = "yes"
+    elif monitor_of(held).taken_over:  # a recovery is no new work, and anyone may complete it
+        own.setdefault(CONTINUED, "yes")
     if call.target is not None and len(hosts := await placed_hosts(settings.jobs, vm)) == 1:
         own[SOURCE] = own[PLACED] = as_label(hosts[0])
     await record(lease, own, call.name)
@@ -179,7 +180,7 @@ async def after_call(
     # The labels describe the call that may still run. Of two, a migration needs more evidence.
     if monitor.state.in_block and (not may_continue or (earlier_may_continue and TARGET in before)):
         if error is not None:
-            own = dict(before) | ({CONTINUED: "yes"} if CONTINUED in own else {})
+            own = dict(before) | ({CONTINUED: own[CONTINUED]} if CONTINUED in own else {})
         elif not monitor.in_background:
             own.pop(CALL, None)
         # A label that stays only allows a reconciliation, and the next call reports a lost lease.
@@ -194,7 +195,7 @@ async def forget_call(held: LongHeld) -> None:
     state.settle()
     own = own_labels(held.long.labels)
     if own.pop(CALL, None) is not None:
-        await record(held.long, own | {CONTINUED: "yes"})
+        await record(held.long, {CONTINUED: "yes"} | own)
 
 
 def _may_continue(monitor: JobMonitor, labels: Mapping[str, str]) -> bool:
@@ -278,7 +279,7 @@ async def detach_if_unfinished(held: LongHeld) -> None:
         return
     own = own_labels(lease.labels)
     if monitor.taken_over and CALL not in own:
-        own[CONTINUED] = "yes"
+        own.setdefault(CONTINUED, "yes")
     if CONTINUED in own:
         ender = "Its next owner"
     elif SOURCE_ID in own:

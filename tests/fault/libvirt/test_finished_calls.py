@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from support.wait import until
 from support.wrappers import APIS, Controller
 
 pytestmark = [pytest.mark.xdist_group("finished"), pytest.mark.timeout(300)]
+BLOCKING = pytest.mark.parametrize("lab", ["blocking"], indirect=True)
 KIND = "maintenance"
 SNAPSHOT = "<domainsnapshot><name>one</name></domainsnapshot>"
 BACKUP = """<domainbackup><disks><disk name='vda' type='file'><target file='{}'/></disk></disks>
@@ -125,7 +127,7 @@ def test_call_whose_work_is_done_succeeds_without_an_error_message(lab, name, ca
         lab.restart()
     result = lab.resume(CALLS[name])
     assert result.vm == lab.vm if name in ("snapshot", "createXML", "restore") else result == 0
-    assert lab.calls == (name in ("dump", "revert"))
+    assert lab.calls == (name in ("dump", "revert", "backup"))
     assert lab.me.do(lab.me.jobs.status(lab.vm)).idle
 
 
@@ -143,6 +145,71 @@ def test_effect_of_another_call_is_no_evidence(lab, case):
         lab.raw.create() if case == "booted" else lab.raw.destroy()
     with pytest.raises(distjob.OutcomeUnknown):
         lab.resume(call)
+
+
+@BLOCKING
+@pytest.mark.parametrize("case", ["managed save", "save elsewhere", "unpaused"])
+def test_state_that_another_tool_has_caused_is_no_evidence(lab, case):
+    call = CALLS["restore" if case == "unpaused" else "save"]
+    lab.raw.save(lab.file)
+    if case != "unpaused":
+        lab.raw.create()
+    lab.crash(call, reaches_libvirt=False)
+    if case == "unpaused":
+        lab.raw.createWithFlags(lab.libvirt.VIR_DOMAIN_START_PAUSED)
+        lab.raw.resume()
+    else:
+        lab.raw.managedSave() if case == "managed save" else lab.raw.save(f"{lab.file}.other")
+    with pytest.raises(distjob.OutcomeUnknown):
+        lab.resume(call)
+
+
+@BLOCKING
+def test_backup_of_another_tool_is_no_evidence(lab):
+    lab.crash(CALLS["backup"], reaches_libvirt=False)
+    lab.raw.backupBegin(BACKUP.format(f"{lab.file}.other"), None)
+    lab.await_idle()
+    lab.resume(CALLS["backup"])
+    assert Path(lab.file).exists()
+
+
+@BLOCKING
+@pytest.mark.parametrize("checkpoint", [None, SNAPSHOT.replace("snapshot", "checkpoint")])
+def test_refused_repetition_leaves_the_backup_intact(lab, checkpoint):
+    def backup(lab, _, dom):
+        return dom.backupBegin(BACKUP.format(lab.file), checkpoint)
+
+    lab.crash(backup)
+    lab.await_idle()
+    before = Path(lab.file).stat()
+    assert lab.resume(backup) == 0
+    assert Path(lab.file).stat().st_ctime_ns == before.st_ctime_ns
+    if checkpoint:
+        later = BACKUP.replace("<disks>", "<incremental>one</incremental><disks>")
+        lab.raw.backupBegin(later.format(f"{lab.file}.later"), None)
+
+
+@BLOCKING
+@pytest.mark.parametrize("mode", ["pull", "push"])
+def test_running_pull_backup_serves_only_a_pull_backup(lab, mode):
+    lab.crash(CALLS["backup"], reaches_libvirt=False)
+    lab.raw.backupBegin(PULL.format(f"{lab.file}.first"), None)
+    dom = lab.me.domains.domain(lab.raw)
+    with lab.me.jobs.adopt(lab.vm, KIND) as lease, dom.job(lease, wait=0):
+        with pytest.raises(distjob.JobTimeout) if mode == "push" else nullcontext():
+            dom.backupBegin((BACKUP if mode == "push" else PULL).format(lab.file), None)
+        lab.raw.abortJob()
+
+
+@BLOCKING
+def test_save_in_a_block_does_not_read_its_fifo(lab):
+    os.mkfifo(lab.file)
+    Path(lab.file).chmod(0o666)
+    dom = lab.me.domains.domain(lab.raw)
+    with ThreadPoolExecutor() as pool, Path(lab.file).open("r+b", buffering=0), dom.job(KIND):
+        image = pool.submit(Path(lab.file).read_bytes)
+        dom.save(lab.file)
+    assert image.result().startswith(b"Libvirt")
 
 
 def test_older_snapshot_is_no_evidence(lab):
@@ -165,28 +232,42 @@ def test_pull_backup_that_has_ended_is_begun_again(lab):
     assert lab.calls == 1
 
 
-@pytest.mark.parametrize("lab", ["blocking"], indirect=True)
+@BLOCKING
 @pytest.mark.parametrize(
-    ("name", "expected"), [("backup", ("given up", "OutcomeUnknown")), ("save", ("done", None))]
+    ("names", "case", "error"),
+    [
+        ("backup", "crash, restart", "OutcomeUnknown"),
+        ("save", "restart", None),
+        ("backup", "stop", None),
+        ("snapshot save", "stop", "OutcomeUnknown"),
+        ("save", "transient", "OutcomeUnknown"),
+        ("save", "crash, transient", "OutcomeUnknown"),
+    ],
 )
-def test_worker_reports_no_failure_after_the_daemons_restart(lab, name, expected):
+def test_worker_reports_no_failure_for_finished_work(lab, names, case, error):
     def handle(job):
+        if job.phase and lab.vm not in [each.UUIDString() for each in lab.conn.listAllDomains()]:
+            raise distjob.OutcomeUnknown("the guest is gone")
         dom = import_module("distjob.libvirt").Domains(jobs).domain(lab.raw)
         with dom.job(job):
-            CALLS[name](lab, None, dom)
+            for name in names.split():
+                CALLS[name](lab, None, dom)
 
+    if "transient" in case:
+        lab.raw.undefine()
     with distjob.Client(MemoryStore(lab.server), history=True) as jobs, ExitStack() as stack:
         ticket, stop = worker.accept(jobs, lab.vm, KIND), threading.Event()
-        if name == "backup":
-            lab.crash(CALLS[name], accepted=True)
+        if "crash" in case:
+            lab.crash(CALLS[names], accepted=True)
         else:  # the worker is stopped after the call has returned
             handle(lease := jobs.adopt(lab.vm, KIND))
             lease.detach()
         lab.await_idle()
-        lab.restart()
+        if "restart" in case:
+            lab.restart()
         pool = stack.enter_context(ThreadPoolExecutor())
         stack.callback(stop.set)
         pool.submit(worker.run, jobs, {KIND: handle}, attempts=2, stop=stop)
         until(lambda: worker.outcome(jobs, lab.vm, ticket).state not in ("waiting", "running"), 60)
         found = worker.outcome(jobs, lab.vm, ticket)
-        assert (found.state, found.error) == expected
+        assert (found.state, found.error) == ("given up" if error else "done", error)

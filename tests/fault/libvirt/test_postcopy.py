@@ -75,6 +75,9 @@ def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, tmp_path, api, 
                     migrate()
                 recover()
         elif how == "call":
+            wrong = {"migrate_uri": "bad://127.0.0.1"}, flags | libvirt.VIR_MIGRATE_POSTCOPY_RESUME
+            with pytest.raises(libvirt.libvirtError), me.block(dom.adopt(KIND)):
+                me.do(dom.migrateToURI3(b.uri, *wrong))
             recover()
         elif how == "install":
             with installed(store):

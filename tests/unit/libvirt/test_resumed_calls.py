@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -150,9 +151,9 @@ def test_backup_is_begun_unless_the_earlier_owners_backup_runs(env, guest, earli
 
 
 @pytest.mark.parametrize(
-    "case", ["done", "failed", "older", "other job", "other arguments", "read"]
+    "case", ["done", "failed", "older", "other job", "other arguments", "other error", "read"]
 )
-def test_backup_that_has_ended_is_begun_again_unless_it_has_succeeded(env, me, dom, guest, case):
+def test_refused_backup_is_done_only_with_its_target_and_new_statistics(env, me, dom, guest, case):
     guest.working = "backupBegin"
     guest.finish()
     crash_in_call(env, guest, "backup", "backupBegin", "first")
@@ -160,10 +161,12 @@ def test_backup_that_has_ended_is_begun_again_unless_it_has_succeeded(env, me, d
     guest.succeeds = case != "failed"
     guest.finish()
     guest.succeeds, guest.completed = True, {} if case == "read" else guest.completed
-    with me.block(dom.adopt("backup")):
+    text = "no disk named 'a'" if case == "other error" else "store 'f' for backup of 'a' exists"
+    guest.in_call = Mock(side_effect=guest.libvirt.libvirtError(text))
+    error = guest.libvirt.libvirtError if case == "failed" else OutcomeUnknown
+    with nullcontext() if case == "done" else pytest.raises(error), me.block(dom.adopt("backup")):
         assert me.do(dom.backupBegin("second" if case == "other arguments" else "first")) == 0
-        guest.finish()
-    assert (guest.calls, job_state(env)) == (["backupBegin"] * (case != "done"), "ended")
+    assert job_state(env) == ("ended" if case in ("done", "failed") else "detached")
 
 
 @pytest.mark.parametrize("working", ["", "coreDump"], ids=["older", "other job"])
@@ -250,6 +253,25 @@ def test_save_that_had_returned_does_not_replace_the_next_owners_save(env, guest
     with env.dom.adopt("save"):
         env.dom.managedSave()
     assert guest.calls == ["managedSave"] * 2
+
+
+@pytest.mark.parametrize("on_error", ["end", "detach"])
+@pytest.mark.parametrize("first", ["coreDump", "managedSave"])
+def test_refusal_is_unknown_only_until_a_rerun_has_caught_up(env, guest, on_error, first):
+    with env.dom.job("maintenance", on_error=on_error) as held:
+        env.dom.managedSave()
+        held.lease.detach()
+    guest.state = SAVED
+    with env.jobs.adopt(env.vm, "maintenance") as lease:
+        with env.dom.job(lease):
+            getattr(env.dom, first)()
+        guest.in_call = guest.fail
+        with env.dom.job(lease):
+            for _ in range(2):
+                with pytest.raises(guest.libvirt.libvirtError) as caught:
+                    env.dom.create()
+                is_unknown = isinstance(caught.value, OutcomeUnknown)
+                assert is_unknown == ((on_error, first) == ("detach", "coreDump"))
 
 
 def test_guest_that_is_being_started_does_not_count_as_saved(env, guest):
