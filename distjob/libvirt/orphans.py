@@ -200,7 +200,7 @@ async def _reconcile_one(
     labels = own_labels(job.labels)
     if _is_continued(job):
         if worker is not None and (CALL in labels or job.abort):
-            await _update(settings, vm, job, labels | {CONTINUED: "yes"}, worker)
+            await _update(settings, vm, job, {CONTINUED: "yes"} | labels, worker)
         return Orphan(vm, job, ended=False, reason=_FOR_A_WORKER)
     try:
         placed = await placed_hosts(settings.jobs, vm)

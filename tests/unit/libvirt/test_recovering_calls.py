@@ -151,3 +151,11 @@ def test_only_a_post_copy_recovery_passes_a_migration(env, libvirt, program, kin
     with env.jobs.begin_async(env.vm, kind), pytest.raises(libvirt.libvirtError) as raised:
         program.call(env.raw, "migrateToURI", TARGET_URI, flags)
     assert isinstance(raised.value, JobTimeout) == waits
+
+
+def test_reconciliation_keeps_that_the_next_owner_runs_the_block_again(env, guest):
+    crash_in_call(env, guest, "dump", "coreDump", on_error="detach")
+    guest.working = "coreDump"
+    env.domains.reconcile(env.conn)
+    job = env.jobs.status(env.vm).long
+    assert (job.progress.done, job.labels["_continued"]) == (7, "rerun")
