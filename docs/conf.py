@@ -102,7 +102,7 @@ def resolve_reference(
         "",
     ]
     scopes.append("distjob.rules.ticket")  # imported by distjob.errors for type checking only
-    scopes.append("distjob.backend")
+    scopes += ["distjob.backend", "distjob.libvirt.plan", "distjob.libvirt.job_monitor"]
     known = hasattr(builtins, target) or any(
         exists(f"{scope}.{target}".lstrip(".")) for scope in scopes
     )

@@ -6,7 +6,7 @@ import ctypes
 from collections.abc import Callable
 from functools import cache, partial
 from types import ModuleType
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, Union
 
 import libvirt
 
@@ -25,8 +25,8 @@ class _Proxy(Protocol):
     def __getattr__(self, name: str, /) -> object: ...
 
 
-ConnectionLike: TypeAlias = libvirt.virConnect | _Proxy
-DomainLike: TypeAlias = libvirt.virDomain | _Proxy
+ConnectionLike: TypeAlias = Union[libvirt.virConnect, _Proxy]  # noqa: UP007  the docs mock libvirt
+DomainLike: TypeAlias = Union[libvirt.virDomain, _Proxy]  # noqa: UP007  the docs mock libvirt
 
 
 def unpatched(owner: object, name: str) -> Callable[..., Any]:
