@@ -9,6 +9,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -60,8 +61,12 @@ def migrating(guest, *command):
             process.kill()
 
 
-@pytest.mark.second_tier
-def test_sync_on_the_target_ends_the_orphan_of_a_killed_controller(hooked_hosts, config, guest):
+@pytest.mark.parametrize("ender", [pytest.param("sync", marks=pytest.mark.second_tier), "call"])
+def test_targets_sync_or_a_waiting_call_ends_the_orphan_of_a_killed_controller(
+    hooked_hosts, config, guest, monkeypatch, ender
+):
+    if ender == "sync":
+        monkeypatch.setattr("distjob.libvirt.runner.reconcile_vm", AsyncMock(return_value=False))
     (a, b), vm = hooked_hosts, guest.UUIDString()
     short_ttl = config.with_name("short-ttl.json")
     short_ttl.write_text(json.dumps(json.loads(config.read_text()) | {"session": {"ttl": 10}}))
@@ -80,9 +85,10 @@ def test_sync_on_the_target_ends_the_orphan_of_a_killed_controller(hooked_hosts,
         guest.migrateSetMaxSpeed(10_000)
         until(lambda: not guest.isActive(), TIMEOUT)
         until(lambda: jobs.placement(vm).hosts == ("host-b",), TIMEOUT)
-        sync = b.sync()
-        assert f"ended async migration out of 'web-1' ({vm})" in sync.stdout
-        assert "evicted" not in sync.stderr
+        if ender == "sync":
+            sync = b.sync()
+            assert f"ended async migration out of 'web-1' ({vm})" in sync.stdout
+            assert "evicted" not in sync.stderr
         with pytest.raises(distjob.WrongHost, match="migrated to host host-b") as caught:
             waiting.result(TIMEOUT)
         assert caught.value.hosts == ("host-b",)
