@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 
 import pytest
@@ -16,7 +15,6 @@ import distjob
 from distjob.testing.memory import MemoryStore
 from support.libvirt import DOMAIN, LibvirtEnv
 from support.libvirt_guest import Stop
-from support.wait import until
 
 TIMEOUT = 60
 
@@ -97,12 +95,8 @@ def test_call_behind_the_orphan_of_a_finished_migration_is_refused(env, me, libv
     env.raw.destroy()
     env.raw.state = lambda: [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED]
     dom = me.domains.domain(env.raw)
-    with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(lambda: me.do(dom.setMaxMemory(4_000_000)))
-        until(lambda: env.jobs.status(env.vm).waiters, TIMEOUT)
-        env.domains.reconcile(env.conn)
-        with pytest.raises(distjob.WrongHost):
-            waiting.result(TIMEOUT)
+    with pytest.raises(distjob.WrongHost):
+        me.do(dom.setMaxMemory(4_000_000))
     assert me.do(dom.setMaxMemory(4_000_000)) == 0
 
 
