@@ -26,7 +26,7 @@ def is_paused(domain):
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("how", ["block", "adopt", "lease", "call", "install"])
-def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, tmp_path, api, how):
+def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, quick_folder, api, how):
     libvirt, (a, b) = require_libvirt(), hooked_hosts
     flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_POSTCOPY
 
@@ -52,14 +52,15 @@ def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, tmp_path, api, 
         for host in hooked_hosts:  # only these daemons may use userfaultfd
             stack.enter_context(host.hook_file("#!/bin/sh\ncat >/dev/null\n"))
             stack.callback(host.remove_guests)
-        store = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
+        store = {"sqlite": {"path": str(quick_folder / "jobs.db")}}
         me = stack.enter_context(closing(Controller(api, store)))
         raw = a.conn.createXML(guest_xml("web", ballast=a.ballast(12)))
         dom = me.domains.domain(libvirt.open(a.uri).lookupByName("web"))
         with me.block(dom.job(KIND)):
             interruption = pool.submit(interrupt)
-            with pytest.raises(libvirt.libvirtError):
+            with pytest.raises(libvirt.libvirtError) as raised:
                 migrate()
+            assert raw.state()[0] == libvirt.VIR_DOMAIN_PAUSED, raised.value
             interruption.result()
             if how == "block":
                 recover()
