@@ -177,7 +177,7 @@ class CallRunner:
     async def _joins_migration(self, block: Held) -> bool:
         """Return whether the recovery of a post-copy migration runs under that migration's job.
 
-        That job ends only after the recovery, whoever owns it, and keeps all other changes out.
+        That job ends only after the recovery, with any owner, and keeps all other changes out.
         libvirt accepts the call only while the migration is interrupted.
         """
         if block.long is not None:

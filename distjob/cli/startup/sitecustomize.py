@@ -7,7 +7,7 @@ import sys
 
 _FOLDER = os.path.dirname(__file__)
 _LAUNCHER = "opentelemetry-instrument"
-"""It gives its command another ``sitecustomize``, which does not run this one."""
+"""This launcher gives its command another ``sitecustomize``, which does not run this one."""
 
 
 def _run_hidden_sitecustomize() -> None:
