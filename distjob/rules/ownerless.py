@@ -29,10 +29,24 @@ class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The exception that ended the last attempt, with its text. It can name hosts."""
     given_up: bool = False
     """Whether the attempts are used up, and the job is kept because its work may continue."""
+    name: str = ""
+    """The name that selects the handler. If it is empty, the job's type does."""
+    parent: tuple[str, str] | None = None
+    """The VM and the ticket of the job that has delegated this one."""
+    waits_for: tuple[str, ...] = ()
+    """The resources for whose permits the job waits, with or without an owner."""
+    retry_at: float = 0.0
+    """When a failed attempt's backoff ends, in seconds since the epoch, or 0. For display only."""
+    last_error: str = ""
+    """The `error` of an earlier attempt."""
+    failed_parts: int = 0
+    """How many of the delegated jobs that the progress counts have ended without success."""
 
 
 class _Extension(msgspec.Struct):
     accepted: Acceptance | None = None
+    named: Acceptance | None = None
+    """In place of `accepted` for a job with a name, which a worker of 0.5.0 must not find."""
     was_hold: bool = False
     """The present owner has adopted a manual hold."""
 
@@ -55,7 +69,13 @@ def with_fields(more: msgspec.Raw, **new: object) -> msgspec.Raw:
 
 def acceptance_of(more: msgspec.Raw) -> Acceptance | None:
     """Return the acceptance in the extension data of a holder or a ticket, if it has one."""
-    return _decode(more).accepted
+    extension = _decode(more)
+    return extension.named or extension.accepted
+
+
+def with_acceptance(more: msgspec.Raw, accepted: Acceptance, **new: object) -> msgspec.Raw:
+    """Return the extension data ``more`` with ``accepted``, and with the fields ``new``."""
+    return with_fields(more, **{"named" if accepted.name else "accepted": accepted}, **new)
 
 
 def complete_acceptance(job: AsyncHolder) -> AsyncHolder:
@@ -63,7 +83,7 @@ def complete_acceptance(job: AsyncHolder) -> AsyncHolder:
     if (accepted := acceptance_of(job.ticket.more)) is None:
         return job
     # `abort` selects a job by any of its ``tickets``, in release 0.4.0 too.
-    more = with_fields(job.more, accepted=accepted, tickets=[accepted.ticket])
+    more = with_acceptance(job.more, accepted, tickets=[accepted.ticket])
     return msgspec.structs.replace(job, more=more, outlives=True)
 
 

@@ -13,7 +13,7 @@ from distjob.aio.opening import copy_doc
 from distjob.drivers.aio import AsyncRunner
 from distjob.errors import BadRequest, JobFailed
 from distjob.rules.jobs import AsyncJobLike
-from distjob.worker import blocking, protocol
+from distjob.worker import blocking, delegation, protocol
 from distjob.worker.blocking import K
 from distjob.worker.loop import Handler, Worker
 from distjob.worker.rules import JobOutcome
@@ -27,13 +27,14 @@ async def accept(
     vm: str,
     kind: AsyncJobLike,
     *,
+    name: str | None = None,
     labels: Mapping[str, str] | None = None,
     key: str | None = None,
     api: str = "",
     wait: Seconds | None = None,
 ) -> str:
     """Reserve a VM for a long job that a worker will carry out, and return the job's ticket."""
-    request = protocol.request_for(vm, kind, labels, blocking.key_or_random(key), api)
+    request = protocol.request_for(vm, kind, labels, blocking.key_or_random(key), api, name=name)
     shard = await _checked(jobs)._router.route(vm)  # noqa: SLF001
     operation = protocol.accept(shard.state, vm, request, wait, has_key=key is not None)
     return await shard.runner.run(operation)
@@ -66,7 +67,7 @@ async def delegate(
     if not isinstance(job, AsyncJobLease):
         raise BadRequest(f"job must be the lease of an asyncio handler, got {type(job).__name__}")
     runner = job._runner  # noqa: SLF001
-    await runner.run(protocol.delegate(runner.state, job._held, kind, vms))  # noqa: SLF001
+    await runner.run(delegation.delegate(runner.state, job._held, kind, vms))  # noqa: SLF001
 
 
 def _checked(jobs: object) -> AsyncClient:

@@ -21,7 +21,7 @@ from distjob.protocol import async_job as async_job_ops
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.worker import protocol
+from distjob.worker import delegation, protocol
 from distjob.worker.loop import Handler, Worker
 from distjob.worker.rules import JobOutcome
 
@@ -40,6 +40,7 @@ def accept(
     vm: str,
     kind: AsyncJobLike,
     *,
+    name: str | None = None,
     labels: Mapping[str, str] | None = None,
     key: str | None = None,
     api: str = "",
@@ -53,7 +54,8 @@ def accept(
     Args:
         jobs: The client.
         vm: The VM's name, or any other name, such as that of a host to drain.
-        kind: An `~distjob.AsyncJob` or its string value. It selects the handler.
+        kind: An `~distjob.AsyncJob` or its string value.
+        name: The key of the job's handler in `run`, such as "resize". The default is ``kind``.
         labels: The handler's arguments, with the limits of `~distjob.Client.begin`.
         key: An idempotency key. A repeated call for this VM returns the same ticket, for as long as
             the job exists or the history has it.
@@ -65,12 +67,12 @@ def accept(
 
     Raises:
         JobTimeout: The VM is busy. The job was not accepted.
-        BadRequest: An argument is invalid, or ``key`` was used with another type or other labels.
+        BadRequest: An argument is invalid, or ``key`` was used with another type, name or labels.
         OutcomeUnknown: The job may have been accepted, as after LeaseLost or an interruption. With
             ``key``, it is safe to call this again.
         DistjobError: Any other error of `~distjob.Client.begin`. The job was not accepted.
     """
-    request = protocol.request_for(vm, kind, labels, key_or_random(key), api)
+    request = protocol.request_for(vm, kind, labels, key_or_random(key), api, name=name)
     shard = _checked(jobs)._router.route(vm)  # noqa: SLF001
     operation = protocol.accept(shard.state, vm, request, wait, has_key=key is not None)
     return _run(shard.runner, operation)
@@ -174,7 +176,7 @@ def delegate(
     if not isinstance(job, AsyncJobLease):
         raise BadRequest(f"job must be the lease of a blocking handler, got {type(job).__name__}")
     runner = job._runner  # noqa: SLF001
-    _run(runner, protocol.delegate(runner.state, job._held, kind, vms))  # noqa: SLF001
+    _run(runner, delegation.delegate(runner.state, job._held, kind, vms))  # noqa: SLF001
 
 
 def key_or_random(key: str | None) -> str:

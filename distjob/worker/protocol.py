@@ -1,4 +1,4 @@
-"""Accept a job, change its `Acceptance`, write and read its outcome, and delegate to other jobs.
+"""Accept a job, change its `Acceptance`, and write and read its outcome.
 
 The history has one entry for an accepted job as a whole, under the ticket that `accept` returned.
 A worker writes the outcome into that entry *before* it ends the job, and a reader reads the VM's
@@ -20,21 +20,17 @@ from distjob.errors import (
     BadRequest,
     ConfigError,
     DistjobError,
-    JobFailed,
     JobTimeout,
     OutcomeUnknown,
-    QueueFull,
-    RecordError,
     WrongJob,
 )
 from distjob.history import protocol as history
 from distjob.history.rules import MAX_WRITE_DELAY, Outcome, accepted_entry
 from distjob.limits.binding import binding_of
-from distjob.protocol import admin, async_job, begin, lease
+from distjob.protocol import async_job, begin, lease
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, with_retries
-from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, HeldJob, Waiter
 from distjob.protocol.status import scan, status
 from distjob.protocol.update import read_record, update_with_any_session
@@ -42,15 +38,15 @@ from distjob.protocol.wait import Supervisor
 from distjob.rules.async_job import find_async_job
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.keys import Key
-from distjob.rules.ownerless import Acceptance, acceptance_of, with_fields
+from distjob.rules.ownerless import Acceptance, acceptance_of, with_acceptance
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
-from distjob.rules.ticket import Progress
 from distjob.rules.vm import VM
 from distjob.store import Versioned
 from distjob.worker.rules import (
     JobOutcome,
+    check_name,
     have_same_key,
     is_final,
     past_outcome,
@@ -62,8 +58,6 @@ FIRST_INTERVAL, MAX_INTERVAL = 0.05, 0.5
 """Seconds between two reads of a job that a caller waits for. The interval doubles."""
 REPORT_WAIT = MAX_WRITE_DELAY + GRACE
 """Seconds in which a controller that is no worker reports that it has ended an accepted job."""
-MAX_NAMED_JOBS = 3
-"""The error of `delegate` names this many jobs."""
 OUTAGE = (BackendUnavailable, OutcomeUnknown)
 
 _Finder = Callable[[ClientState, str, str], Op[str | None]]
@@ -73,16 +67,27 @@ _Finder = Callable[[ClientState, str, str], Op[str | None]]
 # -- accepting ---------------------------------------------------------------------------------
 
 
-def request_for(vm: str, kind: object, labels: object, key: object, api: str) -> JobRequest:
+def request_for(
+    vm: str,
+    kind: object,
+    labels: object,
+    key: object,
+    api: str,
+    *,
+    name: object = None,
+    parent: tuple[str, str] | None = None,
+) -> JobRequest:
     """Validate the arguments of `accept`, and return its request. Raises `BadRequest`."""
     if not (isinstance(key, str) and key):
         raise BadRequest(f"VM {vm!r}: key must be a non-empty str or None, got {key!r:.60}")
     request = arguments.async_request(
         check_vm(vm), kind, None, OnOwnerLoss.ORPHAN, api, labels=labels
     )
-    accepted = Acceptance(ticket_for(key, f"{request.kind}".encode() + bytes(request.more)))
+    name = "" if name is None else check_name(name, request.kind)
+    ticket = ticket_for(key, f"{request.kind}".encode() + bytes(request.more) + name.encode())
+    accepted = Acceptance(ticket, name=name, parent=parent)
     # Without `confirms`, the job ends with its session until it is detached, and thereby accepted.
-    return replace(request, more=with_fields(request.more, accepted=accepted), confirms=False)
+    return replace(request, more=with_acceptance(request.more, accepted), confirms=False)
 
 
 def accept(
@@ -90,20 +95,22 @@ def accept(
 ) -> Op[str]:
     """Accept a job, or find the one with the same key, and return its ticket."""
     timeout = state.wait if wait is None else check_wait(wait)
-    ticket = yield from _accept(state, vm, request, timeout, _find_key if has_key else None)
-    if ticket != _ticket_of(request):
+    ticket = yield from accept_unless_found(
+        state, vm, request, timeout, _find_key if has_key else None
+    )
+    if ticket != ticket_of(request):
         raise BadRequest(
-            f"VM {vm!r}: the key was already used for a job with another type or other labels;"
+            f"VM {vm!r}: the key was already used for a job with another type, name or labels;"
             " use a new key for each job"
         )
     return ticket
 
 
-def _accept(
+def accept_unless_found(
     state: ClientState, vm: str, request: JobRequest, wait: float | None, find: _Finder | None
 ) -> Op[str]:
     """Do the work of `accept`. If ``wait`` is None, raise `begin.Busy` instead of waiting."""
-    ticket = _ticket_of(request)
+    ticket = ticket_of(request)
     if find:
         if earlier := (yield from find(state, vm, ticket)):
             return earlier
@@ -130,7 +137,7 @@ def _accept(
     return ticket
 
 
-def _ticket_of(request: JobRequest) -> str:
+def ticket_of(request: JobRequest) -> str:
     return cast("Acceptance", acceptance_of(request.more)).ticket
 
 
@@ -145,11 +152,11 @@ def _report_acceptance(state: ClientState, held: HeldJob, ticket: str) -> Op[Non
 
 def _find_key(state: ClientState, vm: str, ticket: str) -> Op[str | None]:
     """Return the ticket of a present or past job that has the same key as ``ticket``."""
-    tickets = yield from _known_tickets(state, vm)
+    tickets = yield from known_tickets(state, vm)
     return next((other for other in tickets if have_same_key(ticket, other)), None)
 
 
-def _known_tickets(state: ClientState, vm: str) -> Op[list[str]]:
+def known_tickets(state: ClientState, vm: str) -> Op[list[str]]:
     """Return the `_present_ticket`, followed by the tickets in the history."""
 
     def read() -> Op[list[str]]:
@@ -218,15 +225,14 @@ def is_unchanged(state: ClientState, vm: str, ticket: str) -> Op[bool]:
     return find_async_job(record, ticket) is not None
 
 
-def update(state: ClientState, held: HeldJob, accepted: Acceptance) -> Op[None]:
-    """Store ``accepted`` in the job, even after a loss, unless the job has had a new owner."""
+def update(state: ClientState, held: HeldJob, accepted: Acceptance, **fields: object) -> Op[None]:
+    """Store ``accepted`` and ``fields``, even after a loss, unless the job has had a new owner."""
 
     def edit(record: JobRecord) -> tuple[Record, Any]:
         if (job := find_async_job(record, held.ticket.id)) is None:
             return record, held.more
-        if acceptance_of(job.more) == accepted:
-            return record, job.more
-        more = with_fields(job.more, accepted=accepted)
+        if (more := with_acceptance(job.more, accepted, **fields)) == job.more:
+            return record, more
         return record.with_async_holder(job, replace(job, more=more)), more
 
     held.more = (yield from update_with_any_session(state, held.key, edit)).result
@@ -271,7 +277,7 @@ def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOu
     deadline, interval = state.clock.monotonic() + check_wait(wait), FIRST_INTERVAL
     while True:
         try:
-            found = yield from _look_up(state, vm, ticket)
+            found = yield from look_up(state, vm, ticket)
             if found.state not in ("waiting", "running") or state.clock.monotonic() >= deadline:
                 return found
         except BackendUnavailable:
@@ -281,7 +287,7 @@ def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOu
         interval = min(2 * interval, MAX_INTERVAL)
 
 
-def _look_up(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
+def look_up(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     job = (yield from status(state, vm)).long
     if job is not None and job.accepted is not None and job.accepted.ticket == ticket:
@@ -311,107 +317,3 @@ def _look_up(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
                 job=entry.job,
             )
         yield from sleep(MAX_INTERVAL / 2)
-
-
-# -- delegating --------------------------------------------------------------------------------
-
-
-def delegate(state: ClientState, held: HeldJob, kind: object, vms: object) -> Op[None]:
-    """Accept a job on each of ``vms`` for the job ``held``, and wait until all have ended."""
-    if (parent := acceptance_of(held.more)) is None:
-        raise BadRequest(f"{held.key}: delegate needs the job that a worker has given to a handler")
-    if not isinstance(vms, Mapping) or held.key.name in vms:
-        raise BadRequest(
-            f"{held.key}: delegate takes {{vm: labels, ...}} for other VMs, got {vms!r:.60}"
-        )
-    if history.buffer_of(state) is None:
-        raise ConfigError("delegate reads outcomes from the history; set 'history: true'")
-    key = f"{held.key.name}/{parent.ticket}/{kind}"
-    parts = [_Part(held, vm, request_for(vm, kind, vms[vm], key, "")) for vm in vms]
-    interval, phase, total = FIRST_INTERVAL, f"delegating {kind}", float(len(parts))
-    if held.phase == phase and held.progress:  # this attempt may omit the VMs that are finished
-        total = max(total, held.progress.total or 0)
-    # The phase keeps a worker from ending this job while the others may be running.
-    yield from _set_phase(state, held, phase)
-    while pending := [part for part in parts if part.outcome is None]:
-        started_at = state.clock.monotonic()
-        for part in pending:
-            lease.require_held(state, held)
-            try:
-                yield from on_shard(state, part.vm, part.advance)
-            except (begin.Busy, JobTimeout, QueueFull, *OUTAGE):
-                continue  # the next round tries again
-            except RecordError:
-                part.outcome = "unreadable"
-        left = sum(part.outcome is None for part in parts)
-        if (progress := Progress(total - left, total, "jobs")) != held.progress:
-            yield from async_job.set_progress(state, held, progress, timeout=GRACE)
-        if left:  # spend at most half of the time on reads
-            yield from sleep(max(interval, min(state.clock.monotonic() - started_at, 2.0)))
-            interval = min(2 * interval, MAX_INTERVAL)
-    yield from _set_phase(state, held, "")
-    if failed := [f"{part.vm} ({part.outcome})" for part in parts if part.outcome != "done"]:
-        more = ", ..." if len(failed) > MAX_NAMED_JOBS else ""
-        named = ", ".join(failed[:MAX_NAMED_JOBS])
-        raise JobFailed(f"{len(failed)} of {len(parts)} jobs are not done: {named}{more}")
-
-
-def _set_phase(state: ClientState, held: HeldJob, phase: str) -> Op[None]:
-    while True:
-        with suppress(*OUTAGE):  # retry until the job is lost
-            return (yield from async_job.update_job(state, held, phase=phase, timeout=GRACE))
-        yield from sleep(MAX_INTERVAL)
-
-
-class _Part:
-    """One job of a `delegate` call."""
-
-    def __init__(self, parent: HeldJob, vm: str, request: JobRequest) -> None:
-        self.vm = vm
-        self.outcome: str | None = None
-        """The job's final state, with the public part of its error."""
-        self._parent, self._request = parent, request
-        self._ticket: str | None = None
-
-    def advance(self, state: ClientState) -> Op[None]:
-        """Accept the job if its VM allows that, forward an abort request, or note the outcome."""
-        abort = self._parent.abort
-        if self._ticket is None and abort is not None:  # an earlier attempt may have accepted it
-            self._ticket = yield from _find_part(state, self.vm, _ticket_of(self._request))
-            if self._ticket is None:
-                self.outcome = "aborted"
-                return
-        elif self._ticket is None:
-            self._ticket = yield from self._accept(state)
-        try:
-            found = yield from _look_up(state, self.vm, self._ticket)
-        except (WrongJob, OutcomeUnknown):
-            self.outcome = "unknown"
-            return
-        if found.state not in ("waiting", "running"):
-            cause = found.public()["reason"] or found.error
-            self.outcome = f"{found.state}: {cause}" if cause else found.state
-        elif abort is not None and found.status is not None and found.status.abort is None:
-            with suppress(WrongJob):
-                yield from admin.abort(state, self.vm, abort.reason, self._ticket)
-
-    def _accept(self, state: ClientState) -> Op[str]:
-        """Accept the job. Join the VM's queue only behind sync jobs, so that other VMs go on."""
-        try:
-            return (yield from _accept(state, self.vm, self._request, None, _find_part))
-        except begin.Busy:
-            if cast("JobRecord", state.cache.last(Key(VM, self.vm)).record).async_ is not None:
-                raise
-        request = replace(self._request, will_retry=True)
-        return (yield from _accept(state, self.vm, request, GRACE, _find_part))
-
-
-def _find_part(state: ClientState, vm: str, ticket: str) -> Op[str | None]:
-    """Return the ticket of the job that an earlier attempt has accepted for this part, if any.
-
-    A job with other labels counts only until its end: it may be that of an earlier `delegate` call.
-    """
-    present, *past = yield from _known_tickets(state, vm)
-    if ticket in past:
-        return ticket
-    return present if have_same_key(ticket, present) else None

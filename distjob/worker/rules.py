@@ -8,14 +8,15 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from distjob.errors import JobFailed, OutcomeUnknown
+from distjob.errors import BadRequest, JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
-from distjob.rules.jobs import Slot
+from distjob.rules.jobs import AsyncJob, Slot
 from distjob.rules.ownerless import Acceptance
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Owner
 
 MAX_BACKOFF = 60.0
+MAX_NAME = 100
 
 Step: TypeAlias = Literal["run", "abort", "fail", "give up"]
 
@@ -57,7 +58,23 @@ class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-# -- tickets -----------------------------------------------------------------------------------
+# -- names and tickets -------------------------------------------------------------------------
+
+
+def check_name(name: object, kind: AsyncJob | None = None) -> str:
+    """Validate the name of a handler, or of a job of the type ``kind``. Raises `BadRequest`."""
+    if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_NAME):
+        raise BadRequest(
+            f"a job's name must have 1 to {MAX_NAME} printable characters, such as 'resize',"
+            f" got {name!r:.60}"
+        )
+    name = str.__str__(name)  # the value of an enum member
+    if kind not in (None, name) and name in set(AsyncJob):
+        raise BadRequest(
+            f"the name {name!r} selects the handler for jobs of that type;"
+            f" give this {kind} job another name"
+        )
+    return name
 
 
 def ticket_for(key: str, request: bytes) -> str:

@@ -114,7 +114,7 @@ def test_part_that_is_accepted_and_ended_behind_a_sync_job_is_not_repeated(
 ):
     delegate(drain)
     jobs.discard("vm")
-    fail_once(monkeypatch, protocol, "_accept", begin.Busy())
+    fail_once(monkeypatch, protocol, "accept_unless_found", begin.Busy())
     with pytest.raises(JobFailed, match="aborted"):
         delegate(drain)
 
@@ -127,7 +127,7 @@ def test_part_that_is_accepted_and_ended_behind_a_sync_job_is_not_repeated(
         (begin, "begin", JobTimeout("busy")),
         (begin, "begin", QueueFull("full")),
         (async_job, "update_job", DOWN),
-        (protocol, "_look_up", DOWN),
+        (protocol, "look_up", DOWN),
     ],
 )
 def test_temporary_error_is_retried(jobs, drain, delegate, monkeypatch, module, name, error):
@@ -141,7 +141,7 @@ def test_temporary_error_is_retried(jobs, drain, delegate, monkeypatch, module, 
     [(RecordError, "unreadable"), (WrongJob, "unknown"), (OutcomeUnknown, "unknown")],
 )
 def test_part_without_a_known_outcome_is_not_done(drain, delegate, monkeypatch, error, outcome):
-    fail_once(monkeypatch, protocol, "_look_up", error("no entry"))
+    fail_once(monkeypatch, protocol, "look_up", error("no entry"))
     with pytest.raises(JobFailed, match=rf"vm \({outcome}\)"):
         delegate(drain)
 
