@@ -258,6 +258,11 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         phase, state = check_label("phase", phase), self._runner.state
         self._runner.run(async_job_ops.update_job(state, self._held, phase=phase, timeout=GRACE))
 
+    def _set_call_as_phase(self, call: str) -> None:
+        """Make the name of a libvirt call the phase, unless an owner has set a phase."""
+        op = async_job_ops.update_job(self._runner.state, self._held, call=call, timeout=GRACE)
+        self._runner.run(op)
+
     def set_labels(self, labels: Mapping[str, str]) -> None:
         """Replace the job's labels, for `Client.status` and for a later owner.
 

@@ -169,7 +169,7 @@ class JobMonitor:
     async def publish_phase(self, call: str) -> None:
         """Make the name of a call the phase of a block, unless the owner has set a phase."""
         if self.state.in_block and self._held.long.phase in ("", self._phase):
-            await result_of(self._held.long.set_phase(call))
+            await result_of(self._held.long._set_call_as_phase(call))  # noqa: SLF001
             self._phase = call
 
     def should_name_target(self) -> bool:

@@ -30,11 +30,12 @@ def update_job(
     mask: Mask | None = None,
     phase: str | None = None,
     more: msgspec.Raw | None = None,
+    call: str | None = None,
 ) -> Op[None]:
     """Write the mask, phase and labels (``more``), where given, and any pending progress.
 
     ``timeout`` is the number of seconds to retry while the store is unreachable. With 0, there is
-    only one retry.
+    only one retry. For ``call``, see `amend`.
 
     Raises:
         LeaseLost: The job was lost.
@@ -55,14 +56,21 @@ def update_job(
     def edit(record: JobRecord) -> tuple[Record, None]:
         wall = state.clock.wall()
         new = amend(
-            record, held.ticket.id, wall=wall, mask=mask, phase=phase, progress=progress, more=more
+            record,
+            held.ticket.id,
+            wall=wall,
+            mask=mask,
+            phase=phase,
+            progress=progress,
+            more=more,
+            call=call,
         )
         return new or record, None
 
     deadline = min(state.clock.monotonic() + timeout, held.session.deadline)
     try:
         update = yield from update_record(state, held.session, held.key, edit, deadline=deadline)
-        if not update.snapshot.record.owned(held.ticket.id):
+        if not (stored := update.snapshot.record.owned(held.ticket.id)):
             # The job is gone. Find out whether the session has ended or the job was evicted.
             if not (yield from perform(KeepAlive(held.session.id))):
                 raise SessionEnded
@@ -73,10 +81,10 @@ def update_job(
     except SessionEnded:
         yield from lose_session(state, held.session, ENDED_BY_STORE)
         raise not_held_error(held) from None
-    if phase is not None:
-        held.phase = phase
-    if more is not None:
-        held.ticket = msgspec.structs.replace(held.ticket, more=more)
+    if phase is not None or call is not None:
+        held.phase = stored.phase
+    if (phase, call, more) != (None, None, None):
+        held.ticket = msgspec.structs.replace(held.ticket, more=stored.ticket.more)
     if progress is not None:
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
         if held.pending_progress is progress:  # otherwise newer progress was set during the commit

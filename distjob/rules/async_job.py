@@ -16,7 +16,13 @@ from typing import Any
 import msgspec
 
 from distjob.rules.jobs import Job, Mask
-from distjob.rules.labels import copy_labels
+from distjob.rules.labels import (
+    CALLERS_PHASE,
+    callers_phase,
+    copy_labels,
+    decode_labels,
+    with_callers_phase,
+)
 from distjob.rules.ownerless import is_manual_hold, was_manual_hold, with_fields
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
@@ -34,14 +40,22 @@ def amend(
     phase: str | None = None,
     progress: Progress | None = None,
     more: msgspec.Raw | None = None,
+    call: str | None = None,
 ) -> JobRecord | None:
     """Set the mask, phase or progress (those not None), and grant waiters that the mask allows.
 
     ``more`` replaces the extension data of the owner's ticket, which contains the labels.
+    ``call``, the name of a libvirt call, becomes the phase unless an owner has set one.
     """
     running = record.owned(ticket_id)
     if running is None:
         return None
+    if phase is not None:
+        more = with_callers_phase(running.ticket.more if more is None else more, phase)
+    elif more is not None:
+        more = with_callers_phase(more, decode_labels(running.ticket.more).get(CALLERS_PHASE, ""))
+    if call is not None and not callers_phase(decode_labels(running.ticket.more), running.phase):
+        phase = call
     ticket = None if more is None else msgspec.structs.replace(running.ticket, more=more)
     values = {"mask": mask, "phase": phase, "progress": progress, "ticket": ticket}
     new: dict[str, Any] = {name: value for name, value in values.items() if value is not None}

@@ -11,6 +11,7 @@ stays and distjob's gets another key. So distjob uses `own_labels` and `with_own
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Mapping
 from typing import Any, NoReturn
@@ -55,6 +56,10 @@ _SHARED = (CALL, SOURCE, TARGET, OWNER)
 _PRIVATE = (SOURCE_ID, TARGET_ID, PLACED, SOURCE_STATE, EXCLUSIVE, CONTINUED, CALL_ID, ARRIVING)
 _OWN = "_own"
 """The label with a checksum of each label in `_SHARED` that distjob has written."""
+CALLERS_PHASE = "_own_phase"
+"""The label with the job's phase, if the caller has set one that matches `_CALL_NAME`."""
+_CALL_NAME = re.compile(r"virDomain[A-Z]\w*")
+"""The phases that the libvirt wrapper sets, in every release."""
 _DISPLACED = {key: f"{_OWN}_{key}" for key in _SHARED}
 
 
@@ -125,8 +130,8 @@ def with_own_labels(labels: Mapping[str, str], own: Mapping[str, str]) -> dict[s
 
 
 def callers_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return ``labels`` without those that `with_own_labels` writes."""
-    hidden = {_OWN, *_PRIVATE, *_DISPLACED.values()}
+    """Return ``labels`` without those that distjob writes."""
+    hidden = {_OWN, CALLERS_PHASE, *_PRIVATE, *_DISPLACED.values()}
     hidden.update(key for key in _SHARED if _is_own(labels, key))
     return {key: value for key, value in labels.items() if key not in hidden}
 
@@ -140,6 +145,21 @@ def evidence_in(own: Mapping[str, str]) -> tuple[str, str]:
 def has_call(labels: Mapping[str, str]) -> bool:
     """Return whether a libvirt call has begun under the job, and its work may still be running."""
     return CALL in own_labels(labels)
+
+
+def callers_phase(labels: Mapping[str, str], phase: str) -> str:
+    """Return the ``phase`` of a job with these labels, or "" if the libvirt wrapper has set it."""
+    may_be_wrappers = is_tracked(labels) and _CALL_NAME.fullmatch(phase)
+    return "" if may_be_wrappers and labels.get(CALLERS_PHASE) != phase else phase
+
+
+def with_callers_phase(more: msgspec.Raw, phase: str) -> msgspec.Raw:
+    """Return a ticket's extension data, with labels for which `callers_phase` returns ``phase``."""
+    labels = dict(decode_labels(more))
+    mark = phase if _CALL_NAME.fullmatch(phase) else None
+    if labels.pop(CALLERS_PHASE, None) == mark:
+        return more
+    return _with_labels(more, labels | ({CALLERS_PHASE: mark} if mark else {}))
 
 
 def _is_own(labels: Mapping[str, str], key: str) -> bool:
@@ -161,9 +181,11 @@ def encode_labels(labels: Mapping[str, str]) -> msgspec.Raw:
 
 def copy_labels(source: msgspec.Raw, target: msgspec.Raw) -> msgspec.Raw:
     """Return the extension data ``target`` with the labels of ``source``, and no other field."""
-    if not (labels := decode_labels(source)):
-        return target
-    fields = msgspec.json.decode(target, type=dict[str, msgspec.Raw]) if target else {}
+    return _with_labels(target, labels) if (labels := decode_labels(source)) else target
+
+
+def _with_labels(more: msgspec.Raw, labels: Mapping[str, str]) -> msgspec.Raw:
+    fields = msgspec.json.decode(more, type=dict[str, msgspec.Raw]) if more else {}
     return msgspec.Raw(msgspec.json.encode({**fields, "labels": dict(labels)}, order="sorted"))
 
 

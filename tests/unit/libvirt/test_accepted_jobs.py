@@ -9,7 +9,7 @@ import threading
 import pytest
 
 import distjob
-from distjob.rules.labels import has_call, own_labels, with_own_labels
+from distjob.rules.labels import callers_phase, has_call, own_labels, with_own_labels
 from distjob.testing.memory import MemoryStore
 
 MINE = {"name": "n", "source": "s", "target": "t", "call": "c", "owner": "o"}
@@ -44,6 +44,45 @@ def test_callers_labels_are_unchanged_during_and_after_a_call(env, me, how):
     assert held.lease.ended == (how != "lease")
     if how == "lease":
         me.do(lease.end())
+
+
+@pytest.mark.parametrize("phase", ["save", "virDomainMigrateToURI"])
+def test_callers_phase_survives_calls_new_labels_and_an_adoption(env, me, phase):
+    dom = me.domains.domain(env.raw)
+    env.raw.migrateToURI = env.raw.migrateToURI3 = lambda duri="": 0
+
+    def phases(lease):
+        jobs = lease, env.jobs.status(env.vm).long
+        return {(job.phase, callers_phase(job.labels, job.phase)) for job in jobs}
+
+    with me.block(dom.job("migration out", labels=MINE)) as held:
+        me.do(dom.migrateToURI("test://host-b/default"))
+        assert phases(held.lease) == {("virDomainMigrateToURI", "")}
+        me.do(held.lease.set_phase(phase))
+        me.do(held.lease.set_labels(MINE))
+        me.do(dom.migrateToURI3("test://host-b/default"))
+        assert phases(held.lease) == {(phase, phase)}
+        me.do(held.lease.detach())
+    with me.block(dom.adopt("migration out")) as held:
+        assert phases(held.lease) == {(phase, phase)}
+        me.do(held.lease.set_phase(""))
+        me.do(dom.migrateToURI("test://host-c/default"))
+        assert phases(held.lease) == {("virDomainMigrateToURI", "")}
+
+
+def test_name_of_each_long_call_is_known_as_the_wrappers_phase(env):
+    from distjob.libvirt.calls import table
+
+    rows = [row for row in table().values() if any(needs.kind for _, needs in row.alternatives)]
+    assert {callers_phase(with_own_labels({}, {}), row.label) for row in rows} == {""}
+
+
+def test_call_keeps_a_stored_phase_that_the_lease_has_not_seen(env):
+    with env.dom.job("snapshot") as held:
+        held.lease.set_phase("copy")
+        held.lease._held.phase = ""  # as after a lost reply, or before another thread gets it
+        env.dom.snapshotCreateXML("<domainsnapshot/>").delete()
+        assert env.jobs.status(env.vm).long.phase == "copy"
 
 
 def test_label_that_the_caller_replaces_later_becomes_the_callers():
