@@ -7,9 +7,13 @@ on:
 permissions: {contents: read}
 
 jobs:
-  full:  # one job, because its last step checks that every test has run in some part
+  full:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [gate, stores, clusters, libvirt, hosts, other, versions]
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
@@ -17,10 +21,24 @@ jobs:
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
-      - run: sudo env "PATH=$PATH" .ci/run full  # the tests of the libvirt hook and of stock hosts need root
+      - run: sudo env "PATH=$PATH" .ci/run full ${{ matrix.part }}  # the tests of the libvirt hook and of stock hosts need root
       - uses: actions/upload-artifact@v4
         if: always()
-        with: {name: results, path: build/results.tsv}
+        with: {name: "results-${{ matrix.part }}", path: build/results.tsv}
+
+  every-test-has-run:
+    needs: full
+    if: ${{ !cancelled() }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false, fetch-depth: 0}
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.12"}
+      - uses: actions/download-artifact@v4
+        with: {pattern: results-*, path: build/parts}
+      - run: sudo env "PATH=$PATH" .ci/run check build/parts/*/results.tsv
 
   worlds:
     runs-on: ubuntu-24.04

@@ -31,7 +31,7 @@ def test_workflow_steps_run_only_make_targets_or_the_ci_script(file: Path) -> No
     workflow = _read(file)
     assert {"name", True, "permissions", "jobs"} <= workflow.keys()  # YAML 1.1 reads "on" as true
     for command in _commands(workflow):
-        match = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run( full)?", command)
+        match = re.fullmatch(r"make ([a-z-]+)( [A-Z]+=\S.*)?|\.ci/run( (full|check) .+)?", command)
         assert match, command
         assert match[1] is None or match[1] in MAKE_TARGETS, command
     for job in workflow["jobs"].values():
@@ -47,7 +47,11 @@ def test_test_workflow_runs_all_contributor_checks() -> None:
 
 
 def test_nightly_workflow_and_release_checklist_run_all_parts() -> None:
-    assert ".ci/run full" in _commands(_read(ROOT / ".github" / "workflows" / "night.yml"))
+    night = _read(ROOT / ".github" / "workflows" / "night.yml")
+    [parts] = re.findall(r"^all_parts=\((.+)\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert night["jobs"]["full"]["strategy"]["matrix"] == {"part": parts.split()}
+    assert ".ci/run full ${{ matrix.part }}" in _commands(night)
+    assert ".ci/run check build/parts/*/results.tsv" in _commands(night)
     assert "`.ci/run full`" in (ROOT / "docs/development/release.md").read_text()
 
 
