@@ -305,7 +305,7 @@ class ClientClosed(DistjobError):
 class JobFailed(DistjobError):
     """A handler of `distjob.worker.run` raises this to fail its job for good, without a retry.
 
-    The first 240 characters of the text become the job's outcome, and may be shown to a customer.
+    The first 1,000 characters of the text become the job's outcome, and may be shown to a customer.
     """
 
 

@@ -178,9 +178,31 @@ def add_limits(
     runner: R, job: HeldJob, permits: Sequence[tuple[R, Item]], started_at: float, wait: float
 ) -> Plan[R, None]:
     """Take the ``permits`` that an async job lacks. After any error, the job has no new permit."""
+    return _add(_AddCall(permits, [(runner, _item_of(job))], started_at, wait), runner, job)
+
+
+def add_free_limits(
+    runner: R, job: HeldJob, permits: Sequence[tuple[R, Item]]
+) -> Plan[R, dict[str, int]]:
+    """Like `add_limits`, but never join a queue, and leave no entry in the history.
+
+    If that fails, return the capacity of the request for each permit that the job lacks.
+    """
+    now = runner.state.clock.monotonic()
+    call = _AddFreeCall(permits, [(runner, _item_of(job))], now, GRACE)
+    call.announcements = []
+    with suppress(begin.Busy, JobTimeout, *STORE_ERRORS):
+        yield from _add(call, runner, job)
+        return {}
+    return {name: decode_terms(call.wanted[name][1].more).capacity for name in sorted(call.order)}
+
+
+def _item_of(job: HeldJob) -> Item:
     ticket = job.ticket
-    request = JobRequest(ticket.api, ticket.more, job=ticket.job, kind=ticket.kind)
-    call = _AddCall(permits, [(runner, Item(job.key.name, request))], started_at, wait)
+    return Item(job.key.name, JobRequest(ticket.api, ticket.more, job=ticket.job, kind=ticket.kind))
+
+
+def _add(call: _AddCall[R], runner: R, job: HeldJob) -> Plan[R, None]:
     call.job = job
     try:
         yield runner, call.start(runner.state, job)
@@ -511,6 +533,17 @@ class _AddCall(_Call[R]):
             permit_set.add_permit(shard.state, permit)
         lease.require_held(runner.state, job)  # an end before this line may have missed the permits
         self.note_waits(job)
+
+
+class _AddFreeCall(_AddCall[R]):
+    """A call that adds permits only if all are free, and otherwise raises `begin.Busy`."""
+
+    def take_permits(self) -> Plan[R, bool]:
+        for name in [name for name in self.order if name not in self.permits]:
+            runner, request = self.request(name)
+            self.check_job(runner.state, Key(RESOURCE, name))
+            yield runner, begin.begin(runner.state, name, request, None)
+        return True
 
 
 _FAILURES: dict[type, Failure] = {JobTimeout: "timed out", JobEvicted: "evicted"}

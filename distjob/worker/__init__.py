@@ -14,9 +14,15 @@ history has its outcome. Only one worker holds a job at a time, but a handler ca
 after any of its lines, and must be safe to repeat.
 
     rules.py      tickets, outcomes, and the decisions of a worker, as pure functions
-    protocol.py   accept a job, change its state, write and read its outcome, delegate (sans-IO)
+    protocol.py   accept a job, change its state, write and read its outcome (sans-IO)
+    parts.py      what a job stores about the jobs that it has delegated
+    delegation.py accept those jobs, and wait for them (sans-IO)
+    retry.py      give new attempts to a job that was given up (sans-IO)
+    scan.py       read the jobs that wait, and the permits that are taken (sans-IO)
+    pool.py       the bounds on the handlers that work, and on those that wait for permits
     attempt.py    what a worker does with one job that it has adopted
-    loop.py       finds and adopts jobs, within the bound on concurrency
+    loop.py       chooses and adopts jobs
+    executor.py   finds the steps that an asyncio handler runs in threads
     blocking.py   the functions for threads
     aio.py        the functions for asyncio
 """

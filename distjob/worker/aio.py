@@ -4,21 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any
 
-from distjob._validation import Seconds
+from distjob._validation import Limits, Seconds, check_wait
 from distjob.aio import AsyncClient, AsyncJobLease
 from distjob.aio.opening import copy_doc
-from distjob.drivers.aio import AsyncRunner
+from distjob.drivers.aio import AsyncRunner, run_plan
 from distjob.errors import BadRequest, JobFailed
+from distjob.limits.protocol import add_free_limits
+from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
-from distjob.worker import blocking, delegation, protocol
+from distjob.worker import blocking, protocol
+from distjob.worker.attempt import Attempt, Handler
 from distjob.worker.blocking import K
-from distjob.worker.loop import Handler, Worker
+from distjob.worker.delegation import Delegation
+from distjob.worker.executor import Steps, watching_executors
+from distjob.worker.loop import Worker, check_handlers, check_result
 from distjob.worker.rules import JobOutcome
 
 __all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run"]
+
+log = logging.getLogger("distjob")
+
+STEP_POLL_INTERVAL = 0.02
+"""Seconds between two looks at the steps that a finished handler has left in threads."""
 
 
 @copy_doc(blocking.accept)
@@ -47,9 +59,14 @@ async def run(
     *,
     concurrency: int = 10,
     attempts: int = 5,
+    hold: Seconds | None = None,
 ) -> None:
     """Carry out accepted jobs, oldest first, until the worker is stopped."""
-    await Worker(_checked(jobs), handlers, concurrency, attempts, _Tasks()).run()
+    router, state = _checked(jobs)._router, jobs._state  # noqa: SLF001
+    named, tasks = check_handlers(handlers), _Tasks(jobs)
+    await Worker(
+        router, state, tasks, named, concurrency=concurrency, attempts=attempts, hold=hold
+    ).run()
 
 
 @copy_doc(blocking.outcome)
@@ -61,13 +78,18 @@ async def outcome(jobs: AsyncClient, vm: str, ticket: str, *, wait: Seconds = 0)
 
 @copy_doc(blocking.delegate)
 async def delegate(
-    job: AsyncJobLease, kind: AsyncJobLike, vms: Mapping[str, Mapping[str, str] | None]
+    job: AsyncJobLease,
+    kind: AsyncJobLike,
+    vms: Mapping[str, Mapping[str, str] | None],
+    *,
+    name: str | None = None,
 ) -> None:
     """In a handler, accept a job on each of several VMs, and wait until all of them have ended."""
     if not isinstance(job, AsyncJobLease):
         raise BadRequest(f"job must be the lease of an asyncio handler, got {type(job).__name__}")
-    runner = job._runner  # noqa: SLF001
-    await runner.run(delegation.delegate(runner.state, job._held, kind, vms))  # noqa: SLF001
+    runner, held = job._runner, job._held  # noqa: SLF001
+    calls = job._attempt.delegation if isinstance(job, _HandlerLease) else None  # noqa: SLF001
+    await runner.run((calls or Delegation(runner.state, held)).delegate(kind, vms, name))
 
 
 def _checked(jobs: object) -> AsyncClient:
@@ -79,45 +101,96 @@ def _checked(jobs: object) -> AsyncClient:
     return jobs
 
 
+class _HandlerLease(AsyncJobLease):
+    """The lease of a handler, whose waits for permits are known to its worker."""
+
+    __slots__ = ("_attempt", "_task")
+    _attempt: Attempt
+    _parent: AsyncClient
+    _task: asyncio.Task[BaseException | None]
+
+    async def _run(self, operation: Op[None]) -> None:
+        await self._runner.run(operation)
+
+    async def add_limits(self, limits: Limits, wait: Seconds | None = None) -> None:
+        limits, wait = blocking.reusable(limits), None if wait is None else check_wait(wait)
+        take = partial(super().add_limits, limits, wait)
+        if wait == 0:
+            await take()
+            return
+        permits = await self._parent._route_permits(limits, self._held.ticket.api)  # noqa: SLF001
+        missing = await run_plan(add_free_limits(self._runner, self._held, permits))
+        if missing and not await self._attempt.wait_for_permits(missing, take):
+            await self._interrupt()
+
+    async def _interrupt(self) -> None:
+        self._task.cancel()
+        await asyncio.sleep(0)
+        raise asyncio.CancelledError  # in a task that the handler has created
+
+
 class _Tasks:
     """The `Runtime` of an asyncio worker."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
         self._owner = asyncio.current_task()
         self._cancellations = self._owner.cancelling() if self._owner else 0
         self._stopped = False
         self._wakeup = asyncio.Event()
         self._attempts: set[asyncio.Task[None]] = set()
-        self._handlers: set[asyncio.Task[None]] = set()
+        self._handlers: set[asyncio.Task[Any]] = set()
+        self._steps: dict[Steps, AsyncJobLease] = {}
 
     def is_stopping(self) -> bool:
         return self._stopped
 
-    def new_lease(self, runner: AsyncRunner, client: AsyncClient) -> AsyncJobLease:
-        return AsyncJobLease(runner, client)
+    def new_lease(self, runner: AsyncRunner) -> AsyncJobLease:
+        return _HandlerLease(runner, self._client)
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._attempts.add(task := asyncio.create_task(work(), name="distjob-attempt"))
         task.add_done_callback(self._attempts.discard)
 
-    async def call(self, handler: Handler, lease: AsyncJobLease) -> None:
-        async def call() -> None:
-            async with lease.cancel_if_lost():
-                if not inspect.isawaitable(result := handler(lease)):
-                    raise BadRequest("a handler of an asyncio worker must be an async function")
-                await result
+    async def call(self, handler: Handler, lease: _HandlerLease) -> BaseException | None:
+        async def call() -> BaseException | None:
+            steps.collect()
+            try:
+                async with lease.cancel_if_lost():
+                    if not inspect.isawaitable(result := handler(lease)):
+                        raise BadRequest("a handler of an asyncio worker must be an async function")
+                    check_result(await result)
+            except (SystemExit, GeneratorExit) as error:  # they would end the loop or the attempt
+                return error
+            return None
 
         if self._stopped:
-            raise asyncio.CancelledError
-        # A stop cancels only this task, and not the writes before and after it.
-        self._handlers.add(task := asyncio.create_task(call(), name="distjob-handler"))
-        task.add_done_callback(self._handlers.discard)
-        try:
-            await task
-        finally:
-            # `asyncio.run` cancels all tasks at its end, in any order.
-            if self._owner is not None and self._owner.cancelling() > self._cancellations:
-                self._stop_handlers()
+            return asyncio.CancelledError()
+        self._steps[steps := Steps()] = lease
+        with watching_executors():
+            # A stop cancels only this task, and not the writes before and after it.
+            task = lease._task = asyncio.create_task(call(), name="distjob-handler")  # noqa: SLF001
+            self._handlers.add(task)
+            task.add_done_callback(self._handlers.discard)
+            try:
+                error = await task
+            except GeneratorExit:
+                raise
+            except BaseException as raised:  # noqa: BLE001  a handler must not end its worker
+                error = raised
+        self._notice_stop()
+        while error is not None and steps.are_running:
+            try:
+                await asyncio.sleep(STEP_POLL_INTERVAL)
+            except asyncio.CancelledError:  # the job would be detached while its step runs
+                self._notice_stop()
+        del self._steps[steps]
+        return error
+
+    def _notice_stop(self) -> None:
+        # `asyncio.run` cancels all tasks at its end, in any order.
+        if self._owner is not None and self._owner.cancelling() > self._cancellations:
+            self._stop_handlers()
 
     def wake(self) -> None:
         self._wakeup.set()
@@ -134,6 +207,17 @@ class _Tasks:
         self._stop_handlers()
         if self._attempts:
             await asyncio.wait(self._attempts, timeout=seconds)
+        # Python joins these threads at its exit, so an earlier return would only cause an overlap.
+        if names := self._vms_with_steps():
+            log.warning("the worker stops once the threads for %s have ended", ", ".join(names))
+            while self._vms_with_steps():
+                await asyncio.sleep(STEP_POLL_INTERVAL)
+            if self._attempts:
+                await asyncio.wait(self._attempts, timeout=seconds)
+
+    def _vms_with_steps(self) -> list[str]:
+        jobs = (job for steps, job in self._steps.items() if steps.are_running)
+        return sorted(repr(job.vm) for job in jobs if job.remaining)
 
     def _stop_handlers(self) -> None:
         self._stopped = True

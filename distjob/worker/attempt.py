@@ -1,7 +1,8 @@
 """The steps of a worker for one job that it has adopted.
 
 The attempt is counted in the job before the handler starts, so that a crash counts too. It is taken
-back after a stop or the loss of the lease, for which the job is not to blame.
+back after a stop or the loss of the lease, and for the time of a wait for permits.
+`rules.after_attempt` decides the outcome.
 
 This is written once, as coroutines. With a blocking client they never suspend.
 """
@@ -10,39 +11,38 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from functools import partial
+from typing import Any, NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
 from distjob._base import is_interruption
-from distjob._util import clock
-from distjob.errors import (
-    ClientClosed,
-    ConfigError,
-    DistjobError,
-    JobEvicted,
-    JobFailed,
-    LeaseLost,
-    OutcomeUnknown,
-    RecordError,
-)
+from distjob.errors import ClientClosed, ConfigError, DistjobError, LeaseLost, RecordError
 from distjob.history.rules import Outcome, error_fields
-from distjob.limits.permit_set import PermitSet
+from distjob.limits.binding import binding_of
+from distjob.protocol.aborts import cancelled
 from distjob.protocol.effects import Op
-from distjob.protocol.state import HeldJob
-from distjob.rules.labels import as_label, has_call, is_tracked
+from distjob.protocol.state import ClientState, HeldJob
+from distjob.rules.labels import callers_phase, has_call
 from distjob.rules.ownerless import Acceptance
 from distjob.rules.status import JobStatus
-from distjob.worker import protocol
-from distjob.worker.rules import Step, backoff, next_step
+from distjob.worker import protocol, rules
+from distjob.worker.delegation import Delegation, abort_if_unwanted
+from distjob.worker.pool import Pool
+from distjob.worker.rules import Step
 
 T = TypeVar("T")
 log = logging.getLogger("distjob")
 
 RETRY_INTERVAL = 0.25
 """Seconds between two tries of a write while the store is unreachable."""
+POOL_INTERVAL = 0.05
+"""Seconds between two tries of a handler to continue in a full pool."""
+
+Handler = Callable[[Any], Any]
 
 
 async def result_of(value: Any) -> Any:
@@ -50,49 +50,58 @@ async def result_of(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-def step_for(job: JobStatus, attempts: int) -> Step:
+def step_for(job: JobStatus, attempts: int, *, has_lost_parent: bool = False) -> Step:
     """Return what a worker will do with ``job``, unless that changes before the adoption."""
-    accepted = cast("Acceptance", job.accepted)
-    return next_step(accepted, attempts, aborting=bool(job.abort), in_progress=_in_progress(job))
+    accepted, aborting = cast("Acceptance", job.accepted), bool(job.abort) or has_lost_parent
+    return rules.next_step(accepted, attempts, aborting=aborting, in_progress=_in_progress(job))
 
 
 def _in_progress(job: Any) -> bool:
     """Return whether a status or a lease shows work that may be running."""
-    # The libvirt wrapper sets the phase itself, and leaves it after the call.
-    return has_call(job.labels) if is_tracked(job.labels) else bool(job.phase)
+    return has_call(job.labels) or bool(callers_phase(job.labels, job.phase))
+
+
+class Context(NamedTuple):
+    """What all attempts of one worker share."""
+
+    attempts: int
+    hold: float
+    is_stopping: Callable[[], bool]
+    call: Callable[[Handler, Any], Awaitable[BaseException | None]]
+    """Calls a handler with a lease, and returns its exception."""
+    wake: Callable[[], None]
+    """Tells the worker that another job may start."""
 
 
 class Attempt:
     """One adoption of an accepted job, until the job is ended, detached or lost."""
 
-    def __init__(
-        self, lease: Any, job: JobStatus, attempts: int, is_stopping: Callable[[], bool]
-    ) -> None:
-        self._lease = lease
+    def __init__(self, lease: Any, job: JobStatus, context: Context, pool: Pool) -> None:
+        self._lease, self._context, self.pool = lease, context, pool
         self._held: HeldJob = lease._held  # noqa: SLF001
         self._runner = lease._runner  # noqa: SLF001
-        self._state = self._runner.state
-        self._accepted_at = clock.monotonic() - job.seconds
-        self._attempts = attempts
-        self._is_stopping = is_stopping
-        self._name = f"{self._held.key}: {lease.job}"
+        self._state: ClientState = self._runner.state
+        self._accepted_at = self._state.clock.monotonic() - job.seconds
+        self._name = f"{self._held.key}: {self.accepted.name or lease.job}"
+        self._number = self.accepted.attempts + 1
+        self._time_left, self._deadline = context.hold, math.inf
+        self._has_reported_timeout = False
+        self.delegation = Delegation(self._state, self._held)
+        self.deferred_for: Mapping[str, int] = {}
+        """The permits for which the handler must not wait, each with the capacity it asked for."""
 
     @property
-    def _accepted(self) -> Acceptance:
+    def accepted(self) -> Acceptance:
+        """The job's acceptance, as this attempt has last read or written it."""
         return cast("Acceptance", self._lease.accepted)
 
-    @property
-    def waits_for_permits(self) -> bool:
-        """Whether the handler is in ``add_limits``."""
-        return isinstance(permits := self._held.dependency, PermitSet) and permits.adding
-
-    async def run(self, handler: Callable[[], Awaitable[object]] | None) -> None:
+    async def run(self, handler: Handler | None) -> None:
         """Carry out the job. Without ``handler``, only end it or give it up."""
         try:
-            if self._accepted.attempts and await self._has_outcome():
+            if rules.was_started(self.accepted) and await self._has_outcome():
                 await result_of(self._lease.end())
-            elif not await self._conclude() and handler and not self._is_stopping():
-                await self._start(handler)
+            else:
+                await self._continue(handler)
             if not (self._lease.ended or self._lease.lost):
                 await result_of(self._lease.detach())
         except (LeaseLost, ClientClosed):
@@ -102,91 +111,187 @@ class Attempt:
         finally:
             self._lease._finish_in_background(detach=True)  # noqa: SLF001
 
-    async def _conclude(self) -> bool:
-        """End the job or give it up, if its handler is not to run again. Return whether so."""
-        accepted, lease = self._accepted, self._lease
-        aborting, in_progress = lease.abort_requested is not None, _in_progress(lease)
-        step = next_step(accepted, self._attempts, aborting=aborting, in_progress=in_progress)
-        if step == "abort":
-            await self._end_as_aborted()
-        elif step == "fail":
-            await self._end_as_failed(accepted.error)
-        elif step == "give up":
-            error = accepted.error or "Interrupted: the worker died, or did not finish the attempt"
-            await self._update(error=error, given_up=True)
-            log.error(
-                "%s is given up after %d attempts (%s). It is kept, because its work may continue:"
-                " check the VM, and then discard the job",
-                self._name,
-                accepted.attempts,
-                error,
-            )
-        return step != "run"
+    async def _continue(self, handler: Handler | None) -> None:
+        lease, accepted, attempts = self._lease, self.accepted, self._context.attempts
+        if handler is not None and not await self._enter_pool():
+            handler = None
+        in_progress = _in_progress(lease)
+        if accepted.waits_for or not rules.may_be_working(accepted, in_progress=in_progress):
+            await self._persist(partial(abort_if_unwanted, self._state, self._held))
+        aborting = lease.abort_requested is not None
+        step = rules.next_step(accepted, attempts, aborting=aborting, in_progress=in_progress)
+        if step != "run":
+            await self._apply(step, accepted)
+        elif handler is not None and not self._context.is_stopping():
+            await self._store(rules.started(accepted))
+            ending = await self._call(handler)
+            if ending.is_overdue:
+                await self.report_timeout()
+            else:
+                await self._conclude(ending)
 
-    async def _start(self, handler: Callable[[], Awaitable[object]]) -> None:
-        lease, count = self._lease, self._accepted.attempts + 1
-        await self._update(attempts=count, interrupted=False, error="")
-        error: BaseException | None = None
+    async def _call(self, handler: Handler) -> rules.Ending:
+        """Run the handler, and then wait for the delegated jobs that it has left behind."""
+        lease, call = self._lease, self._context.call
+        await self._perform(self._start_timer())
         try:
             lease.check()
-            await handler()
+            error = await call(handler, lease)
+            step, _ = self._decide(self._ending(error))
+            if step in ("done", "abort") and not lease.ended and self.delegation.unanswered():
+                finish = self.delegation.finish
+                error = await call(lambda job: job._run(finish()), lease) or error  # noqa: SLF001
+        except DistjobError as raised:
+            error = raised
+        await self._perform(self._pause_timer())
+        return self._ending(error)
+
+    def _ending(self, error: BaseException | None) -> rules.Ending:
+        lease = self._lease
+        return rules.Ending(
+            error=error,
+            is_interruption=error is not None and is_interruption(error),
+            lease=(
+                ("detached" if self._held.detaches else "ended")
+                if lease.ended
+                else ("lost" if lease.lost else "held")
+            ),
+            is_stopping=self._context.is_stopping(),
+            is_overdue=self.is_overdue,
+            deferred_for=tuple(self.deferred_for),
+            aborting=lease.abort_requested is not None,
+            has_call=has_call(lease.labels),
+            in_progress=_in_progress(lease),
+        )
+
+    def _decide(self, ending: rules.Ending) -> tuple[Step, Acceptance]:
+        accepted, wall = replace(self.accepted, attempts=self._number), self._state.clock.wall()
+        return rules.after_attempt(accepted, self._context.attempts, ending, wall)
+
+    async def _conclude(self, ending: rules.Ending) -> None:
+        (step, accepted), error = self._decide(ending), ending.error
+        if accepted.interrupted:
+            if error is not None and not ending.is_interruption:
+                log.warning("%s was interrupted: %s", self._name, rules.describe(error))
+        elif rules.answer_of(ending) is None:
+            log.warning(
+                "%s: attempt %d of %d has %s%s",
+                self._name,
+                self._number,
+                self._context.attempts,
+                "returned before its work was over" if error is None else "failed",
+                f"; the next is in {rules.backoff(accepted):g} s" if accepted.retry_at else "",
+                exc_info=error,
+            )
+        await self._apply(step, accepted)
+
+    async def _apply(self, step: Step, accepted: Acceptance) -> None:
+        if step == "run":
+            await self._store(accepted)
+        elif step == "done":
+            await self._end(Outcome.ENDED)
+        elif step == "abort":
+            abort = self._lease.abort_requested
+            await self._end(Outcome.ENDED, by=abort.by, reason=abort.reason or None)
+        elif step == "fail":
+            log.warning("%s has failed: %s", self._name, accepted.error)
+            self._held.error = error_fields(accepted.error)["error"]
+            await self._end(Outcome.FAILED, **error_fields(accepted.error))
+        else:
+            await self._store(accepted := rules.given_up(accepted))
+            log.error(
+                "%s is given up after %d attempts (%s). It is kept, because its work may continue:"
+                " check the VM, and then run 'distjob retry' or 'distjob discard'",
+                self._name,
+                accepted.attempts,
+                accepted.error,
+            )
+
+    # -- permits -------------------------------------------------------------------------------
+
+    async def wait_for_permits(self, missing: Mapping[str, int], wait: Callable[[], Any]) -> bool:
+        """Call ``wait``, which takes the ``missing`` permits. Return False if the pool forbids it.
+
+        The caller must then interrupt the handler.
+        """
+        if not self.pool.start_waiting(self, has_permits=binding_of(self._held.more) is not None):
+            self.deferred_for = missing
+            return False
+        try:
+            self._context.wake()
+            await self._perform(self._pause_timer())
+            await self._store(rules.uncounted(self.accepted, self._number, tuple(missing)))
+            await result_of(wait())
         except GeneratorExit:
             raise
-        except BaseException as raised:  # noqa: BLE001  a handler must not end its worker
-            error = raised
-        if not (lease.lost or has_call(lease.labels)) and await self._obey(error):
-            return
-        if lease.lost or self._is_stopping():
-            if isinstance(error, Exception) and not is_interruption(error):
-                log.warning("%s was interrupted: %s", self._name, _describe(error))
-            await self._update(attempts=count - 1, interrupted=True)
-            return
-        log.warning(
-            "%s: attempt %d of %d has %s%s",
-            self._name,
-            count,
-            self._attempts,
-            "failed" if error else "returned before its work was over",
-            f"; the next is in {backoff(self._accepted):g} s" if count < self._attempts else "",
-            exc_info=error,
-        )
-        is_unknown = isinstance(error, OutcomeUnknown)  # `next_step` never fails such a job
-        if lease.ended and not self._held.detaches:
-            await self._end_as_failed(_describe(cast("BaseException", error)))
-        elif error is not None and not lease.ended and (is_unknown or not is_interruption(error)):
-            await self._update(error=_describe(error))
-            await self._conclude()
-
-    async def _obey(self, error: BaseException | None) -> bool:
-        """End the job if the handler has said how it ended. Return whether so."""
-        if self._lease.ended and self._held.detaches:
-            return False
-        while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]
-        if error is None:
-            await self._end(Outcome.ENDED)
-        elif isinstance(error, JobEvicted | JobFailed) and self._lease.abort_requested:
-            await self._end_as_aborted()
-        elif isinstance(error, JobFailed):
-            await self._end_as_failed(_describe(error))
-        else:
-            return False
+        except BaseException:  # the handler may catch it, and go on
+            await self._resume()
+            raise
+        await self._resume()
+        await self._persist(partial(abort_if_unwanted, self._state, self._held))
+        if abort := self._held.abort:
+            raise cancelled(self._held.key, "aborted", abort.by, abort.reason)
+        self._lease.check()
         return True
 
-    async def _end_as_aborted(self) -> None:
-        abort = self._lease.abort_requested
-        await self._end(Outcome.ENDED, by=abort.by, reason=abort.reason or None)
+    async def abort_if_unwanted(self) -> None:
+        """Ask the job to abort if its parent has ended, or was asked to abort."""
+        await self._perform(abort_if_unwanted(self._state, self._held))
 
-    async def _end_as_failed(self, error: str) -> None:
-        log.warning("%s has failed: %s", self._name, error)
-        self._held.error = error_fields(error)["error"]
-        await self._end(Outcome.FAILED, **error_fields(error))
+    async def _resume(self) -> None:
+        if await self._enter_pool():
+            await self._store(replace(rules.started(self.accepted), attempts=self._number))
+            await self._perform(self._start_timer())
+
+    async def _enter_pool(self) -> bool:
+        """Wait until the handler may work. Return False after a stop, or without the job."""
+        while not self._context.is_stopping() and self._lease.remaining:
+            if self.pool.start_working(self):
+                return True
+            await self._perform(protocol.sleep(POOL_INTERVAL))
+        return False
+
+    # -- the time limit ------------------------------------------------------------------------
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the handler has reached its time limit, while it still held the job."""
+        is_late = self._state.clock.monotonic() >= self._deadline
+        return is_late and self._held.loss_cause in (None, "hold") and not self._lease.ended
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether the handler is still running after its time limit."""
+        return self._state.clock.monotonic() >= self._deadline
+
+    async def report_timeout(self) -> None:
+        """Store that the attempt has reached its time limit. Its handler may never return."""
+        if self.is_overdue and not self._has_reported_timeout:
+            self._has_reported_timeout = True
+            text = f"the attempt has reached its time limit (hold={self._context.hold:g})"
+            log.warning("%s: %s", self._name, text)
+            _, accepted = self._decide(self._ending(TimeoutError(text)))
+            await self._perform(protocol.update(self._state, self._held, accepted))
+
+    def _start_timer(self) -> Op[None]:
+        yield from ()  # a generator without effects, which the driver runs atomically
+        self._deadline = self._state.clock.monotonic() + self._time_left
+        self._state.holdings.set_hold_limit(self._held, self._deadline)
+
+    def _pause_timer(self) -> Op[None]:
+        yield from ()
+        # A job that was lost must stay lost.
+        if self._held.is_valid(now := self._state.clock.monotonic()):
+            self._time_left = min(self._time_left, self._deadline - now)
+            self._deadline = self._held.hold_until = math.inf
+
+    # -- the store -----------------------------------------------------------------------------
 
     async def _end(self, outcome: Outcome, **fields: Any) -> None:
         """Write the outcome, and only then end the job."""
 
         def write() -> Op[None]:
-            age = clock.monotonic() - self._accepted_at
+            age = self._state.clock.monotonic() - self._accepted_at
             return protocol.write_outcome(self._state, self._held, age, outcome, fields)
 
         try:
@@ -197,26 +302,23 @@ class Attempt:
             await result_of(self._lease.end())
 
     async def _has_outcome(self) -> bool:
-        vm, ticket = self._lease.vm, self._accepted.ticket
+        vm, ticket = self._lease.vm, self.accepted.ticket
         with suppress(RecordError):  # `_end` reports an unreadable history
             return await self._persist(lambda: protocol.has_outcome(self._state, vm, ticket))
         return False
 
-    async def _update(self, **changes: Any) -> None:
-        accepted = replace(self._accepted, **changes)
+    async def _store(self, accepted: Acceptance) -> None:
         await self._persist(lambda: protocol.update(self._state, self._held, accepted))
 
     async def _persist(self, operation: Callable[[], Op[T]]) -> T:
         """Run an operation, and repeat it during an outage until the worker is stopped."""
         while True:
             try:
-                return cast("T", await result_of(self._runner.run(operation())))
+                return await self._perform(operation())
             except protocol.OUTAGE:
-                if self._is_stopping():
+                if self._context.is_stopping():
                     raise
-            await result_of(self._runner.run(protocol.sleep(RETRY_INTERVAL)))
+            await self._perform(protocol.sleep(RETRY_INTERVAL))
 
-
-def _describe(error: BaseException) -> str:
-    """Return the type and the text of ``error``, in one printable line of limited length."""
-    return as_label(" ".join(f"{type(error).__name__}: {error}".split()).removesuffix(":"))
+    async def _perform(self, operation: Op[T]) -> T:
+        return cast("T", await result_of(self._runner.run(operation)))

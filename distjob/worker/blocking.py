@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 import secrets
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from distjob._util import clock
@@ -14,15 +15,18 @@ from distjob._validation import Limits, Seconds, check_wait
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
-from distjob.drivers.blocking import Cancellation, Runner
-from distjob.errors import BadRequest
+from distjob.drivers.blocking import Cancellation, Runner, run_plan
+from distjob.errors import BadRequest, JobCancelled
 from distjob.lease import AsyncJobLease, Lease
+from distjob.limits.protocol import add_free_limits
 from distjob.protocol import async_job as async_job_ops
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.worker import delegation, protocol
-from distjob.worker.loop import Handler, Worker
+from distjob.worker import protocol
+from distjob.worker.attempt import Attempt, Handler
+from distjob.worker.delegation import Delegation
+from distjob.worker.loop import Worker, check_handlers, check_result
 from distjob.worker.rules import JobOutcome
 
 T = TypeVar("T")
@@ -84,6 +88,7 @@ def run(
     *,
     concurrency: int = 10,
     attempts: int = 5,
+    hold: Seconds | None = None,
     stop: threading.Event | None = None,
 ) -> None:
     """Carry out accepted jobs, oldest first, until the worker is stopped.
@@ -98,18 +103,24 @@ def run(
     - After the last attempt, the job has failed. But it is *given up*, and kept for an operator, if
       its work may continue: its worker died, or it has a phase or an unfinished libvirt call.
 
-    A stop interrupts the handlers, waits up to 10 seconds for them, and detaches their jobs. On
-    asyncio, cancel the task of this call; that cancels the handlers, as a lost lease does. In a
+    A stop interrupts the handlers, waits up to 10 seconds for them, and detaches their jobs. In a
     thread, the lease's ``check``, ``set_progress`` and waiting methods raise
-    `~distjob.JobCancelled`, and so do the functions of this module.
+    `~distjob.JobCancelled`, and so do the functions of this module. On asyncio, cancel the task of
+    this call; that cancels the handlers, as a lost lease does. A job then stays held, without that
+    time limit, until its steps in `asyncio.to_thread` or ``run_in_executor`` have ended.
 
     Args:
         jobs: The client.
-        handlers: The function for each type of job. On asyncio, they are coroutine functions.
-        concurrency: The most handlers that run at once, for each type. A handler that waits for
-            permits or in `delegate` counts too. Only a job that holds permits from an earlier
-            attempt is started beside handlers that wait for permits, since they may wait for it.
-        attempts: How often a job is tried. An attempt that a stop or a lost lease ends is free.
+        handlers: The function for each name of a job. A job without a name has that of its type.
+            Other jobs are left to other workers. On asyncio, they are coroutine functions.
+        concurrency: The most handlers that work at once, for each name, including those in
+            `delegate`. As many again may wait in ``add_limits``. A further one that finds its
+            permits taken is interrupted as by a stop, and is started again later.
+        attempts: How often a job is tried. An attempt that a stop or a lost lease ends is free, and
+            so is a crash during a wait for permits.
+        hold: The time limit of an attempt without its waits for permits, in seconds or as a
+            timedelta. The lease is then lost, and the attempt counts as a crash does. The next one
+            can start while a thread of the last one still runs.
         stop: An event that stops the worker, as Ctrl-C and ``sys.exit()`` in a signal handler do.
             Only the blocking API has this argument.
 
@@ -119,9 +130,13 @@ def run(
     """
     if not (stop is None or callable(getattr(stop, "is_set", None))):
         raise BadRequest(f"stop must be a threading.Event, got {type(stop).__name__}")
-    worker = Worker(_checked(jobs), handlers, concurrency, attempts, _Threads(stop))
-    if any(map(inspect.iscoroutinefunction, worker.handlers.values())):
-        raise BadRequest(_COROUTINE_HANDLER)
+    router, state = _checked(jobs)._router, jobs._state  # noqa: SLF001
+    named, threads = check_handlers(handlers), _Threads(jobs, stop)
+    if any(map(inspect.iscoroutinefunction, named.values())):
+        raise BadRequest("a handler of a blocking worker cannot be async; use distjob.worker.aio")
+    worker = Worker(
+        router, state, threads, named, concurrency=concurrency, attempts=attempts, hold=hold
+    )
     run_sync(worker.run())
 
 
@@ -152,20 +167,28 @@ def outcome(jobs: Client, vm: str, ticket: str, *, wait: Seconds = 0) -> JobOutc
 
 
 def delegate(
-    job: AsyncJobLease, kind: AsyncJobLike, vms: Mapping[str, Mapping[str, str] | None]
+    job: AsyncJobLease,
+    kind: AsyncJobLike,
+    vms: Mapping[str, Mapping[str, str] | None],
+    *,
+    name: str | None = None,
 ) -> None:
     """In a handler, accept a job on each of several VMs, and wait until all of them have ended.
 
-    A busy VM gets its job once it is free, and does not delay the others. The call sets the phase
-    and the progress of ``job``, and forwards its abort request. In a later attempt, it finds the
-    jobs that it has already accepted, and does not wait for those of VMs that it omits. Once a VM's
-    job has ended, only a call with other labels or another type accepts a new one.
+    A busy VM gets its job once it is free, and does not delay the others. The call sets the
+    progress of ``job``, and a phase if the handler has set none. It forwards an abort request, and
+    the new jobs do not start after that, or after the end of ``job``.
+
+    ``job`` stores the VMs before any of them gets its job. The same call of a later attempt answers
+    for all of them, whichever it lists. If the handler returns without that call, the worker makes
+    it. Once a VM's job has ended, only other labels, or another type or name, give a new one.
 
     Args:
         job: The handler's job, such as the drain of a host.
-        kind: The type of the new jobs. It should differ from that of ``job``, because each type
-            has its own bound on concurrency.
-        vms: The labels of the new job, for each VM name.
+        kind: The type of the new jobs.
+        vms: The labels of the new job, for each VM name. Errors show the label ``name``.
+        name: The name of the new jobs, as for `accept`. They need another handler's name than
+            ``job``, because each name has its own bound on concurrency.
 
     Raises:
         JobFailed: A job has failed, was aborted or was given up. The others have ended too.
@@ -175,13 +198,19 @@ def delegate(
     """
     if not isinstance(job, AsyncJobLease):
         raise BadRequest(f"job must be the lease of a blocking handler, got {type(job).__name__}")
-    runner = job._runner  # noqa: SLF001
-    _run(runner, delegation.delegate(runner.state, job._held, kind, vms))  # noqa: SLF001
+    runner, held = job._runner, job._held  # noqa: SLF001
+    calls = job._attempt.delegation if isinstance(job, _HandlerLease) else None  # noqa: SLF001
+    _run(runner, (calls or Delegation(runner.state, held)).delegate(kind, vms, name))
 
 
 def key_or_random(key: str | None) -> str:
     """Return the caller's idempotency key, or one that no other job has."""
     return secrets.token_hex() if key is None else key
+
+
+def reusable(limits: Limits) -> Limits:
+    """Return ``limits`` in a form that can be read twice."""
+    return list(limits) if isinstance(limits, Iterator) else limits
 
 
 def _checked(jobs: object) -> Client:
@@ -197,9 +226,6 @@ def _run(runner: Runner, operation: Op[T]) -> T:
     """Run ``operation``. In a handler, the stop of its worker interrupts it."""
     lease = _handled.get()
     return runner.run(operation, None if lease is None else lease.cancellation())
-
-
-_COROUTINE_HANDLER = "a handler of a blocking worker cannot be async; use distjob.worker.aio"
 
 
 class _AnyEvent:
@@ -219,7 +245,9 @@ class _HandlerLease(AsyncJobLease):
     handler could run at the same time.
     """
 
-    __slots__ = ("_stop",)
+    __slots__ = ("_attempt", "_stop")
+    _attempt: Attempt
+    _parent: Client
 
     def __init__(self, runner: Runner, keeps: object, stop: _AnyEvent) -> None:
         super().__init__(runner, keeps)
@@ -228,6 +256,9 @@ class _HandlerLease(AsyncJobLease):
     def cancellation(self) -> Cancellation:
         message = f"{self._held.key}: the worker is stopping, and will detach {self.job}"
         return Cancellation(self._or_stop(None), message, job=self.job, vm=self.vm)
+
+    def _run(self, operation: Op[T]) -> T:
+        return self._runner.run(operation, self.cancellation())
 
     def _or_stop(self, cancel: threading.Event | None) -> threading.Event:
         return cast("threading.Event", _AnyEvent(self._stop, cancel))
@@ -257,18 +288,28 @@ class _HandlerLease(AsyncJobLease):
     def add_limits(
         self, limits: Limits, wait: Seconds | None = None, *, cancel: threading.Event | None = None
     ) -> None:
-        super().add_limits(limits, wait, cancel=self._or_stop(cancel))
+        limits, wait = reusable(limits), None if wait is None else check_wait(wait)
+        take = partial(super().add_limits, limits, wait, cancel=(stop := self._or_stop(cancel)))
+        if wait == 0 or stop.is_set():
+            take()
+            return
+        permits = self._parent._route_permits(limits, self._held.ticket.api)  # noqa: SLF001
+        missing = run_plan(add_free_limits(self._runner, self._held, permits))
+        if missing and not run_sync(self._attempt.wait_for_permits(missing, take)):
+            message = f"{self._held.key}: {self.job} waits for permits, and starts again later"
+            raise JobCancelled(message, job=self.job, vm=self.vm)
 
     def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
         seconds = None if timeout is None else check_wait(timeout)
         operation = async_job_ops.wait_abort(self._runner.state, self._held, seconds)
-        return self._runner.run(operation, self.cancellation())
+        return self._run(operation)
 
 
 class _Threads:
     """The `Runtime` of a blocking worker."""
 
-    def __init__(self, stop: threading.Event | None) -> None:
+    def __init__(self, client: Client, stop: threading.Event | None) -> None:
+        self._client = client
         self._stopped, self._wakeup = ThreadEvent(), ThreadEvent()
         self._stop = _AnyEvent(self._stopped, stop)
         self._threads: list[threading.Thread] = []
@@ -276,8 +317,8 @@ class _Threads:
     def is_stopping(self) -> bool:
         return self._stop.is_set()
 
-    def new_lease(self, runner: Runner, client: Client) -> AsyncJobLease:
-        return _HandlerLease(runner, client, self._stop)
+    def new_lease(self, runner: Runner) -> AsyncJobLease:
+        return _HandlerLease(runner, self._client, self._stop)
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         # A daemon, so that a handler that hangs does not keep the process from exiting.
@@ -287,11 +328,13 @@ class _Threads:
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         start_thread(thread)
 
-    async def call(self, handler: Handler, lease: _HandlerLease) -> None:
+    async def call(self, handler: Handler, lease: _HandlerLease) -> BaseException | None:
         _handled.set(lease)
-        if inspect.iscoroutine(result := handler(lease)):
-            result.close()
-            raise BadRequest(_COROUTINE_HANDLER)
+        try:
+            check_result(handler(lease))
+        except BaseException as error:  # noqa: BLE001  a handler must not end its worker
+            return error
+        return None
 
     def wake(self) -> None:
         self._wakeup.set()

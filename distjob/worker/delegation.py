@@ -1,17 +1,28 @@
-"""Accept jobs on behalf of another job, and wait for them."""
+"""Accept jobs on behalf of a parent job, and wait for them (sans-IO).
+
+A call stores its parts in the parent (parts.py), and then works in rounds. A round accepts the job
+of each VM that is free, and looks up the others. Each ticket follows from the parent's and from the
+part's arguments, so a later attempt finds a job whose acceptance was not stored in the parent.
+
+A round never waits for a VM. If sync jobs follow each other so closely that no round finds the VM
+free, a background operation joins its queue.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import cached_property, partial
 from typing import cast
 
 from msgspec.structs import replace
 
+from distjob._validation import parse_enum
 from distjob.errors import (
     BadRequest,
     ConfigError,
-    JobFailed,
+    DistjobError,
     JobTimeout,
     OutcomeUnknown,
     QueueFull,
@@ -20,125 +31,316 @@ from distjob.errors import (
 )
 from distjob.history import protocol as history
 from distjob.protocol import admin, async_job, begin, lease
-from distjob.protocol.effects import Op
+from distjob.protocol.effects import Op, Spawn, perform
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import GRACE
 from distjob.protocol.shards import on_shard
-from distjob.protocol.state import ClientState, HeldJob
+from distjob.protocol.state import ClientState, HeldJob, Waiter
+from distjob.protocol.update import read_record
+from distjob.protocol.wait import Supervisor
+from distjob.rules.jobs import AsyncJob
 from distjob.rules.keys import Key
-from distjob.rules.ownerless import acceptance_of
+from distjob.rules.labels import callers_phase, decode_labels
+from distjob.rules.ownerless import Acceptance, acceptance_of
+from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Progress
 from distjob.rules.vm import VM
-from distjob.worker import protocol
-from distjob.worker.rules import (
-    have_same_key,
-)
+from distjob.worker import parts, protocol
+from distjob.worker.parts import Call, Part
+from distjob.worker.rules import DETAILS, check_name, have_same_key
 
-MAX_NAMED_JOBS = 3
-"""The error of `delegate` names this many jobs."""
+MAX_STORED = 700_000
+"""The most bytes for the calls of one job. A record has at most 1,000,000 on some stores."""
+MAX_QUEUED = 4
+"""A job waits in the queues of at most this many VMs, because each wait can need a thread."""
+QUEUE_WAIT = 86_400.0
+
+_PHASES = {str(kind): f"delegating {kind}" for kind in AsyncJob}
 
 
-def delegate(state: ClientState, held: HeldJob, kind: object, vms: object) -> Op[None]:
-    """Accept a job on each of ``vms`` for the job ``held``, and wait until all have ended."""
-    if (parent := acceptance_of(held.more)) is None:
-        raise BadRequest(f"{held.key}: delegate needs the job that a worker has given to a handler")
-    if not isinstance(vms, Mapping) or held.key.name in vms:
-        raise BadRequest(
-            f"{held.key}: delegate takes {{vm: labels, ...}} for other VMs, got {vms!r:.60}"
-        )
-    if history.buffer_of(state) is None:
-        raise ConfigError("delegate reads outcomes from the history; set 'history: true'")
-    key = f"{held.key.name}/{parent.ticket}/{kind}"
-    parts = [_Part(held, vm, protocol.request_for(vm, kind, vms[vm], key, "")) for vm in vms]
-    interval, phase, total = protocol.FIRST_INTERVAL, f"delegating {kind}", float(len(parts))
-    if held.phase == phase and held.progress:  # this attempt may omit the VMs that are finished
-        total = max(total, held.progress.total or 0)
-    # The phase keeps a worker from ending this job while the others may be running.
-    yield from _set_phase(state, held, phase)
-    while pending := [part for part in parts if part.outcome is None]:
-        started_at = state.clock.monotonic()
-        for part in pending:
-            lease.require_held(state, held)
-            try:
-                yield from on_shard(state, part.vm, part.advance)
-            except (begin.Busy, JobTimeout, QueueFull, *protocol.OUTAGE):
-                continue  # the next round tries again
-            except RecordError:
-                part.outcome = "unreadable"
-        left = sum(part.outcome is None for part in parts)
-        if (progress := Progress(total - left, total, "jobs")) != held.progress:
-            yield from async_job.set_progress(state, held, progress, timeout=GRACE)
-        if left:  # spend at most half of the time on reads
+class Delegation:
+    """The `delegate` calls of one attempt, and those that earlier attempts have stored."""
+
+    def __init__(self, state: ClientState, held: HeldJob) -> None:
+        self._state, self._held = state, held
+        self._first_phase = self._handlers_phase()
+        self._numbers: Counter[tuple[str, str, str]] = Counter()
+        self._own: set[Call] = set()
+        """The calls for which this attempt's handler waits, or whose result it has received."""
+        self._queued: set[str] = set()
+        self._blockers: dict[str, str] = {}
+        """The ticket of the sync job that each busy VM had in the last round."""
+        self._is_saving = False
+
+    @cached_property
+    def _calls(self) -> list[Call]:
+        calls = parts.decode(self._held.more) or []
+        for call in calls:
+            call.is_handled |= not call.is_open and call.phase != self._first_phase
+        return calls
+
+    def delegate(self, kind: object, vms: object, name: object) -> Op[None]:
+        """Accept a job on each of ``vms``, and wait until all have ended."""
+        call, held = self._new_call(kind, vms, name), self._held
+        if held.phase == _PHASES[call.kind] and held.progress and parts.decode(held.more) is None:
+            call.done = max(0, int(held.progress.total or 0) - len(call.parts))  # begun by 0.5.0
+        for earlier in self._calls.copy():
+            if earlier in self._own:
+                earlier.is_handled = not earlier.is_open
+            elif call.continues(earlier):
+                call.inherit(earlier)
+                self._calls.remove(earlier)
+        self._calls.append(call)
+        yield from self._run(call)
+        if call.parts:
+            raise call.error()
+
+    def unanswered(self) -> list[Call]:
+        """Return the calls whose result no handler has acted on."""
+        return [call for call in self._calls if call not in self._own and not call.is_handled]
+
+    def finish(self) -> Op[None]:
+        """Wait for the `unanswered` calls, and raise the first error."""
+        for call in (calls := self.unanswered()):
+            yield from self._run(call)
+        for call in calls:
+            if call.parts:
+                raise call.error()
+
+    def _new_call(self, kind: object, vms: object, name: object) -> Call:
+        key = self._held.key
+        if acceptance_of(self._held.more) is None:
+            raise BadRequest(f"{key}: delegate needs the job that a worker has given to a handler")
+        if not isinstance(vms, Mapping) or key.name in vms:
+            raise BadRequest(
+                f"{key}: delegate takes {{vm: labels, ...}} for other VMs, got {vms!r:.60}"
+            )
+        if history.buffer_of(self._state) is None:
+            raise ConfigError("delegate reads outcomes from the history; set 'history: true'")
+        kind = parse_enum(AsyncJob, kind, key.name)
+        position = str(kind), "" if name is None else check_name(name, kind), self._handlers_phase()
+        call = Call(*position, self._numbers[position], [])
+        for vm, labels in vms.items():
+            checked = decode_labels(self._request(call, vm, labels).more)
+            call.parts.append(Part(str.__str__(vm), dict(checked)))
+        others = [each for each in self._calls if each in self._own or not call.continues(each)]
+        if len(parts.encode([*others, call])) > MAX_STORED:
+            raise BadRequest(
+                f"{key}: {len(vms)} VMs and their labels are too large to store in the job;"
+                " delegate them in several calls"
+            )
+        self._numbers[position] += 1
+        return call
+
+    def _request(self, call: Call, vm: str, labels: object) -> JobRequest:
+        parent = self._held.key.name, _accepted(self._held).ticket
+        key = "/".join(filter(None, (*parent, call.kind, call.name)))
+        name = call.name or None
+        return protocol.request_for(vm, call.kind, labels, key, "", name=name, parent=parent)
+
+    def _handlers_phase(self) -> str:
+        phase = callers_phase(decode_labels(self._held.ticket.more), self._held.phase)
+        return "" if phase in _PHASES.values() else phase
+
+    # -- one call ------------------------------------------------------------------------------
+
+    def _run(self, call: Call) -> Op[None]:
+        """Wait for the parts of ``call``, and leave in it only those that have failed."""
+        self._own.add(call)
+        try:
+            yield from self._persist(partial(self._save, call))
+            yield from self._persist(self._show_phase)
+            yield from self._wait(call)
+            call.drop_finished()
+            yield from self._persist(partial(self._save, call))
+            yield from self._persist(self._show_phase)
+        except BaseException:
+            self._own.remove(call)
+            raise
+        if not call.parts:
+            self._own.remove(call)
+            self._calls.remove(call)
+
+    def _wait(self, call: Call) -> Op[None]:
+        state, held, interval = self._state, self._held, protocol.FIRST_INTERVAL
+        saved = [(part.ticket, part.state) for part in call.parts]
+        while True:
+            started_at = state.clock.monotonic()
+            for part in call.parts:
+                lease.require_held(state, held)
+                if part.state and not self._may_be_retried(call, part):
+                    continue
+                try:
+                    yield from on_shard(state, part.vm, partial(self._advance, call, part))
+                except (JobTimeout, QueueFull, *protocol.OUTAGE):
+                    continue  # the next round tries again
+                except RecordError as error:
+                    part.state, part.details = "unreadable", str(error)
+            if call.is_open and saved != (now := [(p.ticket, p.state) for p in call.parts]):
+                with suppress(*protocol.OUTAGE):
+                    yield from self._save(call)
+                    saved = now
+            jobs = call.jobs()
+            ended = call.done + sum(bool(part.state) for part in jobs)
+            progress = Progress(float(ended), float(call.done + len(jobs)), "jobs")
+            if jobs and progress != held.progress:
+                yield from async_job.set_progress(state, held, progress, timeout=GRACE)
+            if not call.is_open:
+                return
+            # Spend at most half of the time on reads.
             yield from protocol.sleep(max(interval, min(state.clock.monotonic() - started_at, 2.0)))
             interval = min(2 * interval, protocol.MAX_INTERVAL)
-    yield from _set_phase(state, held, "")
-    if failed := [f"{part.vm} ({part.outcome})" for part in parts if part.outcome != "done"]:
-        more = ", ..." if len(failed) > MAX_NAMED_JOBS else ""
-        named = ", ".join(failed[:MAX_NAMED_JOBS])
-        raise JobFailed(f"{len(failed)} of {len(parts)} jobs are not done: {named}{more}")
 
+    def _save(self, current: Call) -> Op[None]:
+        while self._is_saving:  # an older list must not overwrite a newer one
+            yield from protocol.sleep(protocol.FIRST_INTERVAL)
+        self._is_saving = True
+        try:
+            lease.require_held(self._state, self._held)
+            accepted = replace(_accepted(self._held), failed_parts=len(current.failed()))
+            calls = parts.encode([call for call in self._calls if call.parts])
+            yield from protocol.update(self._state, self._held, accepted, delegated=calls)
+        finally:
+            self._is_saving = False
 
-def _set_phase(state: ClientState, held: HeldJob, phase: str) -> Op[None]:
-    while True:
-        with suppress(*protocol.OUTAGE):  # retry until the job is lost
-            return (yield from async_job.update_job(state, held, phase=phase, timeout=GRACE))
-        yield from protocol.sleep(protocol.MAX_INTERVAL)
+    def _show_phase(self) -> Op[None]:
+        """Give the job a phase while its parts may run, which keeps a worker from ending it."""
+        phase = next((_PHASES[call.kind] for call in self._calls if call.is_open), "")
+        if not self._handlers_phase() and phase != self._held.phase:
+            yield from async_job.update_job(self._state, self._held, phase=phase, timeout=GRACE)
 
+    def _persist(self, operation: Callable[[], Op[None]]) -> Op[None]:
+        while True:
+            with suppress(*protocol.OUTAGE):  # retry until the job is lost
+                return (yield from operation())
+            yield from protocol.sleep(protocol.MAX_INTERVAL)
 
-class _Part:
-    """One job of a `delegate` call."""
+    # -- one part ------------------------------------------------------------------------------
 
-    def __init__(self, parent: HeldJob, vm: str, request: JobRequest) -> None:
-        self.vm = vm
-        self.outcome: str | None = None
-        """The job's final state, with the public part of its error."""
-        self._parent, self._request = parent, request
-        self._ticket: str | None = None
+    def _ticket(self, call: Call, part: Part) -> str:
+        return protocol.ticket_of(self._request(call, part.vm, part.labels))
 
-    def advance(self, state: ClientState) -> Op[None]:
+    def _may_be_retried(self, call: Call, part: Part) -> bool:
+        """Return whether an operator can still make the job of ``part`` succeed."""
+        return part.state == "given up" and part.ticket == self._ticket(call, part)
+
+    def _advance(self, call: Call, part: Part, state: ClientState) -> Op[None]:
         """Accept the job if its VM allows that, forward an abort request, or note the outcome."""
-        abort = self._parent.abort
-        if self._ticket is None and abort is not None:  # an earlier attempt may have accepted it
-            self._ticket = yield from _find_part(state, self.vm, protocol.ticket_of(self._request))
-            if self._ticket is None:
-                self.outcome = "aborted"
-                return
-        elif self._ticket is None:
-            self._ticket = yield from self._accept(state)
-        try:
-            found = yield from protocol.look_up(state, self.vm, self._ticket)
-        except (WrongJob, OutcomeUnknown):
-            self.outcome = "unknown"
+        abort = self._held.abort
+        if not part.ticket and (abort or part.is_replaced):  # it may have been accepted earlier
+            ticket = yield from self._find(call, state, part.vm, self._ticket(call, part))
+            part.ticket, part.state = (ticket, "") if ticket else ("", "aborted")
+        elif not part.ticket and part.vm not in self._queued:
+            yield from self._accept(call, part, state)
+        if not part.ticket:
             return
-        if found.state not in ("waiting", "running"):
-            cause = found.public()["reason"] or found.error
-            self.outcome = f"{found.state}: {cause}" if cause else found.state
-        elif abort is not None and found.status is not None and found.status.abort is None:
-            with suppress(WrongJob):
-                yield from admin.abort(state, self.vm, abort.reason, self._ticket)
-
-    def _accept(self, state: ClientState) -> Op[str]:
-        """Accept the job. Join the VM's queue only behind sync jobs, so that other VMs go on."""
         try:
-            return (
-                yield from protocol.accept_unless_found(
-                    state, self.vm, self._request, None, _find_part
-                )
-            )
-        except begin.Busy:
-            if cast("JobRecord", state.cache.last(Key(VM, self.vm)).record).async_ is not None:
-                raise
-        request = replace(self._request, will_retry=True)
-        return (yield from protocol.accept_unless_found(state, self.vm, request, GRACE, _find_part))
+            found = yield from protocol.look_up(state, part.vm, part.ticket)
+        except (WrongJob, OutcomeUnknown):
+            part.state = "unknown"
+            return
+        if found.state in ("waiting", "running"):
+            part.state = ""
+            if abort is not None and found.status is not None and found.status.abort is None:
+                with suppress(WrongJob):
+                    yield from admin.abort(state, part.vm, abort.reason, part.ticket)
+        else:
+            public, text = found.public()["reason"], (found.error and found.reason) or ""
+            part.state, part.cause = found.state, public or found.error or ""
+            part.details = text.partition(DETAILS)[2] if public else text
+
+    def _accept(self, call: Call, part: Part, state: ClientState) -> Op[None]:
+        vm, request = part.vm, self._request(call, part.vm, part.labels)
+        with suppress(begin.Busy):
+            find = partial(self._find, call)
+            part.ticket = yield from protocol.accept_unless_found(state, vm, request, None, find)
+            return
+        record = yield from _read(state, vm)
+        last = self._blockers.pop(vm, None)
+        if record.async_ is None and record.sync is not None:
+            self._blockers[vm] = record.sync.ticket.id
+            if last not in (None, record.sync.ticket.id) and len(self._queued) < MAX_QUEUED:
+                yield from perform(Spawn(self._accept_in_queue(call, part, state)))
+
+    def _accept_in_queue(self, call: Call, part: Part, state: ClientState) -> Op[None]:
+        """Wait for the VM, and accept the job. The next round finds it, or meets the same error."""
+
+        def is_needed() -> bool:
+            is_held = self._held.is_valid(state.clock.monotonic())
+            return is_held and call in self._own and not (part.ticket or self._held.abort)
+
+        if part.vm in self._queued or len(self._queued) >= MAX_QUEUED:
+            return
+        request, find = self._request(call, part.vm, part.labels), partial(self._find, call)
+        request = replace(request, supervisor=_QueueWatch(is_needed), will_retry=True)
+        self._queued.add(part.vm)
+        try:
+            with suppress(begin.Busy, DistjobError):
+                yield from protocol.accept_unless_found(state, part.vm, request, QUEUE_WAIT, find)
+        finally:
+            self._queued.remove(part.vm)
+
+    def _find(self, call: Call, state: ClientState, vm: str, ticket: str) -> Op[str | None]:
+        """Return the ticket of the job that an earlier attempt has accepted for a part, if any.
+
+        A job with other labels counts only until its end: it may be that of an earlier call.
+        """
+        present, *past = yield from protocol.known_tickets(state, vm)
+        if ticket == present or ticket in past:
+            return ticket
+        if not have_same_key(ticket, present):
+            return None
+        belongs_to_other_call = any(
+            part.vm == vm and not part.state and self._ticket(other, part) == present
+            for other in self._calls
+            if other is not call
+            for part in other.parts
+        )
+        return None if belongs_to_other_call else present
 
 
-def _find_part(state: ClientState, vm: str, ticket: str) -> Op[str | None]:
-    """Return the ticket of the job that an earlier attempt has accepted for this part, if any.
+class _QueueWatch(Supervisor):
+    """Ends the wait for a VM once it has an async job, or the part is no longer needed."""
 
-    A job with other labels counts only until its end: it may be that of an earlier `delegate` call.
-    """
-    present, *past = yield from protocol.known_tickets(state, vm)
-    if ticket in past:
-        return ticket
-    return present if have_same_key(ticket, present) else None
+    def __init__(self, is_needed: Callable[[], bool]) -> None:
+        self._is_needed, self._due = is_needed, 0.0
+
+    def due_at(self, state: ClientState, waiter: Waiter) -> float:  # noqa: ARG002
+        return self._due
+
+    def run(self, state: ClientState, record: Record, _ticket_id: str) -> Op[None]:
+        yield from ()
+        self._due = state.clock.monotonic() + protocol.MAX_INTERVAL
+        if cast("JobRecord", record).async_ is not None or not self._is_needed():
+            raise begin.Busy
+
+
+def abort_if_unwanted(state: ClientState, held: HeldJob) -> Op[None]:
+    """Ask the job ``held`` to abort if its parent has ended, or was asked to abort."""
+    if (parent := _accepted(held).parent) is None or held.abort is not None:
+        return
+    lease.require_held(state, held)
+    vm, ticket = parent
+    try:
+        job = (yield from on_shard(state, vm, partial(_read, vm=vm))).async_
+    except RecordError:
+        return  # the parent may still be there
+    if job is None or (accepted := acceptance_of(job.more)) is None or accepted.ticket != ticket:
+        reason = f"the job of {vm!r:.100} that delegated it has ended"
+    elif job.abort is not None:
+        reason = job.abort.reason
+    else:
+        return
+    with suppress(JobTimeout):  # the handler's mask forbids an abort
+        yield from admin.abort(state, held.key.name, reason, held.ticket.id)
+        yield from async_job.wait_abort(state, held, None)
+
+
+def _accepted(held: HeldJob) -> Acceptance:
+    return cast("Acceptance", acceptance_of(held.more))
+
+
+def _read(state: ClientState, vm: str) -> Op[JobRecord]:
+    state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+    return cast("JobRecord", (yield from read_record(state, Key(VM, vm))).record)

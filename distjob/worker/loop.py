@@ -4,30 +4,34 @@ The store wakes only the sessions that are in a record, so a worker scans the bu
 list of the last scan, and takes the next job from it as soon as a handler returns. Workers do not
 coordinate: an adoption is a compare-and-set, which only one of them wins.
 
-A job keeps its permits while it has no owner. Handlers that wait for those permits could fill the
-bound and never return, so they do not count against a job that has permits.
+A job that has found its permits taken is started again when the scan shows them free, or when its
+handler may wait for them (pool.py).
 
 This is written once, as coroutines. With a blocking client they never suspend.
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from functools import partial
+import math
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
-from distjob._util import clock
-from distjob._validation import parse_enum
+from distjob._validation import Seconds, check_hold, parse_enum
 from distjob.drivers import arguments
 from distjob.errors import BadRequest, ClientClosed, DistjobError, LeaseLost, NotOwner, WrongJob
 from distjob.history.protocol import buffer_of
 from distjob.limits import protocol as limits_ops
+from distjob.protocol.state import ClientState
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.status import JobStatus
 from distjob.worker import protocol
-from distjob.worker.attempt import Attempt, result_of, step_for
-from distjob.worker.rules import backoff
+from distjob.worker.attempt import Attempt, Context, Handler, result_of, step_for
+from distjob.worker.pool import Pool
+from distjob.worker.rules import backoff, check_name
+from distjob.worker.scan import Scan, WaitingJob
 
 log = logging.getLogger("distjob")
 
@@ -36,7 +40,13 @@ SCAN_INTERVAL, MAX_SCAN_INTERVAL = 0.5, 5.0
 STOP_WAIT = 10.0
 """Seconds for which a stopped worker waits for its handlers."""
 
-Handler = Callable[[Any], Any]
+
+class Router(Protocol):
+    """Finds a client's connections. On asyncio, the connections must be awaited."""
+
+    def route(self, vm: str, /) -> Any: ...
+
+    def connectors(self) -> list[Callable[[], Any]]: ...
 
 
 class Runtime(Protocol):
@@ -44,14 +54,14 @@ class Runtime(Protocol):
 
     def is_stopping(self) -> bool: ...
 
-    def new_lease(self, runner: Any, client: Any) -> Any:
+    def new_lease(self, runner: Any) -> Any:
         """Return a lease that is not granted yet."""
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Start ``work`` in a new thread or task."""
 
-    def call(self, handler: Handler, lease: Any) -> Awaitable[object]:
-        """Call the handler, and interrupt it at a stop or at the loss of the lease."""
+    async def call(self, handler: Handler, lease: Any) -> BaseException | None:
+        """Call the handler, and return its exception. A stop or a lost lease interrupts it."""
 
     def wake(self) -> None:
         """End the current or the next `wait`."""
@@ -62,60 +72,96 @@ class Runtime(Protocol):
         """Interrupt the handlers, and wait for all spawned work for at most ``seconds``."""
 
 
+def check_handlers(handlers: object) -> dict[str, Handler]:
+    """Validate the ``handlers`` of ``run``, and return them by name. Raises `BadRequest`."""
+    if not (isinstance(handlers, Mapping) and handlers and all(map(callable, handlers.values()))):
+        raise BadRequest(
+            "handlers must map job types or names to functions, such as {'backup': back_up},"
+            f" got {handlers!r:.80}"
+        )
+    for name, handler in handlers.items():
+        if isinstance(name, Enum) and type(name).__module__ == AsyncJob.__module__:
+            parse_enum(AsyncJob, name, "*")
+        if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+            raise BadRequest(f"the handler for {check_name(name)!r} {_GENERATOR}")
+    return {check_name(name): handler for name, handler in handlers.items()}
+
+
+def check_result(result: object) -> None:
+    """Raise `BadRequest` if a handler has returned code that it has not run."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise BadRequest(f"the handler {_GENERATOR}")
+    if inspect.iscoroutine(result):
+        result.close()
+        raise BadRequest(
+            "the handler has returned a coroutine, which nothing would run;"
+            " await it, in a handler of distjob.worker.aio"
+        )
+
+
+_GENERATOR = "is a generator, whose code would never run; remove its yield"
+
+
 class _Candidate(NamedTuple):
-    vm: str
-    job: JobStatus
-    kind: AsyncJob
-    pool: AsyncJob | None
-    """The bound that the job counts against: that of its type, or None if it needs no handler."""
+    job: WaitingJob
+    pool: str | None
+    """The bound that the job counts against: that of its name, or None if it needs no handler."""
     due: float
     """When the job's backoff ends, on the local clock."""
-    has_permits: bool
+    waits_for: tuple[str, ...]
+    """The resources for which its handler would wait."""
 
 
 class Worker:
-    """The state of one call of ``run``."""
+    """The state of one call of ``run``. ``state`` is that of any connection of the client."""
 
     def __init__(
-        self, jobs: Any, handlers: object, concurrency: int, attempts: int, runtime: Runtime
+        self,
+        router: Router,
+        state: ClientState,
+        runtime: Runtime,
+        handlers: Mapping[str, Handler],
+        *,
+        concurrency: int,
+        attempts: int,
+        hold: Seconds | None = None,
     ) -> None:
-        if not (
-            isinstance(handlers, Mapping) and handlers and all(map(callable, handlers.values()))
-        ):
-            raise BadRequest(
-                "handlers must map job types to functions, such as {'backup': back_up},"
-                f" got {handlers!r:.80}"
-            )
         for name, number in ("concurrency", concurrency), ("attempts", attempts):
             if type(number) is not int or number < 1:
                 raise BadRequest(f"{name} must be a whole number of 1 or more, got {number!r:.60}")
-        self.handlers = {parse_enum(AsyncJob, kind, "*"): call for kind, call in handlers.items()}
-        self._jobs, self._runtime = jobs, runtime
-        self._concurrency, self._attempts = concurrency, attempts
-        self._running: dict[str, tuple[AsyncJob | None, Attempt]] = {}
-        """The pool and the attempt, by VM. An attempt's thread removes its own entry."""
+        seconds = math.inf if hold is None else check_hold(hold)
+        self._context = Context(attempts, seconds, runtime.is_stopping, runtime.call, runtime.wake)
+        self._router, self._state, self._runtime, self._handlers = router, state, runtime, handlers
+        self._now = state.clock.monotonic
+        self._pools = {name: Pool(concurrency) for name in (None, *handlers)}
+        self._running: dict[Attempt, str] = {}
+        """The VM of each attempt. An attempt's thread removes its own entry."""
+        self._last_scan = Scan()
         self._candidates: list[_Candidate] = []
         self._seen: dict[tuple[str, object], float] = {}
         """When each job was first seen without an owner. Backoffs need no other machine's clock."""
+        self._capacities: dict[str, Mapping[str, int]] = {}
+        """The `Attempt.deferred_for` of each waiting job's last attempt in this worker, by VM."""
         self._is_failing = False
 
     async def run(self) -> None:
         """Start attempts until the worker is stopped."""
         runtime, scan_at = self._runtime, 0.0
-        if buffer_of(self._jobs._state) is None:  # noqa: SLF001
+        if buffer_of(self._state) is None:
             log.warning("the history is off, so outcomes are not kept; set 'history: true'")
         try:
             while not runtime.is_stopping():
-                if (now := clock.monotonic()) >= scan_at:
-                    is_complete = await self._scan()
-                    interval = 10 * (clock.monotonic() - now) if is_complete else 0.0
-                    interval = min(max(interval, SCAN_INTERVAL), MAX_SCAN_INTERVAL)
-                    scan_at = clock.monotonic() + interval
+                await self._release_hung()
+                if (now := self._now()) >= scan_at:
+                    await self._scan()
+                    interval = 10 * (self._now() - now) if self._last_scan.is_complete else 0.0
+                    await self._abort_unwanted()
+                    scan_at = self._now() + min(max(interval, SCAN_INTERVAL), MAX_SCAN_INTERVAL)
                 await self._start_jobs(until=scan_at)
-                await runtime.wait(max(0.0, scan_at - clock.monotonic()))
+                await runtime.wait(max(0.0, scan_at - self._now()))
         finally:
             await runtime.stop(STOP_WAIT)
-            if names := sorted(self._running.copy()):
+            if names := sorted(self._running.copy().values()):
                 log.warning(
                     "the handlers for %s have not stopped within %g s. Their jobs stay held until"
                     " they return, or the client is closed",
@@ -123,68 +169,79 @@ class Worker:
                     STOP_WAIT,
                 )
 
-    async def _scan(self) -> bool:
-        """List the jobs that wait, oldest first. Return False if a shard was unreachable."""
-        waiting: list[tuple[str, JobStatus, bool]] = []
-        failure = None
-        for connect in self._jobs._router.connectors():  # noqa: SLF001
+    async def _scan(self) -> None:
+        """List the jobs that wait, oldest first."""
+        scan, failure, deferred = Scan(), None, set(self._capacities.copy())
+        for connect in self._router.connectors():
             try:
                 shard = await result_of(connect())
-                waiting += await result_of(shard.runner.run(protocol.waiting_jobs(shard.state)))
+                await result_of(shard.runner.run(scan.read(shard.state)))
             except ClientClosed:
                 raise
             except DistjobError as error:
                 failure = error
         if failure is not None and not self._is_failing:
             log.warning("the worker cannot look for jobs, and keeps trying: %s", failure)
-        self._is_failing = failure is not None
-        now, seen, self._seen, self._candidates = clock.monotonic(), self._seen, {}, []
-        kinds = {f"async {kind}": kind for kind in self.handlers}
-        waiting.sort(key=lambda each: (not each[1].abort, -each[1].seconds, each[0]))
-        for vm, job, has_permits in waiting:
-            if job.accepted is not None and (kind := kinds.get(job.job)):
-                since = self._seen[vm, job.accepted] = seen.get((vm, job.accepted), now)
-                runs = step_for(job, self._attempts) == "run"
-                pool, due = (kind, since + backoff(job.accepted)) if runs else (None, now)
-                self._candidates.append(_Candidate(vm, job, kind, pool, due, has_permits))
-        return failure is None
+        self._is_failing, scan.is_complete = failure is not None, failure is None
+        for vm in deferred.difference(job.vm for job in scan.waiting):
+            del self._capacities[vm]
+        now, seen, self._seen, self._candidates = self._now(), self._seen, {}, []
+        self._last_scan = scan
+        scan.waiting.sort(key=lambda job: (not job.status.abort, -job.status.seconds, job.vm))
+        for job in scan.waiting:
+            if job.name in self._handlers:
+                since = self._seen[job.vm, job.accepted] = seen.get((job.vm, job.accepted), now)
+                self._candidates.append(self._candidate(job, since))
+
+    def _candidate(self, job: WaitingJob, since: float) -> _Candidate:
+        has_lost_parent = self._last_scan.has_lost_parent(job.accepted)
+        if step_for(job.status, self._context.attempts, has_lost_parent=has_lost_parent) != "run":
+            return _Candidate(job, None, since, ())
+        waits_for = () if job.status.abort or has_lost_parent else job.accepted.waits_for
+        return _Candidate(job, job.name, since + backoff(job.accepted), waits_for)
+
+    async def _release_hung(self) -> None:
+        """Stop counting the handlers that have passed their time limit."""
+        for attempt in self._running.copy():
+            if attempt.is_hung:
+                self._release(attempt)
+                with suppress(DistjobError):  # the attempt is counted already
+                    await attempt.report_timeout()
+
+    async def _abort_unwanted(self) -> None:
+        """End the waits for permits of the jobs whose parent has ended, or was asked to abort."""
+        for attempt in self._running.copy():
+            if attempt.accepted.waits_for and self._last_scan.has_lost_parent(attempt.accepted):
+                with suppress(DistjobError):  # the next scan tries again
+                    await attempt.abort_if_unwanted()
 
     async def _start_jobs(self, until: float) -> None:
         """Start the candidates that have room. Return at ``until``, when the list is too old."""
-        for pool in (None, *self.handlers):
-            now = clock.monotonic()
-            ready = (each for each in self._candidates if each.pool is pool and each.due <= now)
-            tried: set[str] = set()
-            is_full = False
-            for candidate in ready:
-                if is_full and not candidate.has_permits:
-                    continue
-                if self._runtime.is_stopping() or (tried and clock.monotonic() > until):
+        for name, pool in self._pools.items():
+            now, tried = self._now(), set[str]()
+            for job, _, due, waits_for in (each for each in self._candidates if each.pool == name):
+                is_late = tried and self._now() > until
+                if is_late or self._runtime.is_stopping() or not pool.has_room():
                     break
-                if not self._has_room_for(candidate):
-                    is_full = True
-                elif candidate.vm not in self._running:
-                    tried.add(candidate.vm)
-                    await self._start(candidate)
+                can_go_on = pool.has_room_to_wait(
+                    has_permits=job.has_permits
+                ) or self._last_scan.are_free(waits_for, self._capacities.get(job.vm, {}))
+                if due <= now and can_go_on and job.vm not in self._running.copy().values():
+                    tried.add(job.vm)
+                    self._last_scan.add_requests(waits_for)
+                    await self._start(job, name)
             if tried:
-                self._candidates = [each for each in self._candidates if each.vm not in tried]
+                self._candidates = [each for each in self._candidates if each.job.vm not in tried]
 
-    def _has_room_for(self, candidate: _Candidate) -> bool:
-        count = sum(
-            pool is candidate.pool and not (candidate.has_permits and attempt.waits_for_permits)
-            for pool, attempt in self._running.copy().values()
-        )
-        return count < self._concurrency
-
-    async def _start(self, candidate: _Candidate) -> None:
-        vm, job, kind, pool, *_ = candidate
+    async def _start(self, job: WaitingJob, name: str | None) -> None:
+        vm, status = job.vm, job.status
         try:
-            shard = await result_of(self._jobs._router.route(vm))  # noqa: SLF001
+            shard = await result_of(self._router.route(vm))
             state, runner = shard.state, shard.runner
-            if not await result_of(runner.run(protocol.is_unchanged(state, vm, job.ticket))):
+            if not await result_of(runner.run(protocol.is_unchanged(state, vm, status.ticket))):
                 return
-            lease = self._runtime.new_lease(runner, self._jobs)
-            request = arguments.adopt_request(vm, kind, job.ticket, job.api, "detach")
+            lease = self._runtime.new_lease(runner)
+            request = arguments.adopt_request(vm, job.kind, status.ticket, status.api, "detach")
             request = request.with_on_granted(lease._attach)  # noqa: SLF001
             await result_of(lease._acquire(limits_ops.adopt(state, vm, request)))  # noqa: SLF001
         except (NotOwner, WrongJob, LeaseLost):
@@ -192,22 +249,29 @@ class Worker:
         except ClientClosed:
             raise
         except DistjobError as error:  # the next scan finds the job again
-            log.debug("VM %r: the worker could not adopt %s: %s", vm, job.job, error)
+            log.debug("VM %r: the worker could not adopt %s: %s", vm, status.job, error)
             return
-        attempt = Attempt(lease, job, self._attempts, self._runtime.is_stopping)
-        handler = None if pool is None else partial(self._runtime.call, self.handlers[kind], lease)
+        attempt = Attempt(lease, status, self._context, self._pools[name])
+        lease._attempt = attempt  # noqa: SLF001
 
         async def work() -> None:
             try:
-                await attempt.run(handler)
+                await attempt.run(None if name is None else self._handlers[name])
             finally:
-                del self._running[vm]
-                self._runtime.wake()
+                if attempt.deferred_for:
+                    self._capacities[vm] = attempt.deferred_for
+                self._release(attempt)
 
-        self._running[vm] = pool, attempt
+        self._running[attempt] = vm
+        attempt.pool.add(attempt, has_permits=job.has_permits)
         try:
             self._runtime.spawn(work)
         except RuntimeError as error:  # too many threads
-            del self._running[vm]
+            self._release(attempt)
             lease._finish_in_background(detach=True)  # noqa: SLF001
-            log.warning("VM %r: %s is left for the next worker: %s", vm, job.job, error)
+            log.warning("VM %r: %s is left for the next worker: %s", vm, status.job, error)
+
+    def _release(self, attempt: Attempt) -> None:
+        attempt.pool.remove(attempt)
+        self._running.pop(attempt, None)
+        self._runtime.wake()

@@ -26,24 +26,21 @@ from distjob.errors import (
 )
 from distjob.history import protocol as history
 from distjob.history.rules import MAX_WRITE_DELAY, Outcome, accepted_entry
-from distjob.limits.binding import binding_of
 from distjob.protocol import async_job, begin, lease
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, with_retries
 from distjob.protocol.state import ClientState, HeldJob, Waiter
-from distjob.protocol.status import scan, status
+from distjob.protocol.status import status
 from distjob.protocol.update import read_record, update_with_any_session
-from distjob.protocol.wait import Supervisor
+from distjob.protocol.wait import NO_SUPERVISOR, Supervisor
 from distjob.rules.async_job import find_async_job
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.keys import Key
 from distjob.rules.ownerless import Acceptance, acceptance_of, with_acceptance
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
-from distjob.rules.status import JobStatus
 from distjob.rules.vm import VM
-from distjob.store import Versioned
 from distjob.worker.rules import (
     JobOutcome,
     check_name,
@@ -114,7 +111,8 @@ def accept_unless_found(
     if find:
         if earlier := (yield from find(state, vm, ticket)):
             return earlier
-        request = replace(request, supervisor=_KeyWatch(vm, ticket, state.clock.monotonic()))
+        if request.supervisor is NO_SUPERVISOR:
+            request = replace(request, supervisor=_KeyWatch(vm, ticket, state.clock.monotonic()))
     granted: list[HeldJob] = []
     try:
         held = yield from begin.begin(state, vm, request.with_on_granted(granted.append), wait)
@@ -201,20 +199,6 @@ class _KeyWatch(Supervisor):
 
 
 # -- a worker's steps --------------------------------------------------------------------------
-
-
-def waiting_jobs(state: ClientState) -> Op[list[tuple[str, JobStatus, bool]]]:
-    """Return each job that awaits a worker, with its VM and whether it holds permits."""
-    scanned, found = yield from scan(state, lambda key: key.kind is VM)
-    jobs = {key: job for key, vm in found.items() if (job := vm.long) and job.awaits_worker}
-    with_permits = set()
-    for name, stored in scanned:
-        if (key := state.record_key(name)) in jobs and jobs[key].adopted:
-            value = cast("Versioned", stored)
-            holder = cast("JobRecord", VM.decode(key.name, value.version, value.value)).async_
-            if holder is not None and binding_of(holder.more) is not None:
-                with_permits.add(key)
-    return [(key.name, job, key in with_permits) for key, job in jobs.items()]
 
 
 def is_unchanged(state: ClientState, vm: str, ticket: str) -> Op[bool]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Sequence
 from typing import Any, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
-from distjob.errors import BadRequest, JobFailed, OutcomeUnknown
+from distjob.errors import BadRequest, JobCancelled, JobEvicted, JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
 from distjob.rules.jobs import AsyncJob, Slot
 from distjob.rules.ownerless import Acceptance
@@ -17,8 +19,15 @@ from distjob.rules.ticket import Owner
 
 MAX_BACKOFF = 60.0
 MAX_NAME = 100
+MAX_TEXT = 1000
+"""The most characters of an exception's text that are stored."""
+DETAILS = " -- errors: "
+"""In the text of a `JobFailed`, this precedes the errors of other jobs, which can name hosts."""
+_SUBCLASS = f"({JobFailed.__name__})"
+"""Follows the stored name of a subclass of `JobFailed`."""
+_INTERRUPTED = "Interrupted: "
 
-Step: TypeAlias = Literal["run", "abort", "fail", "give up"]
+Step: TypeAlias = Literal["run", "done", "abort", "fail", "give up"]
 
 
 class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +50,8 @@ class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The controller that aborted, discarded or evicted the job."""
     status: JobStatus | None = None
     """The job's status; None once it has ended."""
+    public_reason: str | None = None
+    """The text of a `JobFailed` or of its subclass, without the errors of delegated jobs."""
 
     def public(self) -> dict[str, Any]:
         """Describe the outcome to a customer, without controllers, hosts or operators' reasons.
@@ -53,7 +64,7 @@ class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
             "ticket": self.ticket,
             "state": self.state,
             "error": self.error,
-            "reason": self.reason if self.error == JobFailed.__name__ else None,
+            "reason": self.public_reason or _public_reason(self.error, self.reason),
             "status": self.status and self.status.public(),
         }
 
@@ -69,6 +80,8 @@ def check_name(name: object, kind: AsyncJob | None = None) -> str:
             f" got {name!r:.60}"
         )
     name = str.__str__(name)  # the value of an enum member
+    if (meant := re.sub(r"[-_]", " ", name.lower()).strip()) != name and meant in set(AsyncJob):
+        raise BadRequest(f"the name {name!r} resembles a type of job; did you mean {meant!r}?")
     if kind not in (None, name) and name in set(AsyncJob):
         raise BadRequest(
             f"the name {name!r} selects the handler for jobs of that type;"
@@ -91,20 +104,117 @@ def have_same_key(ticket: str, other: str) -> bool:
 # -- a worker's decisions ----------------------------------------------------------------------
 
 
-def next_step(accepted: Acceptance, attempts: int, *, aborting: bool, in_progress: bool) -> Step:
-    """Decide what a worker does with a job that it has adopted.
+class Ending(msgspec.Struct, frozen=True, kw_only=True):
+    """What a worker knows when a handler has returned, raised, or reached its time limit."""
 
-    ``in_progress``: the job has a phase, or a libvirt call that may not be over. Otherwise its work
-    is over if the handler was never started, or has raised an ordinary exception.
+    error: BaseException | None = None
+    is_interruption: bool = False
+    """The error is one of a stop or of the store, and does not show that the work is over."""
+    lease: Literal["held", "lost", "ended", "detached"] = "held"
+    """A handler may end or detach its job itself."""
+    is_stopping: bool = False
+    is_overdue: bool = False
+    deferred_for: tuple[str, ...] = ()
+    """The resources, if the worker has interrupted the handler instead of letting it wait."""
+    aborting: bool = False
+    has_call: bool = False
+    """A libvirt call has begun under the job, and may not be over."""
+    in_progress: bool = False
+    """The job has such a call, or a phase that the libvirt wrapper has not set."""
+
+
+def after_attempt(
+    accepted: Acceptance, attempts: int, ending: Ending, wall: float
+) -> tuple[Step, Acceptance]:
+    """Decide the outcome of an attempt that ``accepted`` counts, and the job's new acceptance.
+
+    With "run", the job is left for its next adoption, at which `next_step` decides.
     """
-    was_started = accepted.attempts > 0 or accepted.interrupted
-    is_unknown = accepted.error.partition(":")[0] == OutcomeUnknown.__name__
-    may_be_working = in_progress or is_unknown or (was_started and not accepted.error)
-    if aborting and not may_be_working:
+    error, text = ending.error, "" if ending.error is None else describe(ending.error)
+    counted = replace(accepted, interrupted=False, waits_for=(), error=text)
+    if step := answer_of(ending):
+        return step, counted
+    if ending.lease == "ended":  # no attempt can follow
+        return "fail", replace(counted, error=text or f"{_INTERRUPTED}the work may not be over")
+    is_free = ending.lease == "lost" or ending.is_stopping or ending.deferred_for
+    if is_free and not ending.is_overdue:
+        waits_for = ending.deferred_for or accepted.waits_for
+        return "run", uncounted(accepted, accepted.attempts, waits_for)
+    is_interruption = ending.is_interruption and not isinstance(error, OutcomeUnknown)
+    if error is None or is_interruption or ending.lease != "held":
+        # Without `error`, no worker assumes that the work is over.
+        text = text or "the handler has returned before its work was over"
+        step, counted = "run", replace(counted, error="", last_error=_INTERRUPTED + text)
+    else:
+        aborting, in_progress = ending.aborting, ending.in_progress
+        step = next_step(counted, attempts, aborting=aborting, in_progress=in_progress)
+    if step == "run" and counted.attempts < attempts:
+        counted = replace(counted, retry_at=round(wall + backoff(counted), 3))
+    return step, counted
+
+
+def answer_of(ending: Ending) -> Step | None:
+    """Return how the handler says that its job has ended, if it does and that can be true."""
+    if ending.lease in ("lost", "detached") or ending.has_call or ending.deferred_for:
+        return None
+    if ending.error is None:
+        return "done"
+    if ending.is_stopping and _follows_stop(ending.error):
+        return None
+    errors = _leaves(ending.error)
+    if ending.aborting and all(isinstance(each, JobEvicted | JobFailed) for each in errors):
+        return "abort"
+    return "fail" if all(isinstance(each, JobFailed) for each in errors) else None
+
+
+def next_step(accepted: Acceptance, attempts: int, *, aborting: bool, in_progress: bool) -> Step:
+    """Decide what a worker does with a job whose handler is not running."""
+    is_over = not may_be_working(accepted, in_progress=in_progress)
+    if aborting and is_over:
         return "abort"
     if accepted.attempts < attempts:
         return "run"
-    return "give up" if may_be_working else "fail"
+    return "fail" if is_over else "give up"
+
+
+def may_be_working(accepted: Acceptance, *, in_progress: bool) -> bool:
+    """Return whether a job's work may be unfinished. For ``in_progress``, see `Ending`.
+
+    Otherwise its work is over if the handler was never started, or has raised an ordinary error.
+    """
+    is_unknown = accepted.error.partition(":")[0] == OutcomeUnknown.__name__
+    return in_progress or is_unknown or (was_started(accepted) and not accepted.error)
+
+
+def was_started(accepted: Acceptance) -> bool:
+    """Return whether a handler may have run for the job."""
+    return accepted.attempts > 0 or accepted.interrupted
+
+
+def started(accepted: Acceptance) -> Acceptance:
+    """Return the acceptance of a job whose handler is about to work."""
+    return replace(
+        accepted,
+        attempts=accepted.attempts + 1,
+        interrupted=False,
+        error="",
+        last_error=accepted.error or accepted.last_error,
+        waits_for=(),
+        retry_at=0.0,
+    )
+
+
+def uncounted(accepted: Acceptance, number: int, waits_for: tuple[str, ...]) -> Acceptance:
+    """Return the acceptance of a job whose attempt with this ``number`` does not count."""
+    return replace(accepted, attempts=number - 1, interrupted=True, waits_for=waits_for)
+
+
+def given_up(accepted: Acceptance) -> Acceptance:
+    """Return the acceptance of a job that is kept for an operator."""
+    error = accepted.error or accepted.last_error
+    if not (accepted.error or error.startswith(_INTERRUPTED)):
+        error = f"{_INTERRUPTED}the worker died, or did not finish the attempt"
+    return replace(accepted, error=error, given_up=True, waits_for=(), retry_at=0.0)
 
 
 def backoff(accepted: Acceptance) -> float:
@@ -112,6 +222,52 @@ def backoff(accepted: Acceptance) -> float:
     if accepted.interrupted or not accepted.attempts:
         return 0.0
     return min(4.0 ** min(accepted.attempts - 1, 10), MAX_BACKOFF)
+
+
+# -- a handler's exceptions --------------------------------------------------------------------
+
+
+def describe(error: BaseException) -> str:
+    """Return the type and the text of ``error``, in one line without control characters."""
+    errors = _leaves(error)
+    if len(errors) == 1 or all(isinstance(each, JobFailed) for each in errors):
+        error, text = errors[0], "; ".join(map(_text_of, errors))
+    else:
+        text = "; ".join(f"{type(each).__name__}: {_text_of(each)}" for each in errors)
+    name = type(error).__name__
+    if isinstance(error, JobFailed) and name != JobFailed.__name__:
+        name += _SUBCLASS
+    text = re.sub(r"[ \t-\r\x85\u2028\u2029]+", " ", text).strip(" ")
+    text = re.sub(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]", "?", text)
+    if len(text) > MAX_TEXT:
+        text = f"{text[: MAX_TEXT - 3]}..."
+    return f"{name}: {text}" if text else name
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception as failure:  # noqa: BLE001  a fault in the handler's class
+        return f"(its __str__ has raised {type(failure).__name__})"
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+    return [error]
+
+
+def _follows_stop(error: BaseException) -> bool:
+    """Return whether the handler has raised ``error`` while it handled the exception of a stop."""
+    pending, seen = _leaves(error), set()
+    while pending:
+        if isinstance(each := pending.pop(), JobCancelled) or not isinstance(each, Exception):
+            return True
+        if id(each) not in seen:
+            seen.add(id(each))
+            for earlier in each.__cause__, each.__context__:
+                pending += [] if earlier is None else _leaves(earlier)
+    return False
 
 
 # -- outcomes ----------------------------------------------------------------------------------
@@ -126,7 +282,7 @@ def present_outcome(vm: str, job: JobStatus, accepted: Acceptance) -> JobOutcome
         ticket=accepted.ticket,
         state="given up" if accepted.given_up else "waiting" if job.left else "running",
         status=job,
-        **(error_fields(accepted.error) if accepted.error else {}),
+        **(_error_attributes(**error_fields(accepted.error)) if accepted.error else {}),
     )
 
 
@@ -137,11 +293,22 @@ def past_outcome(vm: str, entry: HistoryEntry, others: Sequence[HistoryEntry]) -
         return None
     if last.outcome is Outcome.FAILED:
         return JobOutcome(
-            vm=vm, ticket=entry.ticket, state="failed", error=last.error, reason=last.reason
+            vm=vm, ticket=entry.ticket, state="failed", **_error_attributes(last.error, last.reason)
         )
     if last.outcome is Outcome.ENDED and last.by is None:
         return JobOutcome(vm=vm, ticket=entry.ticket, state="done")
     return JobOutcome(vm=vm, ticket=entry.ticket, state="aborted", by=last.by, reason=last.reason)
+
+
+def _error_attributes(error: str | None, reason: str | None) -> dict[str, Any]:
+    name, public = error and error.removesuffix(_SUBCLASS), _public_reason(error, reason)
+    return {"error": name, "reason": reason, "public_reason": public}
+
+
+def _public_reason(error: str | None, reason: str | None) -> str | None:
+    if error and reason and (error == JobFailed.__name__ or error.endswith(_SUBCLASS)):
+        return reason.partition(DETAILS)[0]
+    return None
 
 
 def is_final(entry: HistoryEntry) -> bool:

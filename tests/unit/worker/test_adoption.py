@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from contextvars import copy_context
 
 import pytest
 
 from distjob import BackendUnavailable, ClientClosed, worker
 from distjob.backend.runtime import run_sync
-from distjob.worker import blocking, loop, protocol
+from distjob.worker import blocking, loop, protocol, scan
 from support.store_requests import begin_closing, fail_once, intercepted, raises
 from support.wait import until
 
@@ -18,15 +19,17 @@ class SteppedWorker(blocking._Threads):
     """A worker without threads. The test runs its scans, its adoptions and its attempts."""
 
     def __init__(self, client):
-        super().__init__(None)
+        super().__init__(client, None)
         self.handler, self.attempts = lambda _: None, []
-        self._worker = loop.Worker(client, {"backup": print}, 10, 1, self)
+        self._worker = loop.Worker(
+            client._router, client._state, self, {"backup": print}, concurrency=10, attempts=1
+        )
 
     def spawn(self, work):
         self.attempts.append(work)
 
     async def call(self, _handler, lease):
-        self.handler(lease)
+        return await super().call(self.handler, lease)
 
     def scan(self):
         run_sync(self._worker._scan())
@@ -38,7 +41,7 @@ class SteppedWorker(blocking._Threads):
 
     def finish(self):
         while self.attempts:
-            run_sync(self.attempts.pop()())
+            copy_context().run(run_sync, self.attempts.pop()())
 
 
 @pytest.fixture
@@ -83,7 +86,7 @@ def test_lost_job_is_not_adopted_again_while_its_handler_runs(jobs, other, stepp
 
 def test_job_that_was_adopted_only_to_be_ended_starts_no_handler(stepped, monkeypatch):
     """Such a job does not count against the bound of its type."""
-    monkeypatch.setattr(loop, "step_for", lambda *_: "abort")
+    monkeypatch.setattr(loop, "step_for", lambda *_, **__: "abort")
     stepped.handler = (calls := []).append
     stepped.scan()
     assert stepped.adopt() == 1
@@ -106,7 +109,8 @@ def test_job_that_is_given_up_is_not_adopted_again(jobs, stepped):
 
 def test_job_with_an_owner_does_not_wait_for_a_worker(jobs, stepped):
     with jobs.adopt("vm", "backup") as lease:
-        assert lease._runner.run(protocol.waiting_jobs(jobs._state)) == []
+        lease._runner.run((found := scan.Scan()).read(jobs._state))
+    assert found.waiting == []
 
 
 def test_error_in_a_block_of_the_handlers_lease_does_not_end_the_job(jobs, stepped):
@@ -120,12 +124,14 @@ def test_error_in_a_block_of_the_handlers_lease_does_not_end_the_job(jobs, stepp
     assert jobs.status("vm").long.awaits_worker
 
 
-@pytest.mark.parametrize("step", ["waiting_jobs", "is_unchanged", "spawn"])
+@pytest.mark.parametrize("step", ["scan", "is_unchanged", "spawn"])
 def test_job_is_adopted_after_an_outage_or_a_lack_of_threads(jobs, stepped, monkeypatch, step):
     if step == "spawn":
         fail_once(monkeypatch, stepped, step, RuntimeError("can't start new thread"))
     else:
-        fail_once(monkeypatch, protocol, step, BackendUnavailable("down"))
+        fail_once(
+            monkeypatch, scan if step == "scan" else protocol, step, BackendUnavailable("down")
+        )
     for adopted in 0, 1:
         until(lambda: jobs.status("vm").long.awaits_worker)
         stepped.scan()

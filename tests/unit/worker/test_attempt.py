@@ -5,6 +5,7 @@ The client ``other`` is the worker.
 
 from __future__ import annotations
 
+import math
 import threading
 from contextlib import suppress
 
@@ -23,9 +24,11 @@ from distjob import (
 )
 from distjob.backend.runtime import run_sync
 from distjob.history.rules import Outcome
+from distjob.protocol.async_job import update_job
 from distjob.protocol.retry import SessionEnded
 from distjob.rules.labels import CALL, SOURCE_ID, with_own_labels
 from distjob.worker import attempt, protocol, rules
+from distjob.worker.pool import Pool
 from support.store_requests import before_request, fail_once, failing, raises
 from support.wait import until
 
@@ -52,11 +55,17 @@ def run(other, stop):
         lease = other.adopt("vm", "backup", on_error="detach")
         adopted(lease)
 
-        async def call():
-            calls.append(lease)
-            handler(lease)
+        async def call(function, job):
+            calls.append(job)
+            try:
+                function(job)
+            except BaseException as error:  # noqa: BLE001
+                return error
 
-        run_sync(attempt.Attempt(lease, status, attempts, stop.is_set).run(handler and call))
+        context = attempt.Context(attempts, math.inf, stop.is_set, call, lambda: None)
+        one = attempt.Attempt(lease, status, context, Pool(1))
+        one.pool.add(one)
+        run_sync(one.run(handler))
         return bool(calls)
 
     return run
@@ -260,17 +269,25 @@ def test_unexpected_error_after_an_abort_keeps_a_job_that_has_a_phase(jobs, run,
 
 def test_handler_that_returns_during_a_libvirt_call_is_neither_done_nor_failed(jobs, run, ticket):
     run(lambda job: job.set_labels(with_own_labels({}, {CALL: "virDomainSave", SOURCE_ID: "a"})))
-    assert jobs.status("vm").long.accepted == Acceptance(ticket, attempts=1)
+    accepted = jobs.status("vm").long.accepted
+    assert (accepted.ticket, accepted.attempts, accepted.error) == (ticket, 1, "")
+    assert "returned before its work was over" in accepted.last_error
 
 
-def test_phase_of_a_finished_libvirt_call_does_not_keep_a_failed_job(run, state):
+@pytest.mark.parametrize(("is_handlers", "expected"), [(False, "failed"), (True, "given up")])
+def test_only_the_handlers_phase_keeps_a_job_after_a_libvirt_call(
+    run, state, is_handlers, expected
+):
     def handler(job):
         job.set_labels(with_own_labels({}, {SOURCE_ID: "a"}))
-        job.set_phase("copy")
+        if is_handlers:
+            job.set_phase("save")
+        else:
+            job._runner.run(update_job(job._runner.state, job._held, phase="save", timeout=1))
         raise OSError
 
     run(handler, attempts=1)
-    assert state() == "failed"
+    assert state() == expected
 
 
 @pytest.mark.parametrize("accepted", [Acceptance("t", 1), Acceptance("t", interrupted=True)])

@@ -144,7 +144,9 @@ def test_retry_waits_for_its_backoff_but_an_abort_does_not(jobs, start, monkeypa
     start({"backup": handler, "save": nothing})
     until(lambda: (job := jobs.status("vm").long).awaits_worker and job.accepted.error)
     assert ending(jobs, "later", worker.accept(jobs, "later", "save"))[0] == "done"
-    assert jobs.status("vm").long.accepted == Acceptance(ticket, 1, error="OSError: busy")
+    accepted = jobs.status("vm").long.accepted
+    assert accepted == Acceptance(ticket, 1, error="OSError: busy", retry_at=accepted.retry_at)
+    assert accepted.retry_at
     jobs.abort("vm", ticket=ticket, reason="enough")
     assert ending(jobs, "vm", ticket) == ("aborted", None, "enough")
 
@@ -211,11 +213,15 @@ def test_stop_detaches_the_job_and_uses_no_attempt(jobs, start, handler, caplog)
     with jobs.acquire("host"):
         for _ in range(2):
             deploy = start({"maintenance": handler}, attempts=1)
-            until(lambda: (job := jobs.status("vm").long).alive and not job.accepted.interrupted)
+            if waits_for := ("host",) * (handler is waits_for_a_permit):
+                until(lambda: jobs.resource("host").waiters)
+            else:
+                until(lambda: (job := jobs.status("vm").long).alive and job.accepted.attempts)
             until(lambda: running(jobs))
             deploy.stop()
             job = jobs.status("vm").long
-            assert (job.left, job.accepted) == ("detached", Acceptance(ticket, interrupted=True))
+            assert job.left == "detached"
+            assert job.accepted == Acceptance(ticket, interrupted=True, waits_for=waits_for)
             assert job.awaits_worker
     assert not [record for record in caplog.records if record.levelname != "INFO"]
     start({"maintenance": nothing}, attempts=1)
@@ -306,7 +312,7 @@ def test_job_with_a_permit_starts_although_handlers_that_wait_for_it_fill_the_bo
         start({"backup": handler}, concurrency=1)
         until(lambda: jobs.resource("host").waiters)
     until(lambda: running(jobs) == ["a"])
-    assert sum(vm.long.awaits_worker for vm in jobs.list()) == 1  # it has no permit
+    until(lambda: sum(vm.long.awaits_worker for vm in jobs.list()) == 1)  # it has no permit
     for vm in tickets:
         jobs.abort(vm, reason="finish")
     assert ending(jobs, "a", tickets["a"])[0] == "done"
@@ -383,7 +389,12 @@ def test_drain_fails_with_the_names_of_the_jobs_that_are_not_done(jobs, start):
     ticket = worker.accept(jobs, "host", "maintenance", labels={"vms": "abc"})
     start({"maintenance": drain, "migration out": migrate}, attempts=1)
     reason = "2 of 3 jobs are not done: a (failed: no room), c (failed: OSError)"
-    assert ending(jobs, "host", ticket) == ("failed", "JobFailed", reason)
+    assert ending(jobs, "host", ticket) == (
+        "failed",
+        "JobFailed",
+        f"{reason} -- errors: c: a secret",
+    )
+    assert worker.outcome(jobs, "host", ticket).public()["reason"] == reason
 
 
 def test_handler_delegates_twice_to_one_vm_and_a_deploy_repeats_neither_job(jobs, start):
