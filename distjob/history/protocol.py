@@ -53,8 +53,8 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.keepalive import create_session
-from distjob.protocol.retry import GRACE, SessionEnded, live_session, with_retries
-from distjob.protocol.rewrite import commit_value, read_value, rewrite
+from distjob.protocol.retry import GRACE, SessionEnded, live_session, with_retries, with_session
+from distjob.protocol.rewrite import commit_value, read_value, replicated, rewrite
 from distjob.protocol.state import ClientState, Extension, HeldJob, Session
 from distjob.protocol.state.extension import Failure, Removal
 from distjob.protocol.status import PAGE, PAGE_PAUSE
@@ -314,6 +314,28 @@ def write_now(
 
     state.set_deadline(state.clock.monotonic() + GRACE)
     return (yield from _rewrite(state, session, vm, edit))
+
+
+def replicate(state: ClientState, vm: str) -> Op[Sequence[HistoryEntry]]:
+    """Write the history of ``vm`` again, and return its entries once the replicas have them.
+
+    Raises `BackendUnavailable`, `RecordError` or `ClientClosed`.
+    """
+    value: bytes | None = None
+
+    def edit(stored: Versioned) -> bytes | None:
+        nonlocal value
+        value = stored.value
+        return value and replicated(state, value)
+
+    def write(session: Session) -> Op[bool]:
+        if (buffer := buffer_of(state)) and vm in buffer.by_vm:
+            yield from _write(state, buffer, session, vm)
+        state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+        return (yield from _rewrite(state, session, vm, edit))
+
+    yield from with_session(state, write)
+    return history_codec.decode(vm, value).entries if value else ()
 
 
 def _report_accepted(

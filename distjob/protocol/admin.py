@@ -15,6 +15,7 @@ import msgspec
 
 from distjob.errors import JobTimeout, NotOwner, OutcomeUnknown, WrongJob
 from distjob.protocol.effects import Op
+from distjob.protocol.replication import confirm
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.extension import Removal
 from distjob.protocol.status import holder_statuses, job_status
@@ -25,6 +26,7 @@ from distjob.rules.eviction import evict_tickets, eviction_of, still_waiting
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
+from distjob.rules.ownerless import acceptance_of
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
@@ -35,12 +37,17 @@ _Evicted: TypeAlias = dict[str, tuple[Holder, JobStatus]]
 """The jobs and requests that an edit has removed, by ticket id."""
 
 
-def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobStatus]:
+def abort(
+    state: ClientState, vm: str, reason: str, ticket: str = "", *, replicated: bool = True
+) -> Op[JobStatus]:
     """Ask the async job of ``vm`` to stop, and return its status from before the request.
 
     ``ticket`` selects the job by its present or an earlier owner; empty means the one that is
     running. The job is identified by a read first, so that a retry after a conflict or a lost reply
     never aborts its successor.
+
+    With ``replicated``, the call then waits for the replicas if the job can get another owner, who
+    learns of the request only from the store.
 
     Raises:
         WrongJob: No async job is running, or a different one.
@@ -91,9 +98,25 @@ def abort(state: ClientState, vm: str, reason: str, ticket: str = "") -> Op[JobS
             holders=holder_statuses(key, _jobs(update), wall),
             libvirt_text=text,
         )
+    if replicated and (running.outlives or running.owner_gone):
+        yield from confirm(state, key, "the abort request", partial(_is_aborted, running))
     if running.abort == request:  # written by an earlier attempt whose reply was lost
         running = msgspec.structs.replace(running, abort=None)
     return job_status(key, running, Slot.ASYNC, wall, alive=not running.owner_gone)
+
+
+def _is_aborted(job: AsyncHolder, record: JobRecord) -> bool:
+    return _is_gone(job, record) or bool(record.async_ and record.async_.abort)
+
+
+def _is_gone(job: AsyncHolder, record: JobRecord) -> bool:
+    return not record.has_holder(job)
+
+
+def _confirm_removal(state: ClientState, key: Key, job: Holder) -> Op[None]:
+    """Wait for the replicas if ``job`` was accepted: a worker would run it if it came back."""
+    if isinstance(job, AsyncHolder) and acceptance_of(job.more):
+        yield from confirm(state, key, "the removal of the job", partial(_is_gone, job))
 
 
 def _abort_elsewhere(
@@ -133,6 +156,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             state.outbox.emit_evicted(key, removed.ticket, removed.since, removed.token, "force")
         if job := removed or expired_job:
             yield from _notify(state, key, [job], "discarded" if removed else "expired")
+            yield from _confirm_removal(state, key, job)
             return job_status(key, job, Slot.ASYNC, wall, alive=False)
         if running is None or find_async_job(_jobs(update), ticket) is None:
             raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
@@ -244,6 +268,8 @@ def _report_evicted(
     for holder in reported:
         state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
     yield from _notify(state, key, reported, "evicted", reason)
+    for holder in reported:
+        yield from _confirm_removal(state, key, holder)
     return [status for _, status in evicted.values()]
 
 

@@ -24,7 +24,7 @@ import msgspec
 from distjob.errors import OutcomeUnknown, RecordError
 from distjob.protocol.effects import Append, Commit
 from distjob.protocol.state import ClientState, Snapshot
-from distjob.rules.codec import sessions_to_notify
+from distjob.rules.codec import sessions_to_notify, wrap
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.tail import count_entries
@@ -43,6 +43,8 @@ MAX_DROPPED_WAKEUPS = 32
 
 Wake-ups count towards the size of a commit. The other sessions poll within half a TTL.
 """
+IDLE_VALUE = wrap({})
+"""The record of an idle VM, for a commit that needs the replicas. A deletion cannot be `Marked`."""
 
 
 class CommitBuilder(msgspec.Struct, eq=False):
@@ -54,6 +56,8 @@ class CommitBuilder(msgspec.Struct, eq=False):
     """The session that writes."""
     new: Record
     """The record that the last request writes."""
+    replicated: bool = False
+    """Every commit must reach the replicas."""
     wall: float = 0.0
     """The wall-clock time of the grants in that record."""
     conflicts: int = 0
@@ -146,7 +150,7 @@ class CommitBuilder(msgspec.Struct, eq=False):
         that other clients send at the same time.
         """
         joins = new.count() > snapshot.record.count()
-        if self._dropped or not self.is_contended(snapshot, joins):
+        if self._dropped or self.replicated or not self.is_contended(snapshot, joins):
             return False
         return not joins or len(snapshot.value or b"") < self.state.max_record_size / 2
 
@@ -181,13 +185,13 @@ class CommitBuilder(msgspec.Struct, eq=False):
 
     def _encode(self, old: Record, new: Record) -> bytes | None:
         """Encode ``new``. If the store can lose writes, flag grants and changes to replicate."""
-        value = self.key.kind.encode(new)
+        value = self.key.kind.encode(new) or (IDLE_VALUE if self.replicated else None)
         if value is None or not self.state.pauses:
             return value
         marked = Marked(value)
         marked.exclusive = 0 in [holder.token for holder in new.owners()]
         self.unreplicated = old.to_replicate(new) or self.unreplicated
-        marked.replicated = self.unreplicated is not None
+        marked.replicated = self.replicated or self.unreplicated is not None
         return marked
 
     def _must_rewrite(self, record: Record) -> bool:

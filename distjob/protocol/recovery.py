@@ -12,7 +12,7 @@ from distjob.errors import BackendUnavailable, ClientClosed, RecordError
 from distjob.protocol.effects import Op
 from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.state import ClientState, Session
-from distjob.protocol.update import read_record
+from distjob.protocol.update import interrupt_if_needed, read_record
 from distjob.rules.keys import Key
 
 
@@ -23,6 +23,11 @@ def verify(state: ClientState, session: Session) -> Op[None]:
         BackendUnavailable: A record could not be read before the session's deadline.
     """
     session.recoveries += 1  # makes each begin in progress verify its own grant
+    # A job whose end was lost is in its record again. Housekeeping then repeats the end.
+    for key in state.cache.forget_versions():
+        state.holdings.request_read(key, always=True)
+        state.cleanup.request_interrupt()
+    yield from interrupt_if_needed(state)
     # Each VM counts as failed until its record has been read.
     errors = dict.fromkeys([*state.holdings.by_key, *state.cache.snapshots], "no reply in time")
 

@@ -78,6 +78,7 @@ def update_record(
     deadline: float,
     ended: frozenset[str] = NO_SESSIONS,
     require_lock: bool = False,
+    replicated: bool = False,
 ) -> Op[UpdateResult[R]]:
     """Apply ``edit`` to the record of ``key`` atomically, and wake the affected sessions.
 
@@ -91,6 +92,7 @@ def update_record(
         ended: Sessions that are known to have ended. The same commit removes their tickets.
         require_lock: Fail if the VM's local lock is not free by the deadline. By default the update
             then goes on without the lock.
+        replicated: Every commit waits for the replicas; see replication.py.
 
     Raises:
         SessionEnded: ``session`` has ended.
@@ -110,7 +112,11 @@ def update_record(
                 raise LockTimeout
         else:
             state.cache.pop_early_wakeup(key)  # left over from an earlier update
-        return (yield from _update_loop(state, session, key, edit, deadline=deadline, ended=ended))
+        return (
+            yield from _update_loop(
+                state, session, key, edit, deadline=deadline, ended=ended, replicated=replicated
+            )
+        )
     finally:
         try:
             state.locks.release(key, token)
@@ -127,12 +133,13 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
     *,
     deadline: float,
     ended: frozenset[str],
+    replicated: bool,
 ) -> Op[UpdateResult[R]]:
     """Run the loop of `update_record`: edit, commit, and retry according to the store's reply."""
     snapshot = state.cache.best_guess(key)
     from_store = must_read = False  # from_store: the snapshot is not from the cache
     retry: _Retry[R] = _Retry(state, session, key, deadline)
-    builder = CommitBuilder(state, key, session.id, snapshot.record)
+    builder = CommitBuilder(state, key, session.id, snapshot.record, replicated)
     while True:
         try:
             if key in session.in_doubt:
@@ -283,6 +290,8 @@ def update_with_any_session(
     edit: Edit[R],
     ended: frozenset[str] = NO_SESSIONS,
     timeout: float = GRACE,
+    *,
+    replicated: bool = False,
 ) -> Op[UpdateResult[R]]:
     """Run `update_record` with the current session; if that ends, repeat with the next one."""
     deadline = state.clock.monotonic() + timeout
@@ -292,7 +301,7 @@ def update_with_any_session(
         try:
             session = yield from live_session(state, deadline)
             update = yield from update_record(
-                state, session, key, edit, deadline=deadline, ended=ended
+                state, session, key, edit, deadline=deadline, ended=ended, replicated=replicated
             )
         except SessionEnded as error:
             maybe_applied += error.maybe_applied

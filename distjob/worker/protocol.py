@@ -3,6 +3,9 @@
 The history has one entry for an accepted job as a whole, under the ticket that `accept` returned.
 A worker writes the outcome into that entry *before* it ends the job, and a reader reads the VM's
 record *before* the history. So a job is always found in one of them.
+
+A store that can lose writes (``state.pauses``) also shows writes that its replicas lack. So a
+ticket or an outcome that a call has only *found* is replicated before the call returns it.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from distjob.history import protocol as history
 from distjob.history.rules import MAX_WRITE_DELAY, Outcome, accepted_entry
 from distjob.protocol import async_job, begin, lease
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.replication import confirm
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, with_retries
 from distjob.protocol.state import ClientState, HeldJob, Waiter
@@ -107,6 +111,38 @@ def accept_unless_found(
     state: ClientState, vm: str, request: JobRequest, wait: float | None, find: _Finder | None
 ) -> Op[str]:
     """Do the work of `accept`. If ``wait`` is None, raise `begin.Busy` instead of waiting."""
+    earlier = yield from _accept_or_find(state, vm, request, wait, find)
+    if earlier and state.pauses:
+        yield from _confirm_ticket(state, vm, earlier)
+    return earlier or ticket_of(request)
+
+
+def _confirm_ticket(state: ClientState, vm: str, ticket: str) -> Op[None]:
+    """Wait until the replicas have the job or its entry. Raises `OutcomeUnknown`."""
+    present = ""
+
+    def note_ticket(record: JobRecord) -> bool:
+        nonlocal present
+        present = _ticket_in(record)
+        return True
+
+    yield from confirm(state, Key(VM, vm), "the acceptance of the job", note_ticket)
+    if present != ticket:
+        try:
+            entries = yield from history.replicate(state, vm)
+        except BackendUnavailable as error:
+            raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
+        if all(entry.ticket != ticket for entry in entries):
+            raise OutcomeUnknown(
+                f"VM {vm!r}: the store no longer shows the job with this key; repeat the call",
+                vm=vm,
+            )
+
+
+def _accept_or_find(
+    state: ClientState, vm: str, request: JobRequest, wait: float | None, find: _Finder | None
+) -> Op[str | None]:
+    """Accept the job and return None, or return the ticket of an earlier job."""
     ticket = ticket_of(request)
     if find:
         if earlier := (yield from find(state, vm, ticket)):
@@ -132,7 +168,7 @@ def accept_unless_found(
         for job in granted:
             lease.end_later(state, job)  # unless it has ended, or its detach has begun
     yield from _report_acceptance(state, held, ticket)
-    return ticket
+    return None
 
 
 def ticket_of(request: JobRequest) -> str:
@@ -170,6 +206,10 @@ def known_tickets(state: ClientState, vm: str) -> Op[list[str]]:
 def _present_ticket(state: ClientState, vm: str) -> Op[str]:
     """Return the ticket of the VM's accepted job, or an empty string."""
     record = cast("JobRecord", (yield from read_record(state, Key(VM, vm))).record)
+    return _ticket_in(record)
+
+
+def _ticket_in(record: JobRecord) -> str:
     accepted = record.async_ and acceptance_of(record.async_.more)
     return accepted.ticket if accepted else ""
 
@@ -210,8 +250,33 @@ def is_unchanged(state: ClientState, vm: str, ticket: str) -> Op[bool]:
 
 
 def update(state: ClientState, held: HeldJob, accepted: Acceptance, **fields: object) -> Op[None]:
-    """Store ``accepted`` and ``fields``, even after a loss, unless the job has had a new owner."""
+    """Store ``accepted`` and ``fields``, even after a loss, unless the job has had a new owner.
 
+    ``fields`` must reach the replicas. So must the start of an attempt, or a job could seem not to
+    have started, except after an abort request: only the handler can stop the work.
+    """
+    before = cast("Acceptance", acceptance_of(held.more))
+    more = yield from _store_acceptance(state, held, accepted, fields)
+    starts = accepted.attempts > before.attempts and held.abort is None
+
+    def is_stored(record: JobRecord) -> bool:
+        job = find_async_job(record, held.ticket.id)
+        return job is not None and with_acceptance(job.more, accepted, **fields) == job.more
+
+    if state.pauses and (fields or starts):
+        try:
+            yield from confirm(state, held.key, "the change of the job", is_stored)
+        except OutcomeUnknown:
+            if starts:  # a stop before the next try must not cost an attempt
+                yield from _store_acceptance(state, held, before, {})
+            yield from lease.check_in_store(state, held)  # no retry can succeed for a lost job
+            raise
+    held.more = more
+
+
+def _store_acceptance(
+    state: ClientState, held: HeldJob, accepted: Acceptance, fields: Mapping[str, object]
+) -> Op[Any]:
     def edit(record: JobRecord) -> tuple[Record, Any]:
         if (job := find_async_job(record, held.ticket.id)) is None:
             return record, held.more
@@ -219,7 +284,7 @@ def update(state: ClientState, held: HeldJob, accepted: Acceptance, **fields: ob
             return record, more
         return record.with_async_holder(job, replace(job, more=more)), more
 
-    held.more = (yield from update_with_any_session(state, held.key, edit)).result
+    return (yield from update_with_any_session(state, held.key, edit)).result
 
 
 def write_outcome(
@@ -227,24 +292,47 @@ def write_outcome(
 ) -> Op[None]:
     """Write the outcome of a job that was accepted ``age`` seconds ago.
 
-    The store refuses the write once the job's session has ended.
+    The store refuses the write once the job's session has ended. The outcome must reach the
+    replicas, unless the job was aborted: a lost replica must not keep its VM reserved.
     """
     if not held.ended:  # a handler may end its job itself
         lease.require_held(state, held)
     ticket, wall = cast("Acceptance", acceptance_of(held.more)).ticket, state.clock.wall()
     entry = accepted_entry(held.ticket, ticket, wall - age, outcome, ended=round(wall, 3), **fields)
     try:
-        yield from history.write_now(state, held.session, held.key.name, [entry])
+        is_kept = yield from history.write_now(state, held.session, held.key.name, [entry])
     except SessionEnded:
         yield from lose_session(state, held.session, ENDED_BY_STORE)
         raise lease.not_held_error(held) from None
+    if is_kept and state.pauses:
+        try:
+            yield from _confirm_outcome(state, held.key.name, ticket)
+        except BackendUnavailable:
+            if entry.by is None:
+                raise
+            # If a fail-over brings the job back without its outcome, it needs a worker again.
+            held.session.detached_tickets.append(held.ticket.id)
+
+
+def _confirm_outcome(state: ClientState, vm: str, ticket: str) -> Op[None]:
+    """Wait until the replicas have the job's outcome. Raises `BackendUnavailable`."""
+    entries = yield from history.replicate(state, vm)
+    if not any(entry.ticket == ticket and is_final(entry) for entry in entries):
+        raise _outcome_lost(vm)
+
+
+def _outcome_lost(vm: str) -> BackendUnavailable:
+    return BackendUnavailable(f"VM {vm!r}: the store has lost the end of the job; try again")
 
 
 def has_outcome(state: ClientState, vm: str, ticket: str) -> Op[bool]:
     """Return whether a worker has written the job's outcome, and so only its end is missing."""
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     entries = yield from history.read_entries(state, vm)
-    return any(entry.ticket == ticket and is_final(entry) for entry in entries or ())
+    found = any(entry.ticket == ticket and is_final(entry) for entry in entries or ())
+    if found and state.pauses:
+        yield from _confirm_outcome(state, vm, ticket)
+    return found
 
 
 def sleep(seconds: float) -> Op[None]:
@@ -272,6 +360,18 @@ def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOu
 
 
 def look_up(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
+    """Return the state of a job. Raises `BackendUnavailable` if a fail-over could undo its end."""
+    found = yield from read_outcome(state, vm, ticket)
+    if found.status is None and state.pauses:
+        entries = yield from history.replicate(state, vm)
+        kept = [past_outcome(vm, entry, entries) for entry in entries if entry.ticket == ticket]
+        if kept != [found] or (yield from _present_ticket(state, vm)) == ticket:
+            raise _outcome_lost(vm)
+    return found
+
+
+def read_outcome(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
+    """Return the state of a job, without waiting for the replicas."""
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     job = (yield from status(state, vm)).long
     if job is not None and job.accepted is not None and job.accepted.ticket == ticket:

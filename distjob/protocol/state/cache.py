@@ -101,6 +101,12 @@ class RecordCache:
         self.stale_up_to.pop(key, None)
         self.snapshots.pop(key, None)
 
+    def forget_versions(self) -> list[Key]:
+        """Empty `stale_up_to`, because the store may have lost those versions. Return its keys."""
+        keys = list(self.stale_up_to)
+        self.stale_up_to.clear()
+        return keys
+
     def clear(self) -> None:
         """Drop the entries that refer to the current session."""
         self.snapshots.clear()

@@ -63,6 +63,7 @@ FILES = {
     "fault/libvirt/test_driver_calls.py": 2,
     "fault/libvirt/test_driver_markers.py": 2,
     "fault/libvirt/test_hook.py": 2,
+    "fault/redis/test_accepted_jobs.py": 2,
     "fault/redis/test_placement.py": 2,
     "fault/redis/test_replaced.py": 2,
     "fault/redis/test_settle.py": 2,
