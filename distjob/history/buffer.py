@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
+from itertools import islice
 from typing import Any, TypeAlias
 
 from distjob.history.rules import (
@@ -21,12 +22,14 @@ from distjob.history.rules import (
 from distjob.hooks import Event, HistoryDropped, How
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state import HeldJob
-from distjob.rules.jobs import AgentJob, Job
+from distjob.rules.jobs import AgentJob, Job, Slot
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 
 MAX_PENDING = 20_000
 """The most entries in the buffer. Further ones are dropped, and leave a gap."""
+_MAX_SPARED = 32
+"""How many entries of async jobs are passed over when a VM has more than ``keep`` entries."""
 
 _Ended: TypeAlias = tuple[Ticket, int, float, float, bool, str, str]
 """A job's ticket, token, grant time, end time, whether it was detached, its error and its note."""
@@ -113,7 +116,9 @@ class HistoryBuffer:
         # One more than `keep` stays, so that the write notices that older entries were removed.
         if pending is not None and len(pending) > self.settings.keep:
             pending.append(item)
-            pending.popleft()
+            # The entry of an async job can be the only report of an accepted job's outcome.
+            first = enumerate(islice(pending, _MAX_SPARED))
+            del pending[next((index for index, each in first if not _is_async(each)), 0)]
         elif self.size >= MAX_PENDING:
             self._extend_gap(ticket)
         else:
@@ -152,6 +157,10 @@ class HistoryBuffer:
 
 def _is_query(ticket: Ticket) -> bool:
     return ticket.job in (None, Job.QUERY) and ticket.agent in (None, AgentJob.QUERY)
+
+
+def _is_async(item: Pending) -> bool:
+    return Slot.ASYNC in item.slots if isinstance(item, HistoryEntry) else item[0].job is Job.ASYNC
 
 
 def _entry(item: Pending) -> HistoryEntry:

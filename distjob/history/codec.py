@@ -14,6 +14,8 @@ with only its own entries. Every few writes, one of them merges the batches and 
 One wrong wall clock must not delete the entries of other hosts. So ``keep`` removes the entries
 that were written first, and ``max_age`` is measured against a time that a second clock confirms
 (see `Stamp`).
+
+``keep`` does not apply to the outcomes of accepted jobs, and the size limit removes them last.
 """
 
 from __future__ import annotations
@@ -29,7 +31,14 @@ import msgspec
 
 from distjob._util.keys import HISTORIES
 from distjob.errors import RecordError
-from distjob.history.rules import MAX_WRITE_DELAY, HistoryEntry, HistoryGap, merge
+from distjob.history.rules import (
+    MAX_WRITE_DELAY,
+    HistoryEntry,
+    HistoryGap,
+    is_accepted,
+    merge,
+    outcome_tickets,
+)
 from distjob.rules import codec
 
 ALL_VMS = ""
@@ -109,12 +118,20 @@ class StoredHistory(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, entries=merged, gaps=list(by_start.values()))
 
     def trim(self, wall: float, keep: int) -> StoredHistory:
-        """Return the last ``keep`` entries and gaps that are not too old at the time ``wall``."""
-        oldest = wall - self.max_age
-        entries = [entry for entry in self.entries[-keep:] if entry.updated > oldest]
-        gaps = [gap for gap in self.gaps[-keep:] if gap.end > oldest]
-        removed = [entry.updated for entry in self.entries[:-keep]]
-        removed += (entry.updated for entry in self.entries[-keep:] if entry.updated <= oldest)
+        """Return the last ``keep`` entries and gaps that are not too old at the time ``wall``.
+
+        The entries with outcomes of accepted jobs stay in addition, until they are too old.
+        """
+        oldest, outcomes = wall - self.max_age, outcome_tickets(self.entries)
+        others = [entry.ticket for entry in self.entries if entry.ticket not in outcomes]
+        too_old = (entry.ticket for entry in self.entries if entry.updated <= oldest)
+        gaps = [gap for gap in self.gaps[-keep:] if keep and gap.end > oldest]
+        return self.without({*others[: -keep or None], *too_old}, gaps)
+
+    def without(self, tickets: set[str], gaps: Sequence[HistoryGap] = ()) -> StoredHistory:
+        """Return this history without the entries of ``tickets``, and with only these ``gaps``."""
+        entries = [entry for entry in self.entries if entry.ticket not in tickets]
+        removed = [entry.updated for entry in self.entries if entry.ticket in tickets]
         removed_until = max([*removed, self.removed_until or 0.0]) or None
         return StoredHistory(self.keep, self.max_age, entries, gaps, removed_until)
 
@@ -138,6 +155,9 @@ class _Packed(msgspec.Struct, frozen=True):
     appended: int = 0
     """The number of entries in all batches but the first."""
     stamp: Stamp | None = None
+    setting: int | msgspec.UnsetType = msgspec.UNSET
+    """The ``keep`` of the settings, in a history with outcomes. `keep` then covers all entries,
+    because the sweeps and commands of 0.5.0 apply it to outcomes too."""
 
     def next_stamp(self, now: Stamp) -> Stamp:
         """Return the stamp of a write at ``now``."""
@@ -152,16 +172,24 @@ class _Extension(msgspec.Struct, frozen=True):
 
 def encode(history: StoredHistory, stamp: Stamp, max_bytes: float) -> bytes | None:
     """Apply the limits, and return the bytes to store; None if nothing is left to store."""
-    keep = history.keep
-    while keep:
-        kept = history.trim(stamp.confirmed, keep)
-        if not (kept.entries or kept.gaps):
-            break
-        value = _frame(_Packed(kept.keep, kept.max_age, kept.oldest, [_compress(kept)], 0, stamp))
+    kept = history.trim(stamp.confirmed, history.keep)
+    while kept.entries or kept.gaps:
+        outcomes = len(outcome_tickets(kept.entries))
+        packed = _Packed(kept.keep, kept.max_age, kept.oldest, [_compress(kept)], 0, stamp)
+        value = _frame(_with_room(packed, len(kept.entries)) if outcomes else packed)
         if len(value) <= min(max_bytes, MAX_BYTES):
             return value
-        keep = max(len(kept.entries), len(kept.gaps)) * 3 // 4
+        if others := max(len(kept.entries) - outcomes, len(kept.gaps)):
+            # Each round encodes all outcomes again, so many of them call for larger steps.
+            kept = kept.trim(stamp.confirmed, others // 4 if outcomes > others else others * 3 // 4)
+        else:
+            kept = kept.without({entry.ticket for entry in kept.entries[: 1 + outcomes // 8]})
     return None
+
+
+def _with_room(packed: _Packed, entries: int) -> _Packed:
+    """Return a history in which 0.5.0 keeps ``entries`` entries, and ``keep`` further ones."""
+    return msgspec.structs.replace(packed, keep=packed.keep + entries, setting=packed.keep)
 
 
 def extend(
@@ -179,7 +207,11 @@ def extend(
     expired = oldest + new.max_age <= stamp.confirmed
     if len(old.batches) < MAX_BATCHES and appended < new.keep and not expired:
         batches = [*old.batches, _compress(new)]
-        longer = _frame(_Packed(new.keep, new.max_age, oldest, batches, appended, stamp))
+        packed = _Packed(new.keep, new.max_age, oldest, batches, appended, stamp)
+        if old.setting or any(map(is_accepted, new.entries)):
+            count = old.keep - old.setting if old.setting else old.keep + old.appended
+            packed = _with_room(packed, count + len(new.entries))
+        longer = _frame(packed)
         if len(longer) <= min(max_bytes, MAX_BYTES):
             return longer
     history = msgspec.structs.replace(decode(vm, value), keep=new.keep, max_age=new.max_age)
@@ -198,7 +230,8 @@ def decode(vm: str, value: bytes) -> StoredHistory:
     except (*codec.MALFORMED, TypeError, OverflowError, zlib.error) as error:
         raise _unreadable(vm) from error
     removed = max((batch.removed_until for batch in batches if batch.removed_until), default=None)
-    history = StoredHistory(packed.keep, packed.max_age, first, removed_until=removed)
+    keep = packed.setting or packed.keep
+    history = StoredHistory(keep, packed.max_age, first, removed_until=removed)
     for entries in appended:
         history = history.add(entries, ())
     return history.add((), [gap for batch in batches for gap in batch.gaps])

@@ -230,6 +230,28 @@ def accepted_entry(
     return msgspec.structs.replace(entry, ticket=ticket, requested=since, granted=since)
 
 
+def is_accepted(entry: HistoryEntry) -> bool:
+    """Return whether ``entry`` is an `accepted_entry`. All other tickets have a dot."""
+    return "." not in entry.ticket and Slot.ASYNC in entry.slots
+
+
+def outcome_tickets(entries: Sequence[HistoryEntry]) -> set[str]:
+    """Return the tickets of the entries that hold the keys and outcomes of accepted jobs.
+
+    If a job's own entry has no end, its outcome is in the entry of its last owner.
+    """
+    accepted = list(filter(is_accepted, entries))
+    tickets = {entry.ticket for entry in accepted}
+    if first_tokens := {entry.token for entry in accepted if not entry.ended}:
+        owners = [e for e in entries if Slot.ASYNC in e.slots and e.token and not is_accepted(e)]
+        is_needed = False
+        for owner in sorted(owners, key=lambda entry: entry.token or 0):
+            if is_needed or owner.token in first_tokens:
+                tickets.add(owner.ticket)
+                is_needed = not owner.ended or owner.outcome is Outcome.ADOPTED
+    return tickets
+
+
 def error_fields(text: str) -> dict[str, Any]:
     """Split ``ValueError: bad size`` into the ``error`` and the ``reason`` of an entry."""
     error, _, reason = text.partition(": ")
