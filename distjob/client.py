@@ -34,6 +34,7 @@ from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
+from distjob.placement.given_up import end_or_report
 from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
@@ -808,6 +809,9 @@ class Client(BaseClient):
     def release_claim(self, vm: str, host: str, *, powered_off: bool) -> bool:
         """Remove the claim of a powered-off host on a VM, so that another host can start it.
 
+        A migration that the workers have given up ends as failed if no host has the guest now, and
+        its handler has set no phase. Any other given-up job is logged with the remedy.
+
         Args:
             vm: The VM's name.
             host: The host's name, as in `Claim.host`.
@@ -826,12 +830,15 @@ class Client(BaseClient):
         """
         host = check_powered_off(host, powered_off)
         connection = self._router.route(vm)
-        return connection.runner.run(placement_ops.release(connection.state, check_vm(vm), host))
+        operation = placement_ops.release(connection.state, check_vm(vm), host)
+        released = connection.runner.run(operation)
+        connection.runner.run(end_or_report(connection.state, host, [vm] if released else [], vm))
+        return released
 
     def release_claims(self, host: str, *, powered_off: bool) -> Sequence[Placement]:
         """Remove all claims of a powered-off host, so that other hosts can start its guests.
 
-        Placements that cannot be read are left unchanged.
+        Placements that cannot be read are left unchanged. For given-up jobs, see `release_claim`.
 
         Args:
             host: The host's name, as in `Claim.host`.
@@ -848,10 +855,13 @@ class Client(BaseClient):
         shards = self._router.open_all()
         found = [shard.runner.run(placement_ops.scan(shard.state, host)) for shard in shards]
         check_one_machine(merge_placements(found), host)
-        return merge_placements(
+        results = [
             shard.runner.run(placement_ops.release_all(shard.state, host, placements))
             for shard, placements in zip(shards, found, strict=True)
-        )
+        ]
+        for shard, released in zip(shards, results, strict=True):
+            shard.runner.run(end_or_report(shard.state, host, {one.vm for one in released}))
+        return merge_placements(results)
 
     # -- closing -----------------------------------------------------------------------------------
 

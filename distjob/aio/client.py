@@ -35,6 +35,7 @@ from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
+from distjob.placement.given_up import end_or_report
 from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
@@ -440,7 +441,11 @@ class AsyncClient(BaseClient):
         host = check_powered_off(host, powered_off)
         connection = await self._router.route(vm)
         operation = placement_ops.release(connection.state, check_vm(vm), host)
-        return await connection.runner.run(operation)
+        released = await connection.runner.run(operation)
+        await connection.runner.run(
+            end_or_report(connection.state, host, [vm] if released else [], vm)
+        )
+        return released
 
     @copy_doc(blocking.Client.release_claims)
     async def release_claims(self, host: str, *, powered_off: bool) -> Sequence[Placement]:
@@ -453,6 +458,8 @@ class AsyncClient(BaseClient):
             await shard.runner.run(placement_ops.release_all(shard.state, host, placements))
             for shard, placements in zip(shards, found, strict=True)
         ]
+        for shard, released in zip(shards, results, strict=True):
+            await shard.runner.run(end_or_report(shard.state, host, {one.vm for one in released}))
         return merge_placements(results)
 
     # -- opening and closing -----------------------------------------------------------------------

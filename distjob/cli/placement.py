@@ -17,6 +17,7 @@ from distjob.cli.output import (
     fail,
     known_names,
     mute_controller_warnings,
+    mute_evictions,
     print_message,
     print_note,
     print_result,
@@ -25,6 +26,7 @@ from distjob.cli.output import (
 from distjob.client import Client, connect
 from distjob.config import load
 from distjob.placement.conflicts import explain_stranded, stranded_hosts
+from distjob.placement.given_up import end_or_report
 from distjob.placement.host import format_time
 from distjob.placement.machines import by_machine, short_id
 from distjob.placement.protocol import release_all
@@ -109,6 +111,9 @@ def release(
     This also removes the host's token of the lock driver, so that a paused copy on another host
     can be resumed. That copy does not know what the guest has since written to its disks.
 
+    A migration that the workers have given up is ended if that is safe. The host's other given-up
+    jobs are named on stderr, with the remedy.
+
     VM is the guest's UUID or its name in libvirt.
 
     Exit codes: 0 on success, also if --all finds no claim; 1 if the host has neither a claim on VM
@@ -122,6 +127,7 @@ def release(
         raise click.UsageError(
             f"host {host!r} may still run its guests. Power it off, then add --powered-off"
         )
+    mute_evictions()
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
         if vm is None:
@@ -152,7 +158,9 @@ def _release_machine(client: Client, host: str, machine: str) -> list[Placement]
     shards = run_with_vms_of_shard(
         client, chosen, lambda state, vms: release_all(state, host, [chosen[vm] for vm in vms])
     )
-    return [one for shard in shards for one in shard]
+    released = {one.vm: one for shard in shards for one in shard}
+    run_with_vms_of_shard(client, released, lambda state, vms: end_or_report(state, host, vms))
+    return list(released.values())
 
 
 def _print(placements: Sequence[Placement], if_empty: str, *, json_: bool) -> None:

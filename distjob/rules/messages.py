@@ -6,6 +6,7 @@ the same line. These functions are pure: the caller passes the wall-clock time a
 
 from __future__ import annotations
 
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from distjob.rules.jobs import Job, Slot
@@ -75,10 +76,17 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
             text += f", asked to abort by {owner_name(holder.abort.by)}"
         accepted = acceptance_of(holder.more)
         if holder.owner_gone and accepted and not accepted.given_up:
-            text += ", waiting for a worker"
+            text += ", waiting for permits" if accepted.waits_for else ", waiting for a worker"
+        elif holder.owner_gone and accepted:
+            text += f", given up: {given_up_remedy()}"
         elif holder.owner_gone:
             text += f", {holder.owner_gone}: adopt or discard it"
     return text
+
+
+def given_up_remedy(vm: str = "VM") -> str:
+    """Return what an operator does about a job that was given up."""
+    return f"check the guest, then run distjob retry {quote(vm)} or distjob discard {quote(vm)}"
 
 
 def owner_name(owner: Owner) -> str:
