@@ -145,6 +145,23 @@ tests:
               summary: "a guest of host-a cannot migrate: another host has kept its claim"
               what_to_do: distjob ls names the host. Run distjob libvirt sync there, or power it off and run distjob placement release.
       - {eval_time: 8m, alertname: DistjobLeftoverClaim, exp_alerts: []}
+  - name: migrations wait for permits, and resizes have no worker while a drain runs
+    interval: 1m
+    input_series:
+      - series: 'distjob_serve_accepted{state="waiting for permits", type="async migration out"}'
+        values: 5x20
+      - series: 'distjob_serve_accepted{state="running", type="async maintenance", name="drain"}'
+        values: 1x20
+      - series: 'distjob_serve_accepted{state="waiting", type="async maintenance", name="resize"}'
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: DistjobNoWorker
+        exp_alerts:
+          - exp_labels: {severity: warning, type: async maintenance, name: resize}
+            exp_annotations:
+              summary: accepted resize jobs are waiting, and no worker runs one
+              what_to_do: Check that a worker has a handler for these jobs, and read its log.
   - name: backups wait behind a running one, and migrations have no worker for 15 minutes
     interval: 1m
     input_series:
@@ -164,5 +181,5 @@ tests:
           - exp_labels: {severity: warning, type: async migration out}
             exp_annotations:
               summary: accepted async migration out jobs are waiting, and no worker runs one
-              what_to_do: Check that a worker has a handler for this type, and read its log.
+              what_to_do: Check that a worker has a handler for these jobs, and read its log.
       - {eval_time: 16m, alertname: DistjobNoWorker, exp_alerts: []}

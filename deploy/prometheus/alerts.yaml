@@ -68,16 +68,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} async jobs have no owner"
-          what_to_do: List them with distjob ls --orphans, then adopt or discard them.
+          what_to_do: List them with distjob ls --orphans, then adopt or discard them. For a job that is given up, use distjob retry.
       - alert: DistjobNoWorker
         expr: >-
-          max by (type) (distjob_serve_accepted{state="waiting"})
-          unless max by (type) (distjob_serve_accepted{state="running"})
+          max by (type, name) (distjob_serve_accepted{state="waiting"})
+          unless max by (type, name) (distjob_serve_accepted{state="running"})
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "accepted {{ $labels.type }} jobs are waiting, and no worker runs one"
-          what_to_do: Check that a worker has a handler for this type, and read its log.
+          summary: "accepted {{ or $labels.name $labels.type }} jobs are waiting, and no worker runs one"
+          what_to_do: Check that a worker has a handler for these jobs, and read its log.
       - alert: DistjobLeaseLost
         expr: sum by (type, instance) (increase(distjob_lost_total{how="session"}[10m])) > 0
         labels: {severity: critical}

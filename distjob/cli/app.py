@@ -23,6 +23,7 @@ _COMMANDS = {
         ("hold", "hold", "Put a VM on hold for manual work."),
         ("abort", "abort", "Ask an async job to stop."),
         ("adopt", "adopt", "Take over an async job that has no owner."),
+        ("retry", "retry", "Give new attempts to a job that was given up."),
         ("discard", "discard", "Release a hold, or end an ownerless async job."),
         ("evict", "evict", "Remove jobs by force."),
         ("sweep", "sweep", "Remove the jobs of dead controllers."),

@@ -91,6 +91,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             A dict for JSON with ``job``, ``state``, ``seconds``, ``phase``, ``progress`` (``done``,
             ``total`` and ``unit``) and ``aborting``. The state is "waiting" (in a queue, or for a
             worker), "running", "on hold" or "interrupted". A value that does not apply is None.
+            An accepted job also has ``name``, ``attempt``, ``last_error`` (only the type),
+            ``retry_at``, ``waits_for_permits`` and ``failed_parts``; see `Acceptance`.
         """
         if self.slot is None or self.awaits_worker:
             state = "waiting"
@@ -98,7 +100,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             state = "on hold" if self.on_hold else "running" if self.alive else "interrupted"
         # A hold's phase is its reason, which is set before the job is detached.
         may_be_hold = self.job == f"async {AsyncJob.MAINTENANCE}" and self.accepted is None
-        return {
+        fields: dict[str, Any] = {
             "job": self.job,
             "state": state,
             "seconds": round(self.seconds, 3),
@@ -106,6 +108,16 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             "progress": self.progress and msgspec.structs.asdict(self.progress),
             "aborting": self.abort is not None,
         }
+        if accepted := self.accepted:
+            fields.update(
+                name=accepted.name or None,
+                attempt=accepted.attempts,
+                last_error=(accepted.error or accepted.last_error).partition(":")[0] or None,
+                retry_at=(self.awaits_worker and accepted.retry_at) or None,
+                waits_for_permits=bool(accepted.waits_for),
+                failed_parts=accepted.failed_parts,
+            )
+        return fields
 
 
 class VMStatus(msgspec.Struct, frozen=True, kw_only=True):

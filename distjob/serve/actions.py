@@ -1,4 +1,4 @@
-"""The HTTP endpoints that need a bearer token: abort, discard and evict.
+"""The HTTP endpoints that need a bearer token: abort, retry, discard and evict.
 
 Every action is logged with the user's name. Abort and evict also put the name in their reason.
 """
@@ -13,6 +13,7 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse, Response
 
+from distjob._internal import run_on_shard_of_async
 from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
@@ -20,6 +21,7 @@ from distjob.rules.status import JobStatus
 from distjob.serve.auth import TokenFile
 from distjob.serve.guests import busy_vm_named
 from distjob.serve.poller import Poller
+from distjob.worker.retry import retry
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -37,6 +39,14 @@ class Abort(msgspec.Struct, forbid_unknown_fields=True):
     # If set, act only if the VM's async job has this ticket.
     ticket: str | None = None
     reason: str = ""
+
+
+class Retry(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /v1/retry``."""
+
+    vm: str
+    # If set, act only if the VM's async job has this ticket.
+    ticket: str | None = None
 
 
 class Discard(msgspec.Struct, forbid_unknown_fields=True):
@@ -62,7 +72,7 @@ class Evict(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
             raise ValueError("give the name of either a `vm` or a `resource`")
 
 
-Body = TypeVar("Body", Abort, Discard, Evict)
+Body = TypeVar("Body", Abort, Retry, Discard, Evict)
 
 
 class ActionHandlers:
@@ -84,6 +94,15 @@ class ActionHandlers:
             return [await client.abort(body.vm, ticket=body.ticket, reason=reason)]
 
         return await self._handle(request, Abort, action)
+
+    async def retry(self, request: Request) -> Response:
+        """Give new attempts to the VM's job that was given up."""
+
+        async def action(client: AsyncClient, _: str, body: Retry) -> list[JobStatus]:
+            vm, ticket = body.vm, body.ticket
+            return [await run_on_shard_of_async(client, vm, lambda state: retry(state, vm, ticket))]
+
+        return await self._handle(request, Retry, action)
 
     async def discard(self, request: Request) -> Response:
         """End the VM's async job if it has no owner."""
@@ -153,7 +172,7 @@ class ActionHandlers:
         return user
 
 
-def _target(body: Abort | Discard | Evict) -> tuple[str, str]:
+def _target(body: Abort | Retry | Discard | Evict) -> tuple[str, str]:
     """Return the kind and the name of what the request acts on."""
     if isinstance(body, Evict) and body.resource:
         return "resource", body.resource

@@ -88,7 +88,7 @@ def create_app(
 
     Args:
         poller: The source of the job data.
-        tokens: The users who may abort, discard and evict. None makes the server read-only.
+        tokens: The users who may abort, retry, discard and evict. None makes the server read-only.
         allowed_hosts: The accepted values of the ``Host`` header. None accepts any.
         connection_limit: The server's limit. Event streams leave a quarter for other requests.
     """
@@ -108,6 +108,7 @@ def create_app(
         Route("/readyz", reads.readyz),
         Route("/v1/me", actions.current_user),
         Route("/v1/abort", actions.abort, methods=["POST"]),
+        Route("/v1/retry", actions.retry, methods=["POST"]),
         Route("/v1/discard", actions.discard, methods=["POST"]),
         Route("/v1/evict", actions.evict, methods=["POST"]),
         *_static_routes(),

@@ -64,25 +64,32 @@ class _PollerCollector(Collector):
         yield _gauge("unowned", "Async jobs that need a new owner.", unowned)
         yield _gauge("holds", "Manual holds.", sum(job.on_hold for job in held))
         yield _gauge("abort_requests", "Async jobs with an abort request.", aborting)
-        yield _accepted_gauge(held)
+        resources = [entry.status for entry in snapshot.resources.values()]
+        yield _accepted_gauge(held, resources)
         yield from _job_gauges(held, waiting)
-        yield from _resource_gauges([entry.status for entry in snapshot.resources.values()])
+        yield from _resource_gauges(resources)
 
 
 def _gauge(name: str, description: str, value: float) -> Metric:
     return GaugeMetricFamily(_PREFIX + name, description, value)
 
 
-def _accepted_gauge(held: Sequence[JobStatus]) -> Metric:
-    """Return the number of jobs that workers carry out, by state and job type."""
-    counts = Counter(
-        ("waiting" if job.awaits_worker else "given up" if job.left else "running", job.job)
-        for job in held
-        if job.accepted is not None
-    )
+def _accepted_gauge(held: Sequence[JobStatus], resources: Sequence[ResourceStatus]) -> Metric:
+    """Return the number of jobs that workers carry out, by state, job type and name."""
+    in_use = {resource.name for resource in resources if resource.holders}
+    counts: Counter[tuple[str, str, str]] = Counter()
+    for job in held:
+        if job.accepted is None:
+            continue
+        state = "waiting" if job.awaits_worker else "given up" if job.left else "running"
+        # If all of its resources are free, the job lacks only a worker.
+        if job.awaits_worker and in_use.intersection(job.accepted.waits_for):
+            state = "waiting for permits"
+        counts[state, job.job, job.accepted.name] += 1
     gauge = GaugeMetricFamily(f"{_PREFIX}accepted", "Accepted jobs.", labels=("state", "type"))
-    for label_values, count in sorted(counts.items()):
-        gauge.add_metric(label_values, count)
+    for (state, kind, name), count in sorted(counts.items()):
+        labels = {"state": state, "type": kind} | ({"name": name} if name else {})
+        gauge.add_sample(gauge.name, labels, count)
     return gauge
 
 

@@ -67,7 +67,7 @@ def serve(
         settings: The settings of the store.
         listener: The socket from `listen`.
         interval: Seconds between polls of the store while an event stream is open.
-        tokens: The users who may abort, discard and evict. None makes the server read-only.
+        tokens: The users who may abort, retry, discard and evict. None makes the server read-only.
         allowed_hosts: The accepted values of the ``Host`` header. None accepts any.
 
     Raises:

@@ -27,6 +27,7 @@ from distjob.placement.conflicts import publish
 from distjob.placement.host import Host
 from distjob.rules import async_job
 from distjob.store import ABSENT, Committed
+from support.accepted import ERROR, store_job
 from support.cli import invoke
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.leases import keep
@@ -404,6 +405,31 @@ def test_page_shows_why_a_drain_is_stuck(browser: Any, quick_folder: Path, monke
         assert browser.execute_script(FIND_LOW_CONTRAST) == []
         save_screenshot(browser, "serve-drain")
         browser.get("about:blank")
+
+
+def test_accepted_jobs_show_their_state_and_a_given_up_one_is_retried(page, env) -> None:
+    waiting = {"attempts": 2, "retry_at": clock.wall(), "waits_for": ("b/in",), "failed_parts": 1}
+    store_job(env.jobs, "a", name="evacuate", progress=(3, 4, "jobs"), **waiting)
+    store_job(env.jobs, "b", name="evacuate", attempts=5, error=ERROR, given_up=True)
+    try:
+        find(page, "input[type=search]").send_keys("evacuate")
+        until(lambda: sorted(texts(page, ".name .badge")) == ["given up", "waiting for permits"])
+        first, *second = sorted(texts(page, ".attempt"))
+        assert re.fullmatch(r"attempt 2, next try [\d:]+, waits for b/in", first)
+        assert second == ["attempt 5", f"last error: {ERROR}"]
+        assert "3 of 4 jobs (1 failed)" in text(page, ".progress")
+        assert text(page, ".job-title strong") == "evacuate (async migration out)"
+        assert page.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+        assert env.server.request("/v1/retry", {"vm": "b"}).status == 401
+        assert env.server.request("/v1/retry", {"vm": "a"}, token=TOKEN).status == 409
+        sign_in(page, TOKEN)
+        until(lambda: texts(page, "[data-key=retry]") == ["Retry"])
+        find(page, "[data-key=retry]").click()
+        find(page, "#confirm").click()
+        until(lambda: "waiting for a worker" in texts(page, ".name .badge"))
+    finally:
+        for vm in "ab":
+            env.jobs.discard(vm)
 
 
 def test_page_shows_connecting_until_the_first_read_ends(browser: Any, tmp_path: Path) -> None:

@@ -68,11 +68,16 @@ EXTRA_COLUMNS = (
     "vms",
     "taken",
     "waits_in",
+    "job_name",
+    "attempt",
+    "last_error",
+    "next_try",
+    "failed_parts",
 )
 """The columns that tab-separated output has only if ``--columns`` names them."""
 ON_HOLD = "held by a person"
 """The value of ``left`` for a manual hold: an ownerless job made by ``distjob hold``."""
-AWAITS_WORKER, GIVEN_UP = "waiting for a worker", "given up"
+AWAITS_WORKER, AWAITS_PERMITS, GIVEN_UP = "waiting for a worker", "waiting for permits", "given up"
 """The values of ``left`` for an accepted job."""
 STALE_PROGRESS = 10.0
 """Seconds without a change after which a table, like the web page, shows the progress's age."""
@@ -172,7 +177,6 @@ def _vm_rows(status: VMStatus) -> list[Row]:
 
 
 def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) -> Row:
-    started = datetime.fromtimestamp(max(0.0, clock.wall() - job.seconds)).astimezone()
     progress = job.progress
     values = {
         "vm": name_of(status),
@@ -196,17 +200,37 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "name": domain_name(status),
         "source": job.labels.get("source", ""),
         "target": job.labels.get("target", ""),
-        "started": started.isoformat(timespec="seconds"),
+        "started": _format_time(clock.wall() - job.seconds),
         "progress_seconds": "" if job.progress_seconds is None else f"{job.progress_seconds:.1f}",
         "amount": _format_amount(progress) + _format_age(job.progress_seconds) if progress else "",
         "percent": _format_percent(progress),
+        **_accepted_values(job),
     }
     return _EMPTY_ROW | {name: printable(value) for name, value in (values | more).items() if value}
 
 
+def _accepted_values(job: JobStatus) -> dict[str, str]:
+    if (accepted := job.accepted) is None:
+        return {}
+    has_backoff = job.awaits_worker and accepted.retry_at
+    return {
+        "job_name": accepted.name,
+        "attempt": str(accepted.attempts or ""),
+        "last_error": accepted.error or accepted.last_error,
+        "next_try": _format_time(accepted.retry_at) if has_backoff else "",
+        "waits_in": ", ".join(accepted.waits_for),
+        "failed_parts": str(accepted.failed_parts or ""),
+    }
+
+
+def _format_time(wall: float) -> str:
+    return datetime.fromtimestamp(max(0.0, wall)).astimezone().isoformat(timespec="seconds")
+
+
 def _format_left(job: JobStatus) -> str:
     if job.left and job.accepted:
-        return AWAITS_WORKER if job.awaits_worker else GIVEN_UP
+        waiting = AWAITS_PERMITS if job.accepted.waits_for else AWAITS_WORKER
+        return waiting if job.awaits_worker else GIVEN_UP
     return job.left or ""
 
 
@@ -261,7 +285,7 @@ def row_color(row: Row) -> str:
     """Return red for a job without a live owner, yellow for a manual hold, and dim for a waiter."""
     if row["left"] == ON_HOLD:
         return "yellow"
-    if row["left"] == AWAITS_WORKER:
+    if row["left"] in (AWAITS_WORKER, AWAITS_PERMITS):
         return "dim"
     if row["unreadable"] != "-" or row["left"] != "-" or row["session"] == "ended":
         return "red"

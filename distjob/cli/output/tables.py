@@ -20,9 +20,10 @@ from rich.table import Table
 from rich.text import Text
 
 from distjob._util import clock
-from distjob.cli.output.rows import ON_HOLD, Row, row_color, sections
+from distjob.cli.output.rows import GIVEN_UP, ON_HOLD, Row, row_color, sections
 from distjob.history.rules import Outcome
 from distjob.rules.jobs import OnOwnerLoss, Slot
+from distjob.rules.messages import given_up_remedy
 
 _GAP = 2
 _RIGHT_ALIGNED = ("token", "seconds", "pid", "waited", "held")
@@ -108,6 +109,7 @@ def print_transposed(rows: Sequence[Sequence[str]]) -> None:
 # -- distjob status -------------------------------------------------------------------------------
 
 _NOTES = (  # the label and the column of each note
+    ("job name ", "job_name"),
     ("name ", "name"),
     ("source ", "source"),
     ("target ", "target"),
@@ -200,8 +202,30 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
         hidden.add("ticket")
     for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:
-            percent = f", {row['percent']}" if name == "amount" and row["percent"] != "-" else ""
-            yield f"{label}{row[name]}{percent}"
+            text = ", ".join(_progress(row)) if name == "amount" else row[name]
+            yield f"{label}{text}"
+    yield from _attempt(row)
+    if row["last_error"] != "-":
+        yield f"last error: {row['last_error']}"
+    if row["left"] == GIVEN_UP:
+        yield given_up_remedy(row["vm"])
+
+
+def _progress(row: Row) -> Iterator[str]:
+    if row["amount"] != "-":
+        yield row["amount"] + f" ({row['failed_parts']} failed)" * (row["failed_parts"] != "-")
+    if row["percent"] != "-":
+        yield row["percent"]
+
+
+def _attempt(row: Row) -> Iterator[str]:
+    """Yield an accepted job's attempt, and what the job waits for."""
+    if row["attempt"] != "-":
+        yield f"attempt {row['attempt']}"
+    if row["next_try"] != "-":
+        yield f"next try {_format_start(row['next_try'], short=False)}"
+    if row["state"] == "holds" and row["waits_in"] != "-":
+        yield f"waits for {row['waits_in']}"
 
 
 # -- distjob ls -----------------------------------------------------------------------------------
@@ -267,7 +291,7 @@ def _list_cells(row: Row, *, short: bool) -> Row:
         **row,
         "vm": row["name"] if named else row["vm"],
         "id": row["vm"] if named else "",
-        "job": row["job"].removeprefix("async "),
+        "job": row["job"].removeprefix("async ") if row["job_name"] == "-" else row["job_name"],
         "started": _format_start(row["started"], short=short),
         "host": _format_host(row["host"], short=short),
         "details": ", ".join(_details(row, short=short)),
@@ -307,12 +331,24 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
     if row["state"] == "waits":
         waits = f"waits #{row['place']}".removesuffix(" #-")
         yield waits + f" for {row['waits_for']}" * (row["waits_for"] != "-")
+    # The line is cut off. A job without an owner makes no progress, so its error comes first.
+    attempt = list(_attempt(row))
+    if row["last_error"] != "-":
+        attempt.append(_truncate(row["last_error"], _LONG_DETAILS))
+    work = _work(row, short=short)
+    yield from (*work, *attempt) if row["left"] == "-" else (*attempt, *work)
+
+
+def _work(row: Row, *, short: bool) -> Iterator[str]:
+    """Yield the job's hosts, progress and phase."""
     if row["target"] != "-":
         hosts = (_format_host(row[end], short=short) for end in ("source", "target"))
         yield ("->" if short else " -> ").join(hosts)
     elif row["source"] != "-":
         yield f"on {_format_host(row['source'], short=short)}"
-    yield from (row[name] for name in ("amount", "percent", "phase") if row[name] != "-")
+    yield from _progress(row)
+    if row["phase"] != "-":
+        yield row["phase"]
 
 
 class WatchScreen:

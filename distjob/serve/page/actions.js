@@ -1,4 +1,4 @@
-// Sign-in, and the dialogs for abort, discard and evict. The token is kept until the tab is closed.
+// Sign-in, and the dialogs for abort, retry, discard and evict. The token is kept until the tab is closed.
 
 import { element } from "./dom.js";
 import { asyncJob, displayName, guestName, isResource, uniqueJobs } from "./row.js";
@@ -96,6 +96,11 @@ function abort(vm, job) {
   );
 }
 
+function retry(vm, job) {
+  const text = `${job.accepted.name ?? job.job} was given up. A worker will continue it with new attempts, so first remove the cause of its error.${job.abort ? " The request to abort it remains." : ""}`;
+  showDialog(`Retry on ${displayName(vm)}`, "Retry", [element("p", {}, text)], () => runAction("v1/retry", { vm: vm.vm, ticket: job.ticket }, "retried:"));
+}
+
 function discard(vm, job) {
   const text = job.on_hold
     ? `The VM is on hold${job.phase ? `: "${job.phase}"` : ""}. Discarding releases the hold.`
@@ -131,6 +136,7 @@ export function actionButtons(vm) {
   const button = (text, key, onclick) => element("button", { type: "button", "data-key": key, "aria-label": `${text} on ${displayName(vm)}`, onclick }, text);
   return [
     job && !job.abort && !job.on_hold && button("Abort", "abort", () => abort(vm, job)),
+    job?.left && job.accepted?.given_up && button("Retry", "retry", () => retry(vm, job)),
     job?.left && button("Discard", "discard", () => discard(vm, job)),
     button("Evict", "evict", () => evict(vm)),
   ].filter(Boolean);

@@ -12,7 +12,7 @@ const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 
 const isLost = (job) => !job.alive && !job.on_hold && !job.awaits_worker;
 
 // Return why an async job has no owner, or null.
-const leftText = (job) => (job.left && job.accepted ? (job.awaits_worker ? "waiting for a worker" : "given up") : job.left);
+const leftText = (job) => (job.left && job.accepted ? (job.awaits_worker ? `waiting for ${job.accepted.waits_for?.length ? "permits" : "a worker"}` : "given up") : job.left);
 
 export const isResource = (vm) => "resource" in vm;
 
@@ -108,16 +108,27 @@ function holder(vm, job) {
   return element(
     "li",
     { class: isLost(job) ? "job ownerless" : "job" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${place}token ${job.token}`)),
+    element("p", { class: "job-title" }, element("strong", {}, job.accepted?.name ? `${job.accepted.name} (${job.job})` : job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${place}token ${job.token}`)),
     element("p", { class: "owner" }, ...owner(job)),
     permitVms(job),
     hosts(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job),
-    job.accepted?.error && element("p", {}, `attempt ${job.accepted.attempts}: ${job.accepted.error}`),
+    ...(job.accepted ? attempt(job) : []),
     job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
     maskText && element("p", {}, note(maskText)),
   );
+}
+
+// Show an accepted job's attempt, what the job waits for, and its last error.
+function attempt({ accepted, awaits_worker: isWaiting }) {
+  const parts = [
+    accepted.attempts && `attempt ${accepted.attempts}`,
+    isWaiting && accepted.retry_at && `next try ${startTime(accepted.retry_at)}`,
+    accepted.waits_for?.length && `waits for ${accepted.waits_for.join(", ")}`,
+  ].filter(Boolean);
+  const error = accepted.error || accepted.last_error;
+  return [parts.length > 0 && element("p", { class: "attempt" }, parts.join(", ")), error && element("p", { class: "attempt" }, "last error: ", element("bdi", {}, error))];
 }
 
 // Show the VMs for whose jobs a permit is held or requested.
@@ -138,16 +149,17 @@ function owner(job) {
   return [job.left ? "last owner " : "", element("b", {}, job.controller), " ", note(`${job.host}, pid ${job.pid}${api}`), state && " ", state && element("span", { class: "badge" }, state)];
 }
 
-function progress({ job, progress_since: changed, progress: { done, total, unit: ownUnit } }) {
+function progress({ job, accepted, progress_since: changed, progress: { done, total, unit: ownUnit } }) {
   const isSize = ownUnit === "bytes" || ownUnit === "B";
   const [size, unit] = (isSize && SIZE_UNITS.find(([bytes]) => Math.max(done, total ?? 0) >= bytes)) || [1, ownUnit];
   const digits = size > 1 ? { minimumFractionDigits: 1, maximumFractionDigits: 1 } : {};
   const amount = (value) => Number((value / size).toPrecision(6)).toLocaleString(undefined, digits);
   const text = `${amount(done)}${total == null ? "" : ` of ${amount(total)}`}${unit ? ` ${unit}` : ""}`;
+  const failed = accepted?.failed_parts ? ` (${accepted.failed_parts.toLocaleString()} failed)` : "";
   const known = total > 0;
   const bar = element("progress", { max: known ? total : 1, value: known ? Math.min(done, total) : null, "aria-label": `progress of ${job}` });
   const share = known ? `${Math.round((100 * done) / total)} %, ` : "";
-  return element("p", { class: "progress" }, bar, " ", note(share + text), " ", changed != null && staleElement(changed));
+  return element("p", { class: "progress" }, bar, " ", note(share + text + failed), " ", changed != null && staleElement(changed));
 }
 
 // Return a list of holders or waiters. `open` has the keys of the lists that the user has expanded.
