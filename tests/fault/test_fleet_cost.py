@@ -38,7 +38,7 @@ MAX_CALLS = {
     "history": 4,  # its own, the common gaps, the jobs, and the requests that wait for permits
     "placements of a host": 1 + GUESTS_PER_HOST,
     "sync": 3 + 2 * GUESTS_PER_HOST,  # two of them read the conflicts and their timestamp
-    "release_claims": 1 + 10 * GUESTS_PER_HOST,
+    "release_claims": 3 + 10 * GUESTS_PER_HOST,  # two of them list the jobs
     "placements": 2,
 }
 """The most calls of store methods that each operation may make."""

@@ -61,7 +61,8 @@ OUTPUTS: dict[str, type[msgspec.Struct]] = {
 
 def output_schema(output: str) -> dict[str, Any]:
     """Return the JSON Schema (draft 2020-12) of one of `OUTPUTS`."""
-    schema = msgspec.json.schema(OUTPUTS[output])
+    # A default can be a tuple, which JSON does not have.
+    schema = msgspec.json.decode(msgspec.json.encode(msgspec.json.schema(OUTPUTS[output])))
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
 
 

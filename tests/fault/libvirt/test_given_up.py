@@ -78,7 +78,7 @@ def release_source(lab):
     until(lambda: lab.client.status(lab.vm).long.left, WAIT)
     (config := lab.fleet.folder / "distjob.yaml").write_text(json.dumps(lab.store))
     options = ("--host", lab.a.name, "--all", "--powered-off", "--config", config)
-    result = process("placement", "release", *options)
+    result = process("placement", "release", *options, capture_output=True)
     print(result.stdout, result.stderr)
     assert result.returncode == 0
     return result.stderr
