@@ -178,19 +178,15 @@ class _Tasks:
                 raise
             except BaseException as raised:  # noqa: BLE001  a handler must not end its worker
                 error = raised
-        self._notice_stop()
-        while error is not None and steps.are_running:
-            try:
-                await asyncio.sleep(STEP_POLL_INTERVAL)
-            except asyncio.CancelledError:  # the job would be detached while its step runs
-                self._notice_stop()
-        del self._steps[steps]
-        return error
-
-    def _notice_stop(self) -> None:
         # `asyncio.run` cancels all tasks at its end, in any order.
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
+        try:
+            while error is not None and steps.are_running:  # noqa: ASYNC110  threads end them
+                await asyncio.sleep(STEP_POLL_INTERVAL)
+        finally:
+            del self._steps[steps]
+        return error
 
     def wake(self) -> None:
         self._wakeup.set()

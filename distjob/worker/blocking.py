@@ -105,9 +105,9 @@ def run(
 
     A stop interrupts the handlers, waits up to 10 seconds for them, and detaches their jobs. In a
     thread, the lease's ``check``, ``set_progress`` and waiting methods raise
-    `~distjob.JobCancelled`, and so do the functions of this module. On asyncio, cancel the task of
-    this call; that cancels the handlers, as a lost lease does. A job then stays held, without that
-    time limit, until its steps in `asyncio.to_thread` or ``run_in_executor`` have ended.
+    `~distjob.JobCancelled`, and so do the functions of this module. On asyncio, cancel and await
+    this call's task; that cancels the handlers, as a lost lease does. A job then stays held for as
+    long as a step of its handler runs in `asyncio.to_thread` or ``run_in_executor``.
 
     Args:
         jobs: The client.

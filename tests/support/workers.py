@@ -19,6 +19,7 @@ from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from distjob.worker import aio
 from distjob.worker.attempt import result_of as do
+from support.wait import until
 
 __all__ = ["APIS", "InterruptedStore", "Worker", "do", "module_for"]
 
@@ -61,7 +62,7 @@ class Worker:
 
     def _blocking(self, settings, handlers, options):
         def call(handler, job):
-            run_sync(handler(job))
+            return run_sync(handler(job))
 
         with distjob.connect(settings) as self.jobs:
             self._ready.set()
@@ -100,3 +101,32 @@ class Worker:
 
     def __exit__(self, *_):
         self.stop()
+
+
+def ending(jobs, vm, ticket):
+    """Wait for a job's end, and return its state, error and reason."""
+    found = worker.outcome(jobs, vm, ticket, wait=TIMEOUT)
+    return found.state, found.error, found.reason
+
+
+def running(jobs):
+    """Return the VMs whose handlers are in `until_aborted`."""
+    return [vm.vm for vm in jobs.list() if vm.long and vm.long.alive and vm.long.phase == "copy"]
+
+
+def finish(jobs, vm):
+    """Let the `until_aborted` of a VM succeed."""
+    until(lambda: vm in running(jobs))
+    jobs.abort(vm, reason="finish")
+    until(lambda: jobs.status(vm).idle)
+
+
+async def nothing(_job):
+    pass
+
+
+async def until_aborted(job):
+    """Work until the job is aborted. The reason "finish" makes it succeed."""
+    await do(job.set_phase("copy"))
+    if (await do(job.wait_abort())).reason != "finish":
+        raise distjob.JobFailed("stopped")

@@ -289,7 +289,7 @@ async def later(_job):
         (lambda jobs: worker.outcome(jobs, "vm", ""), "ticket must be"),
         (lambda jobs: worker.run(jobs, print), "handlers must map"),
         (lambda jobs: worker.run(jobs, {"migration_out": print}), "mean 'migration out'"),
-        (lambda jobs: worker.run(jobs, {distjob.Job.MODIFY: print}), "modify"),
+        (lambda jobs: worker.run(jobs, {distjob.Job.MODIFY: print}), "sync job"),
         (lambda jobs: worker.run(jobs, {"backup": print}, hold=0), "hold"),
         (lambda jobs: worker.accept(jobs, "vm", "backup", name=""), "name"),
         (lambda jobs: worker.accept(jobs, "vm", "maintenance", name="save"), "another name"),

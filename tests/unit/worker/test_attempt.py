@@ -281,9 +281,17 @@ def test_only_the_handlers_phase_keeps_a_job_after_a_libvirt_call(
     def handler(job):
         job.set_labels(with_own_labels({}, {SOURCE_ID: "a"}))
         if is_handlers:
-            job.set_phase("save")
+            job.set_phase("virDomainSave")
         else:
-            job._runner.run(update_job(job._runner.state, job._held, phase="save", timeout=1))
+            job._runner.run(
+                update_job(
+                    job._runner.state,
+                    job._held,
+                    call="virDomainSave",
+                    more=job._held.ticket.more,
+                    timeout=1,
+                )
+            )
         raise OSError
 
     run(handler, attempts=1)

@@ -15,29 +15,9 @@ from distjob.rules.labels import CALL, SOURCE_ID, with_own_labels
 from distjob.testing import outage
 from distjob.worker import attempt, loop, rules
 from support.wait import until
-from support.workers import do, module_for
+from support.workers import do, ending, finish, module_for, nothing, running, until_aborted
 
 WAIT = 30
-
-
-def ending(jobs, vm, ticket):
-    found = worker.outcome(jobs, vm, ticket, wait=WAIT)
-    return found.state, found.error, found.reason
-
-
-def running(jobs):
-    return [vm.vm for vm in jobs.list() if vm.long.alive and vm.long.phase == "copy"]
-
-
-async def nothing(_job):
-    pass
-
-
-async def until_aborted(job):
-    """Work until the job is aborted. The reason "finish" makes it succeed."""
-    await do(job.set_phase("copy"))
-    if (await do(job.wait_abort())).reason != "finish":
-        raise JobFailed("stopped")
 
 
 def test_handler_gets_the_arguments_and_the_job_is_done(jobs, start):
@@ -54,6 +34,18 @@ def test_handler_gets_the_arguments_and_the_job_is_done(jobs, start):
     assert seen == [("vm", {"pool": "cold"}, Acceptance(ticket, attempts=1))]
     assert jobs.status("vm").idle
     assert worker.outcome(jobs, "other", other).state == "waiting"
+
+
+def test_worker_takes_only_the_names_that_it_knows(jobs, start):
+    resize = worker.accept(jobs, "a", "maintenance", name="resize", key="k")
+    start({"drain": nothing, "maintenance": nothing})
+    for name in "drain", None:
+        assert ending(jobs, "b", worker.accept(jobs, "b", "maintenance", name=name))[0] == "done"
+    assert jobs.status("a").long.accepted == Acceptance(resize, name="resize")
+    with pytest.raises(distjob.BadRequest, match="already used"):
+        worker.accept(jobs, "a", "maintenance", name="drain", key="k")
+    start({"resize": nothing})
+    assert ending(jobs, "a", resize)[0] == "done"
 
 
 def test_outcome_is_in_the_store_before_the_job_ends(jobs, start, monkeypatch):
@@ -338,12 +330,6 @@ def test_job_with_a_permit_waits_for_handlers_that_are_working(jobs, start):
 async def drain(job):
     vms = {vm: {"host": job.vm} for vm in job.labels["vms"]}
     await do(module_for(job).delegate(job, "migration out", vms))
-
-
-def finish(jobs, vm):
-    until(lambda: vm in running(jobs))
-    jobs.abort(vm, reason="finish")
-    until(lambda: jobs.status(vm).idle)
 
 
 @pytest.mark.second_tier

@@ -1,0 +1,157 @@
+"""Accepted jobs in a namespace that controllers and commands of earlier releases also use."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+import distjob
+from compat.releases import RELEASES, environment_for
+from distjob import worker
+from support.workers import Worker, do, ending, module_for, nothing
+
+with_0_5_0 = pytest.mark.parametrize("version", ["0.5.0"], indirect=True)
+
+
+@pytest.fixture(scope="module")
+def version(request):
+    return getattr(request, "param", "0.4.0")
+
+
+@pytest.fixture(scope="module")
+def old_tree(tmp_path_factory, version):
+    release = next(each for each in RELEASES if each.version == version)
+    if not release.is_in_clone():
+        pytest.skip("needs the git history")
+    release.check_out(root := tmp_path_factory.mktemp("release"))
+    return root
+
+
+@pytest.fixture
+def settings(quick_folder):
+    return {"sqlite": {"path": str(quick_folder / "jobs.db")}, "history": True}
+
+
+@pytest.fixture
+def old(old_tree, settings, version):
+    """Return a function that runs Python code with ``jobs``, a client of that release."""
+
+    def run(code):
+        connect = f"distjob.connect({settings | {'controller': 'old'}!r})"
+        script = (
+            f"import distjob\nassert distjob.__version__ == {version!r}\nwith {connect} as jobs:"
+        )
+        command = [sys.executable, "-P", "-c", script + code]
+        subprocess.run(command, env=environment_for(old_tree), check=True)
+
+    return run
+
+
+def test_jobs_stay_accepted_when_0_4_0_changes_their_records(settings, old):
+    handled = []
+
+    async def handler(job):
+        handled.append((job.vm, job.labels["pool"]))
+
+    with distjob.connect(settings) as jobs:
+        tickets = {
+            vm: worker.accept(jobs, vm, "backup", labels={"pool": "cold"})
+            for vm in ("queried", "adopted", "aborted", "discarded")
+        }
+        old(f"""
+            jobs.begin("queried", "query").end()
+            try:
+                jobs.begin("queried", "modify", wait=0)
+            except distjob.JobTimeout:
+                jobs.adopt("adopted", "backup").detach()
+            assert jobs.status("adopted").long.controller == "old"
+            jobs.abort("aborted", ticket={tickets["aborted"]!r}, reason="a mistake")
+            jobs.discard("discarded")
+        """)
+        with Worker("blocking", settings, {"backup": handler}):
+            found = [worker.outcome(jobs, *each, wait=60) for each in tickets.items()]
+    assert sorted(handled) == [("adopted", "cold"), ("queried", "cold")]
+    assert [(each.state, each.by and each.by.controller) for each in found] == [
+        ("done", None),
+        ("done", None),
+        ("aborted", "old"),
+        ("aborted", "old"),
+    ]
+    old(f"""
+            outcomes = {{each.ticket: each.outcome for each in jobs.history("queried").entries}}
+            assert outcomes[{tickets["queried"]!r}] == "ended"
+    """)
+
+
+def test_worker_leaves_the_holds_and_the_detached_jobs_of_0_4_0_alone(settings, old):
+    async def handler(_job):
+        pass
+
+    old("""
+            jobs.begin_async("held", "maintenance").detach()
+            jobs.begin_async("handed over", "backup").detach()
+    """)
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "later", "backup")
+        with Worker("blocking", settings, {"maintenance": handler, "backup": handler}):
+            assert worker.outcome(jobs, "later", ticket, wait=60).state == "done"
+        assert jobs.status("held").long.on_hold
+        assert [vm.vm for vm in jobs.orphans()] == ["handed over"]
+
+
+OLD_WORKER = """
+            import threading, time
+            from distjob import worker
+            def when(condition):
+                def watch():
+                    while not condition():
+                        time.sleep(0.02)
+                    event.set()
+                event = threading.Event()
+                threading.Thread(target=watch, daemon=True).start()
+                return event
+"""
+
+
+@with_0_5_0
+def test_worker_of_0_5_0_runs_no_named_job(settings, old):
+    with distjob.connect(settings) as jobs:
+        named = worker.accept(jobs, "named", "maintenance", name="resize")
+        plain = worker.accept(jobs, "plain", "maintenance")
+        old(f"""{OLD_WORKER}
+            stop = when(lambda: jobs.status("plain").idle)
+            worker.run(jobs, dict(maintenance=lambda job: None), stop=stop)
+            jobs.begin("named", "query").end()
+        """)
+        assert ending(jobs, "plain", plain)[0] == "done"
+        assert jobs.status("named").long.accepted == distjob.Acceptance(named, name="resize")
+        with Worker("blocking", settings, {"resize": nothing}):
+            assert ending(jobs, "named", named)[0] == "done"
+
+
+@with_0_5_0
+def test_drain_that_0_5_0_has_begun_repeats_no_job(settings, old):
+    saved, progress = [], []
+
+    async def drain(job):
+        await do(module_for(job).delegate(job, "save", dict.fromkeys("bc")))
+        progress.append(job.progress)
+
+    async def save(job):
+        saved.append(job.vm)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "host", "maintenance")
+        old(f"""{OLD_WORKER}
+            handlers = dict(
+                maintenance=lambda job: worker.delegate(job, "save", dict.fromkeys("abc")),
+                save=lambda job: job.vm == "c" and job.wait_abort(),
+            )
+            stop = when(lambda: jobs.status("host").long.progress == distjob.Progress(2, 3, "jobs"))
+            worker.run(jobs, handlers, stop=stop)
+        """)
+        with Worker("blocking", settings, {"maintenance": drain, "save": save}):
+            assert ending(jobs, "host", ticket)[0] == "done"
+    assert (saved, progress) == (["c"], [distjob.Progress(3, 3, "jobs")])

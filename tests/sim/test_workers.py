@@ -1,0 +1,39 @@
+"""Simulation runs of workers that are stopped and killed, and mutation tests of the check."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from distjob.testing.engine.errors import InvariantViolation
+from distjob.worker import delegation, parts, rules
+from support.worker_sim import INVARIANT, PROFILES, WorkerSimulation
+
+
+def run(profile, seeds):
+    return sum((WorkerSimulation(seed, PROFILES[profile]).run().stats for seed in seeds), Counter())
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_stops_and_crashes_do_not_change_an_outcome(profile):
+    stats = run(profile, range(60))
+    for situation in "stop", "crash", "interrupted handlers", "deferred", "done", "failed":
+        assert stats[situation] >= 5, situation
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug"),
+    [
+        (parts, "decode", lambda _: []),
+        (parts.Call, "inherit", lambda *_: None),
+        (delegation.Delegation, "unanswered", lambda _: []),
+        (delegation.Delegation, "_handlers_phase", lambda _: ""),
+        (rules, "_follows_stop", lambda _: False),
+    ],
+)
+def test_invariant_fails_for_a_planted_bug(monkeypatch, owner, name, bug):
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(InvariantViolation) as caught:
+        run("calm", range(500))
+    assert caught.value.invariant == INVARIANT

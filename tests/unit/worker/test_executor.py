@@ -1,0 +1,66 @@
+"""An asyncio worker keeps a job while a step of its handler runs in an executor."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import threading
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+
+import pytest
+
+import distjob
+from distjob import JobFailed, worker
+from distjob.worker import aio, loop
+from support.store_requests import raises
+from support.wait import until
+from support.workers import TIMEOUT, ending
+
+
+async def in_a_task(step):
+    await asyncio.gather(asyncio.to_thread(step), asyncio.Event().wait())
+
+
+async def in_own_pool(step):
+    pool, run = ThreadPoolExecutor(1), asyncio.get_running_loop().run_in_executor
+    try:
+        await asyncio.gather(run(pool, step), run(pool, step))  # the second one never starts
+    finally:
+        pool.shutdown(wait=False)
+
+
+@pytest.mark.parametrize("run_step", [asyncio.to_thread, in_a_task, in_own_pool])
+def test_stop_keeps_the_job_until_its_step_has_ended(jobs, settings, monkeypatch, caplog, run_step):
+    monkeypatch.setattr(loop, "STOP_WAIT", 1.0)
+    ticket, states, started = worker.accept(jobs, "vm", "backup"), [], threading.Event()
+
+    def step():
+        started.set()
+        until(lambda: "stops once the threads for 'vm'" in caplog.text)
+        states.append(worker.outcome(jobs, "vm", ticket).state)
+
+    async def serve():
+        async with distjob.aio.connect(settings) as client:
+            await aio.run(client, {"backup": lambda _: run_step(step)})
+
+    async def main():
+        task = asyncio.create_task(serve())
+        await asyncio.to_thread(started.wait, TIMEOUT)
+        task.cancel()
+        await asyncio.wait([task])
+        assert "run_in_executor" not in vars(asyncio.get_running_loop())
+
+    asyncio.run(main())
+    assert states == ["running"]
+    assert jobs.status("vm").long.awaits_worker
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+def test_steps_keep_their_results_and_errors(jobs, start):
+    async def handler(_job):
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+            number = await asyncio.get_running_loop().run_in_executor(pool, abs, -7)
+        await asyncio.to_thread(raises(JobFailed(await asyncio.to_thread(str, number))))
+
+    start({"backup": handler})
+    assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup")) == ("failed", "JobFailed", "7")
