@@ -182,7 +182,7 @@ class _Tasks:
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
         try:
-            while error is not None and steps.are_running:  # noqa: ASYNC110  threads end them
+            while error is not None and steps.are_running:
                 await asyncio.sleep(STEP_POLL_INTERVAL)
         finally:
             del self._steps[steps]

@@ -98,7 +98,7 @@ class Attempt:
     async def run(self, handler: Handler | None) -> None:
         """Carry out the job. Without ``handler``, only end it or give it up."""
         try:
-            if rules.was_started(self.accepted) and await self._has_outcome():
+            if await self._has_outcome():
                 await result_of(self._lease.end())
             else:
                 await self._continue(handler)
@@ -116,7 +116,8 @@ class Attempt:
         if handler is not None and not await self._enter_pool():
             handler = None
         in_progress = _in_progress(lease)
-        if accepted.waits_for or not rules.may_be_working(accepted, in_progress=in_progress):
+        is_idle = not rules.may_be_working(accepted, in_progress=in_progress)
+        if is_idle or accepted.waits_for:
             await self._persist(partial(abort_if_unwanted, self._state, self._held))
         aborting = lease.abort_requested is not None
         step = rules.next_step(accepted, attempts, aborting=aborting, in_progress=in_progress)
@@ -124,8 +125,9 @@ class Attempt:
             await self._apply(step, accepted)
         elif handler is not None and not self._context.is_stopping():
             await self._store(rules.started(accepted))
-            ending = await self._call(handler)
-            if ending.is_overdue:
+            if is_idle and lease.abort_requested:  # that write can wait long for the replicas
+                await self._apply("abort", accepted)
+            elif (ending := await self._call(handler)).is_overdue:
                 await self.report_timeout()
             else:
                 await self._conclude(ending)

@@ -201,6 +201,9 @@ class Delegation:
             accepted = replace(_accepted(self._held), failed_parts=len(current.failed()))
             calls = parts.encode([call for call in self._calls if call.parts])
             yield from protocol.update(self._state, self._held, accepted, delegated=calls)
+        except OutcomeUnknown:
+            if self._held.abort is None:  # an aborted job accepts nothing, and needs no replica
+                raise
         finally:
             self._is_saving = False
 
@@ -235,8 +238,10 @@ class Delegation:
             yield from self._accept(call, part, state)
         if not part.ticket:
             return
+        # An aborted job must end without the replicas.
+        look_up = protocol.look_up if abort is None else protocol.read_outcome
         try:
-            found = yield from protocol.look_up(state, part.vm, part.ticket)
+            found = yield from look_up(state, part.vm, part.ticket)
         except (WrongJob, OutcomeUnknown):
             part.state = "unknown"
             return
@@ -244,7 +249,9 @@ class Delegation:
             part.state = ""
             if abort is not None and found.status is not None and found.status.abort is None:
                 with suppress(WrongJob):
-                    yield from admin.abort(state, part.vm, abort.reason, part.ticket)
+                    yield from admin.abort(
+                        state, part.vm, abort.reason, part.ticket, replicated=False
+                    )
         else:
             public, text = found.public()["reason"], (found.error and found.reason) or ""
             part.state, part.cause = found.state, public or found.error or ""
@@ -333,7 +340,7 @@ def abort_if_unwanted(state: ClientState, held: HeldJob) -> Op[None]:
     else:
         return
     with suppress(JobTimeout):  # the handler's mask forbids an abort
-        yield from admin.abort(state, held.key.name, reason, held.ticket.id)
+        yield from admin.abort(state, held.key.name, reason, held.ticket.id, replicated=False)
         yield from async_job.wait_abort(state, held, None)
 
 

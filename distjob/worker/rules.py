@@ -183,12 +183,8 @@ def may_be_working(accepted: Acceptance, *, in_progress: bool) -> bool:
     Otherwise its work is over if the handler was never started, or has raised an ordinary error.
     """
     is_unknown = accepted.error.partition(":")[0] == OutcomeUnknown.__name__
-    return in_progress or is_unknown or (was_started(accepted) and not accepted.error)
-
-
-def was_started(accepted: Acceptance) -> bool:
-    """Return whether a handler may have run for the job."""
-    return accepted.attempts > 0 or accepted.interrupted
+    was_started = accepted.attempts > 0 or accepted.interrupted
+    return in_progress or is_unknown or (was_started and not accepted.error)
 
 
 def started(accepted: Acceptance) -> Acceptance:

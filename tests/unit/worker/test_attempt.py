@@ -92,6 +92,18 @@ def test_handler_does_not_start_after_the_lease_is_lost(run, lose, state):
     assert (run(adopted=lose), state()) == (False, "waiting")
 
 
+def test_handler_does_not_start_after_an_abort_during_the_first_write(
+    jobs, run, state, monkeypatch
+):
+    def abort_and_update(client_state, held, accepted, real=protocol.update):
+        jobs.abort("vm")
+        until(lambda: held.abort)
+        return real(client_state, held, accepted)
+
+    monkeypatch.setattr(protocol, "update", abort_and_update)
+    assert (run(), state()) == (False, "aborted")
+
+
 def test_handler_does_not_start_after_a_stop(jobs, run, stop, ticket):
     stop.set()
     assert not run()

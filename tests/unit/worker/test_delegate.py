@@ -163,10 +163,10 @@ def test_abort_is_forwarded_only_once(jobs, drain, delegate, monkeypatch):
 
 
 def test_abort_does_not_reach_the_job_that_has_replaced_a_part(jobs, drain, delegate, monkeypatch):
-    def replace_and_abort(*arguments, real=admin.abort):
+    def replace_and_abort(*arguments, real=admin.abort, **options):
         jobs.discard("vm")
         worker.accept(jobs, "vm", "save")
-        return real(*arguments)
+        return real(*arguments, **options)
 
     delegate(drain)
     jobs.abort("host")
