@@ -22,7 +22,7 @@ from distjob.testing.contract import try_until
 from distjob.worker import aio, protocol
 from fault.redis import test_lost_writes as lost_writes
 from support.servers import wait_for
-from support.workers import Worker, do
+from support.workers import Worker, do, module_for, until_aborted
 
 stack, start, server = lost_writes.stack, lost_writes.start, lost_writes.server
 replica, stall_replica = lost_writes.replica, lost_writes.stall_replica
@@ -166,6 +166,19 @@ def test_unconfirmed_abort_raises_and_takes_effect(ctl, api, settings, stall_rep
     assert not started
     with pytest.raises(BackendUnavailable):
         ctl.outcome(ticket)
+
+
+def test_unconfirmed_abort_of_a_parent_ends_it_and_its_jobs(ctl, api, settings, stall_replica):
+    async def parent(job):
+        await do(module_for(job).delegate(job, "save", dict.fromkeys("ab")))
+
+    ctl.accept()
+    with Worker(api, settings, {"backup": parent, "save": until_aborted}, concurrency=1):
+        wait_for(lambda: ctl.job().progress and ctl(ctl.jobs.status, "a").long.phase, "a start")
+        stall_replica()
+        with pytest.raises(OutcomeUnknown):
+            ctl(ctl.jobs.abort, "vm")
+        wait_for(lambda: not ctl(ctl.jobs.list), "the end of all jobs")
 
 
 def test_abort_of_a_job_that_ends_with_its_owner_needs_no_replica(ctl, stall_replica):
