@@ -3,6 +3,10 @@
 The faults are those of `Campaign`. The workload and the checks are in `distjob.testing.limits`::
 
     outcome = check_limits(folder, LimitsCampaign(target, folder, threads=3).run(600.0))
+
+It prefers to kill or stop a worker whose job would become an orphan. The workers have different
+``limits`` settings, and a history if the seed is odd. The checks do not allow for a fail-over that
+undoes a call, so Redis Sentinel and Redis Cluster get only faults of workers and of the network.
 """
 
 from __future__ import annotations

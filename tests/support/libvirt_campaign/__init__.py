@@ -1,1 +1,1 @@
-"""A fault-injection campaign on two libvirt daemons; see docs/development/campaigns.md."""
+"""Fault-injection campaigns on libvirt daemons; see run.py and resumes.py."""

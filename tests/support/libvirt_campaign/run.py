@@ -5,6 +5,18 @@ Each host also has hooks that rewrite the XML of incoming guests, before and aft
 In a round, each guest gets one operation, and one fault is injected while they run. During the
 fault, an operator with virsh tries to start each guest elsewhere, with or without destroying it
 first. Stale claims and orphans stay until a later round happens to run ``sync``.
+
+The checks:
+
+- Two copies of a guest never run at once, as an observer's own QMP monitors show.
+- The hook refuses a live migration only if the store is unreachable.
+- After at most two runs of ``sync`` per host, the claims equal the processes, and no job remains.
+- Each kind of operation succeeds with virsh and with a controller, if necessary without faults.
+- With ``DISTJOB_HOOK_PLACEMENT=no``, the campaign finds a second copy.
+
+Between rounds, the campaign does what libvirt leaves to an operator: it destroys the paused copies
+of interrupted migrations, and restarts the target of a failed offline migration. It never kills a
+daemon in the last moment of a migration, because the hook alone does not cover that.
 """
 
 from __future__ import annotations
