@@ -3,6 +3,8 @@
 The servers are those of the compose files in deploy/, and the TTL and the timeout are those of the
 settings beside them. `make leader-campaign STORE=etcd ROUNDS=20` runs more rounds, and also pauses
 the leader. It passes its options in the environment variable DISTJOB_LEADER_CAMPAIGN.
+
+No lease may be lost. Losses after a pause are only counted, because etcd can cause them.
 """
 
 from __future__ import annotations

@@ -31,12 +31,14 @@ async def in_own_pool(step):
 
 @pytest.mark.parametrize("run_step", [asyncio.to_thread, in_a_task, in_own_pool])
 def test_stop_keeps_the_job_until_its_step_has_ended(jobs, settings, monkeypatch, caplog, run_step):
-    monkeypatch.setattr(loop, "STOP_WAIT", 1.0)
+    monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
+    looks, real = [], aio._Tasks._vms_with_steps
+    monkeypatch.setattr(aio._Tasks, "_vms_with_steps", lambda self: looks.append(1) or real(self))
     ticket, states, started = worker.accept(jobs, "vm", "backup"), [], threading.Event()
 
     def step():
         started.set()
-        until(lambda: "stops once the threads for 'vm'" in caplog.text)
+        until(lambda: "stops once the threads for 'vm'" in caplog.text and len(looks) > 5)
         states.append(worker.outcome(jobs, "vm", ticket).state)
 
     async def serve():

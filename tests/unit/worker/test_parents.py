@@ -130,8 +130,15 @@ def test_error_is_raised_again_by_the_same_call(jobs, start, ticket):
     assert (ending(jobs, "host", ticket)[0], errors.get_nowait()) == ("done", first)
 
 
-def test_new_labels_replace_those_of_a_job_that_was_not_accepted(jobs, start, ticket):
+def test_new_labels_replace_those_of_a_job_that_was_not_accepted(jobs, start, ticket, monkeypatch):
     targets = []
+
+    def after_its_end(*arguments, real=protocol.look_up):
+        while (found := (yield from real(*arguments))).status:
+            yield from protocol.sleep(0.01)
+        return found
+
+    monkeypatch.setattr(protocol, "look_up", after_its_end)
 
     async def note(job):
         targets.append(job.labels["target"])
@@ -143,8 +150,9 @@ def test_new_labels_replace_those_of_a_job_that_was_not_accepted(jobs, start, ti
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
-def test_concurrent_calls_for_one_vm_run_both_jobs(jobs, start, ticket):
-    disks = []
+def test_concurrent_calls_for_one_vm_run_both_jobs(jobs, start, ticket, monkeypatch):
+    disks, rounds, sleep = [], [], protocol.sleep
+    monkeypatch.setattr(protocol, "sleep", lambda seconds: rounds.append(1) or sleep(seconds))
 
     async def drain(job):
         await asyncio.gather(*(delegate(job, "a", disk=disk) for disk in "12"))
@@ -154,6 +162,7 @@ def test_concurrent_calls_for_one_vm_run_both_jobs(jobs, start, ticket):
         disks.append(job.labels["disk"])
 
     start({"drain": drain, "start": note})
+    until(lambda: len(rounds) > 10)
     for count in 1, 2:
         until(lambda: running(jobs) and not jobs.status("a").long.abort)
         jobs.abort("a", reason="finish")
