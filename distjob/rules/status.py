@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -112,7 +113,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             fields.update(
                 name=accepted.name or None,
                 attempt=accepted.attempts,
-                last_error=(accepted.error or accepted.last_error).partition(":")[0] or None,
+                last_error=re.split(r"\W", accepted.error or accepted.last_error)[0] or None,
                 retry_at=(self.awaits_worker and accepted.retry_at) or None,
                 waits_for_permits=bool(accepted.waits_for),
                 failed_parts=accepted.failed_parts,

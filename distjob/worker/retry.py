@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from distjob.errors import NotOwner, WrongJob
 from distjob.protocol.effects import Op
+from distjob.protocol.replication import confirm
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import status
 from distjob.protocol.update import update_with_any_session
@@ -26,7 +27,7 @@ def retry(state: ClientState, vm: str, ticket: str | None = None) -> Op[JobStatu
         WrongJob: The VM has no job that is given up, or a different one.
         NotOwner: The job has an owner.
         BackendUnavailable: The store is unreachable. Nothing was changed.
-        OutcomeUnknown: The job may have got its new attempts.
+        OutcomeUnknown: The job may have got its new attempts, or a fail-over could undo that.
     """
     job = (yield from status(state, vm)).long
     if job is None or job.accepted is None or not job.accepted.given_up:
@@ -47,6 +48,7 @@ def retry(state: ClientState, vm: str, ticket: str | None = None) -> Op[JobStatu
     update = yield from update_with_any_session(state, Key(VM, vm), edit)
     if not (update.result or any(update.maybe_applied)):
         raise WrongJob(f"VM {vm!r}: another controller has changed {job.job}; see distjob status")
+    yield from confirm(state, Key(VM, vm), "the retry", lambda record: not edit(record)[1])
     return job
 
 

@@ -20,7 +20,9 @@ from distjob.rules.keys import Key
 from distjob.rules.vm import VM
 from distjob.testing.contract import try_until
 from distjob.worker import aio, protocol
+from distjob.worker.retry import retry as retry_job
 from fault.redis import test_lost_writes as lost_writes
+from support.accepted import store_job
 from support.servers import wait_for
 from support.workers import Worker, do, module_for, until_aborted
 
@@ -136,6 +138,15 @@ def test_repeated_accept_raises_if_the_found_job_is_lost(ctl, stall_replica, fai
     fail_over_before(protocol, "confirm")
     with pytest.raises(OutcomeUnknown, match="no longer shows"):
         ctl.accept()
+
+
+def test_retry_that_the_replica_lacks_takes_effect_and_raises(ctl, settings, stall_replica):
+    with distjob.connect(settings) as jobs:
+        store_job(jobs, "vm", given_up=True)
+    stall_replica()
+    with pytest.raises(OutcomeUnknown, match="the retry is in effect"):
+        ctl.run(retry_job, "vm")
+    assert ctl.job().awaits_worker
 
 
 def test_answers_survive_a_fail_over(ctl, stall_replica, fail_over):

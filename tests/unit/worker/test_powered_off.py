@@ -77,6 +77,21 @@ def test_job_that_an_operator_has_adopted_is_kept(jobs, placed, release, caplog)
     assert "owner is alive" in caplog.text
 
 
+def test_job_that_replaces_the_given_up_one_is_kept(jobs, other, placed, monkeypatch):
+    store_job(jobs, "vm", **GIVEN_UP)
+    read = given_up.status
+
+    def read_and_replace(*args):
+        found = yield from read(*args)
+        jobs.discard("vm")
+        worker.accept(jobs, "vm", "start")
+        return found
+
+    monkeypatch.setattr(given_up, "status", read_and_replace)
+    assert other.release_claim("vm", "a", powered_off=True)
+    assert jobs.status("vm").long.job == "async start"
+
+
 def test_released_claims_are_returned_despite_a_later_outage(placed, release, monkeypatch, caplog):
     def fail(*_):
         raise distjob.BackendUnavailable("down")
