@@ -9,11 +9,12 @@ import re
 import runpy
 import shlex
 import signal
+import sqlite3
 import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE
 from urllib.error import HTTPError, URLError
@@ -26,6 +27,7 @@ import distjob
 from distjob.worker import accept, outcome
 from support.servers import free_port, sql, wait_for
 from support.sql_recipes import recipe
+from support.workers import Worker
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "docs" / "examples" / "service"
@@ -373,7 +375,36 @@ def test_code_of_the_guide_is_in_the_example_which_uses_the_sql_recipe():
     postgresql = recipe("PostgreSQL")
     blocks = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
     assert blocks
-    drain = (EXAMPLE.with_name("drain") / "service.py").read_text()
+    drain = "".join(file.read_text() for file in EXAMPLE.with_name("drain").glob("*.py"))
     for text in (*blocks, postgresql.create, postgresql.upsert):
         assert text in code + drain
     assert code.count("\n") < 250
+
+
+def test_restore_repeats_the_jobs_of_the_backup_and_forgets_later_ones(tmp_path):
+    file, backup, runs = tmp_path / "jobs.db", tmp_path / "backup.db", []
+    settings = {"sqlite": {"path": str(file)}, "history": True, "session": {"ttl": 120}}
+
+    async def note(job):
+        runs.append(job.vm)
+
+    def finish(vm):
+        ticket = accept(jobs, vm, "backup", key="1")
+        assert outcome(jobs, vm, ticket, wait=60).state == "done"
+        return ticket
+
+    with distjob.connect(settings) as jobs:
+        accept(jobs, "early", "backup", key="1")
+        with closing(sqlite3.connect(file)) as source, closing(sqlite3.connect(backup)) as copy:
+            source.backup(copy)
+        with Worker("asyncio", settings, {"backup": note}):
+            early, late = finish("early"), finish("late")
+    for old in tmp_path.glob("jobs.db*"):
+        old.unlink()
+    backup.rename(file)
+    with distjob.connect(settings) as jobs, Worker("asyncio", settings, {"backup": note}):
+        assert outcome(jobs, "early", early, wait=60).state == "done"
+        with pytest.raises(distjob.WrongJob):
+            outcome(jobs, "late", late)
+        finish("late")
+    assert runs == ["early", "late"] * 2

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import itertools
 import json
-import shutil
-import signal
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -223,21 +221,8 @@ class Lab:
         yield
         self.fleet.use_driver(self.a, self.b)
 
-    @contextmanager
-    def powered_off(self, host: HookedHost) -> Iterator[None]:
-        """End the host's agent, daemon and guests. Afterwards it boots with no markers."""
-        (agent := self.fleet.agents[host]).close()
-        host.daemon.send_signal(signal.SIGKILL)
-        try:
-            copies = [each for each in self.observer.processes if each.host == host.name]
-            for copy in copies:
-                copy.must_quit = True
-            until(lambda: not any(copy.alive for copy in copies), WAIT)
-            shutil.rmtree(agent.state)
-            yield
-        finally:
-            agent.restart()
-            host.restart()
+    def powered_off(self, host: HookedHost) -> AbstractContextManager[None]:
+        return self.fleet.powered_off(host, self.observer)
 
 
 @contextmanager

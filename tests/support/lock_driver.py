@@ -22,6 +22,7 @@ from support.libvirt_campaign.observer import Observer
 from support.plugins.processes import end
 from support.servers.node import wait_for
 from support.servers.plan import skip_missing_libvirt
+from support.wait import until
 
 SOURCE = ROOT / "distjob/hypervisor/data/lock_driver.c"
 WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Wpedantic", "-Wconversion", "-Wshadow", "-Werror")
@@ -203,6 +204,22 @@ class Fleet:
             for host in self.hosts:
                 stack.callback(host.remove_guests)
             yield observer
+
+    @contextmanager
+    def powered_off(self, host: HookedHost, observer: Observer) -> Iterator[None]:
+        """End the host's agent, daemon and guests. Afterwards it boots with no markers."""
+        (agent := self.agents[host]).close()
+        host.daemon.send_signal(signal.SIGKILL)
+        try:
+            copies = [each for each in observer.processes if each.host == host.name]
+            for copy in copies:
+                copy.must_quit = True
+            until(lambda: not any(copy.alive for copy in copies), 120)
+            shutil.rmtree(agent.state)
+            yield
+        finally:
+            agent.restart()
+            host.restart()
 
     def define(self, name: str, observer: Observer, *, ballast: int = 0, devices: str = "") -> str:
         """Define a guest with ``ballast`` MiB of data on every host, and return its UUID."""

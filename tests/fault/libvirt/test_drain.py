@@ -12,6 +12,7 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from urllib.error import HTTPError, URLError
 from urllib.request import ProxyHandler, Request, build_opener
@@ -19,10 +20,11 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import distjob
-from compat.releases import WITH_WORKERS
+from compat.releases import WITH_WORKERS, environment_for
 from distjob import worker
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of
+from support.lock_driver import released
 from support.servers import free_port, require_libvirt
 from support.servers.libvirt import qemu_driver
 from support.wait import until
@@ -74,12 +76,12 @@ class Fleet:
         with ThreadPoolExecutor(3) as pool:
             list(pool.map(lambda guest: guest.create(), self.guests))
 
-    def add_replicas(self, count):
-        uvicorn = [sys.executable, "-m", "uvicorn", "--app-dir", EXAMPLE, "service:app"]
+    def add_replicas(self, count, folder=EXAMPLE, **env):
+        uvicorn = [sys.executable, "-Pm", "uvicorn", "--app-dir", folder, "service:app"]
         ports = [free_port() for _ in range(count)]
         for port in ports:
             command = [*uvicorn, "--log-level", "warning", "--port", str(port)]
-            self.replicas[port] = self.start(command, env=self.env)
+            self.replicas[port] = self.start(command, env=self.env | env)
         until(lambda: all(map(answers, ports)), TIMEOUT)
         return ports
 
@@ -221,6 +223,29 @@ def test_drain_survives_deploys_crashes_syncs_and_a_frozen_store(fleet):
     assert {one.hosts for one in fleet.jobs.placements()} == {("host-b",)}
 
 
+@pytest.mark.parametrize("fleet", ["redis"], indirect=True)
+def test_drain_of_0_5_0_continues_on_the_new_library_and_then_in_the_new_example(fleet, tmp_path):
+    (root := tmp_path / "0.5.0").mkdir()
+    (release := released("0.5.0")).check_out(root)
+    for name, text in release.examples()["drain"].items():
+        (tmp_path / name).write_text(text)
+    [port] = fleet.add_replicas(1, tmp_path, PYTHONPATH=environment_for(root)["PYTHONPATH"])
+    ticket = call(port, "POST", f"{DRAINS}?target=host-b")[1]["ticket"]
+    for folder in (tmp_path, EXAMPLE):
+        fleet.wait_for_owners()
+        with fleet.switching_over():
+            fleet.stop(signal.SIGTERM)
+        fleet.add_replicas(1, folder)
+
+    def state():
+        fleet.hurry()
+        return worker.outcome(fleet.jobs, "host-a", ticket, wait=0.5).state
+
+    until(lambda: state() not in ("waiting", "running"), TIMEOUT)
+    assert (state(), fleet.a.conn.listAllDomains()) == ("done", [])
+    assert [fleet.starts_on_target(guest) for guest in fleet.guests] == [1] * GUESTS
+
+
 @pytest.fixture(params=[None, *WITH_WORKERS], ids=lambda r: r.version if r else "current")
 def example_folder(request, tmp_path):
     """Provide the example of the docs, and that of each release."""
@@ -271,7 +296,11 @@ def test_migration_is_done_if_its_guest_has_left_while_it_waited(
     monkeypatch.setattr(libvirt, "registerErrorHandler", lambda *_: None)
     hosts = {name: {"uri": "test:///default"} for name in "ab"}
     monkeypatch.setenv("DRAIN_HOSTS", json.dumps(hosts))
-    handlers = {"migration out": runpy.run_path(str(example_folder / "service.py"))["migrate"]}
+    if (file := example_folder / "handlers.py").exists():
+        migrate = partial(runpy.run_path(str(file))["migrate"], None)
+    else:
+        migrate = runpy.run_path(str(example_folder / "service.py"))["migrate"]
+    handlers = {"migration out": migrate}
     settings = {"backend": "memory", "memory": {"name": fresh_namespace}, "history": True}
     settings["limits"] = {"*/out": LIMIT, "*/in": LIMIT}
     vm, route = str(uuid.uuid4()), {"source": "a", "target": "b"}
@@ -281,5 +310,6 @@ def test_migration_is_done_if_its_guest_has_left_while_it_waited(
 
 
 @pytest.mark.second_tier
-def test_service_has_at_most_100_lines():
-    assert len((EXAMPLE / "service.py").read_text().splitlines()) <= 100
+@pytest.mark.parametrize("file", ["service.py", "handlers.py", "recipes.py"])
+def test_file_of_the_service_has_at_most_100_lines(file):
+    assert len((EXAMPLE / file).read_text().splitlines()) <= 100
