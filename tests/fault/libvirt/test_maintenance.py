@@ -193,7 +193,8 @@ def test_rolling_maintenance_survives_stops_kills_and_a_dead_host(site):
         assert site.finish(first, a).state == "done"
         assert (site.guests(a), site.guests(b), site.done(moves)) == (set(), guests, guests)
         with site.powered_off(a):
-            pass
+            pass  # the reboot
+        assert a.sync().returncode == 0
 
         # Host b dies when one guest has left, two are being copied, and one waits for a permit.
         second = site.accept("drain", b, a)
