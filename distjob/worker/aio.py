@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any
@@ -88,7 +89,7 @@ async def delegate(
     if not isinstance(job, AsyncJobLease):
         raise BadRequest(f"job must be the lease of an asyncio handler, got {type(job).__name__}")
     runner, held = job._runner, job._held  # noqa: SLF001
-    calls = job._attempt.delegation if isinstance(job, _HandlerLease) else None  # noqa: SLF001
+    calls = job._attempt if isinstance(job, _HandlerLease) else None  # noqa: SLF001
     await runner.run((calls or Delegation(runner.state, held)).delegate(kind, vms, name))
 
 
@@ -111,6 +112,15 @@ class _HandlerLease(AsyncJobLease):
 
     async def _run(self, operation: Op[None]) -> None:
         await self._runner.run(operation)
+
+    async def set_phase(self, phase: str) -> None:
+        await self._runner.run(self._attempt.delegation.before_phase(sys.exception()))
+        await super().set_phase(phase)
+
+    async def end(self) -> None:
+        if self._attempt.has_unanswered_calls:
+            await self._run(self._attempt.before_end())
+        await super().end()
 
     async def add_limits(self, limits: Limits, wait: Seconds | None = None) -> None:
         limits, wait = blocking.reusable(limits), None if wait is None else check_wait(wait)
@@ -181,8 +191,10 @@ class _Tasks:
         # `asyncio.run` cancels all tasks at its end, in any order.
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
+        # Otherwise the handler has left its step on purpose, such as after a timeout.
+        is_interrupted = self.is_stopping() or lease.lost or lease._attempt.deferred_for  # noqa: SLF001
         try:
-            while error is not None and steps.are_running:
+            while is_interrupted and steps.are_running:
                 await asyncio.sleep(STEP_POLL_INTERVAL)
         finally:
             del self._steps[steps]

@@ -41,6 +41,8 @@ RETRY_INTERVAL = 0.25
 """Seconds between two tries of a write while the store is unreachable."""
 POOL_INTERVAL = 0.05
 """Seconds between two tries of a handler to continue in a full pool."""
+POOL_WAIT = 5.0
+"""Seconds after which such a handler's job is left, with its permits, to a worker that has room."""
 
 Handler = Callable[[Any], Any]
 
@@ -85,7 +87,9 @@ class Attempt:
         self._name = f"{self._held.key}: {self.accepted.name or lease.job}"
         self._number = self.accepted.attempts + 1
         self._time_left, self._deadline = context.hold, math.inf
-        self._has_reported_timeout = False
+        self._pauses = 1
+        """The time limit runs while this is 0: during the handler, except for its waits."""
+        self._has_reported_timeout = self._is_in_handler = self.is_finished = False
         self.delegation = Delegation(self._state, self._held)
         self.deferred_for: Mapping[str, int] = {}
         """The permits for which the handler must not wait, each with the capacity it asked for."""
@@ -109,6 +113,7 @@ class Attempt:
         except DistjobError as error:
             log.warning("%s is left for the next worker: %s", self._name, error)
         finally:
+            self.is_finished = True
             self._lease._finish_in_background(detach=True)  # noqa: SLF001
 
     async def _continue(self, handler: Handler | None) -> None:
@@ -136,15 +141,16 @@ class Attempt:
         """Run the handler, and then wait for the delegated jobs that it has left behind."""
         lease, call = self._lease, self._context.call
         await self._perform(self._start_timer())
+        self._is_in_handler = True
         try:
             lease.check()
             error = await call(handler, lease)
             step, _ = self._decide(self._ending(error))
-            if step in ("done", "abort") and not lease.ended and self.delegation.unanswered():
-                finish = self.delegation.finish
-                error = await call(lambda job: job._run(finish()), lease) or error  # noqa: SLF001
+            if step in ("done", "abort") and self.has_unanswered_calls:
+                error = await call(lambda job: job._run(self.before_end()), lease) or error  # noqa: SLF001
         except DistjobError as raised:
             error = raised
+        self._is_in_handler = False
         await self._perform(self._pause_timer())
         return self._ending(error)
 
@@ -209,6 +215,21 @@ class Attempt:
                 accepted.error,
             )
 
+    # -- delegated jobs ------------------------------------------------------------------------
+
+    def delegate(self, kind: object, vms: object, name: object) -> Op[None]:
+        """Make a `delegate` call of the handler."""
+        return self._untimed(self.delegation.delegate(kind, vms, name))
+
+    @property
+    def has_unanswered_calls(self) -> bool:
+        """Whether the handler must not end its job without `before_end`."""
+        return self._is_in_handler and not self._held.ended and bool(self.delegation.unanswered())
+
+    def before_end(self) -> Op[None]:
+        """Wait for the jobs that earlier attempts have delegated, and raise their error."""
+        return self._untimed(self.delegation.finish())
+
     # -- permits -------------------------------------------------------------------------------
 
     async def wait_for_permits(self, missing: Mapping[str, int], wait: Callable[[], Any]) -> bool:
@@ -216,7 +237,8 @@ class Attempt:
 
         The caller must then interrupt the handler.
         """
-        if not self.pool.start_waiting(self, has_permits=binding_of(self._held.more) is not None):
+        has_permits = binding_of(self._held.more) is not None
+        if not self.pool.start_waiting(self, tuple(missing), has_permits=has_permits):
             self.deferred_for = missing
             return False
         try:
@@ -229,7 +251,9 @@ class Attempt:
         except BaseException:  # the handler may catch it, and go on
             await self._resume()
             raise
-        await self._resume()
+        if not await self._resume(POOL_WAIT):
+            self.deferred_for = missing
+            return False
         await self._persist(partial(abort_if_unwanted, self._state, self._held))
         if abort := self._held.abort:
             raise cancelled(self._held.key, "aborted", abort.by, abort.reason)
@@ -240,16 +264,20 @@ class Attempt:
         """Ask the job to abort if its parent has ended, or was asked to abort."""
         await self._perform(abort_if_unwanted(self._state, self._held))
 
-    async def _resume(self) -> None:
-        if await self._enter_pool():
-            await self._store(replace(rules.started(self.accepted), attempts=self._number))
+    async def _resume(self, timeout: float = math.inf) -> bool:
+        if may_work := await self._enter_pool(timeout):
             await self._perform(self._start_timer())
+            await self._store(replace(rules.started(self.accepted), attempts=self._number))
+        return may_work
 
-    async def _enter_pool(self) -> bool:
-        """Wait until the handler may work. Return False after a stop, or without the job."""
+    async def _enter_pool(self, timeout: float = math.inf) -> bool:
+        """Wait until the handler may work. Return False after a stop, a loss or ``timeout``."""
+        deadline = self._state.clock.monotonic() + timeout
         while not self._context.is_stopping() and self._lease.remaining:
-            if self.pool.start_working(self):
+            if self.pool.start_working(self, is_aborted=self._held.abort is not None):
                 return True
+            if self._state.clock.monotonic() >= deadline:
+                break
             await self._perform(protocol.sleep(POOL_INTERVAL))
         return False
 
@@ -275,13 +303,23 @@ class Attempt:
             _, accepted = self._decide(self._ending(TimeoutError(text)))
             await self._perform(protocol.update(self._state, self._held, accepted))
 
+    def _untimed(self, operation: Op[None]) -> Op[None]:
+        yield from self._pause_timer()
+        try:
+            yield from operation
+        finally:
+            yield from self._start_timer()
+
     def _start_timer(self) -> Op[None]:
         yield from ()  # a generator without effects, which the driver runs atomically
-        self._deadline = self._state.clock.monotonic() + self._time_left
-        self._state.holdings.set_hold_limit(self._held, self._deadline)
+        self._pauses -= 1
+        if not self._pauses:
+            self._deadline = min(self._deadline, self._state.clock.monotonic() + self._time_left)
+            self._state.holdings.set_hold_limit(self._held, self._deadline)
 
     def _pause_timer(self) -> Op[None]:
         yield from ()
+        self._pauses += 1
         # A job that was lost must stay lost.
         if self._held.is_valid(now := self._state.clock.monotonic()):
             self._time_left = min(self._time_left, self._deadline - now)

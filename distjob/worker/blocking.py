@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import secrets
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
@@ -114,13 +115,13 @@ def run(
         handlers: The function for each name of a job. A job without a name has that of its type.
             Other jobs are left to other workers. On asyncio, they are coroutine functions.
         concurrency: The most handlers that work at once, for each name, including those in
-            `delegate`. As many again may wait in ``add_limits``. A further one that finds its
-            permits taken is interrupted as by a stop, and is started again later.
+            `delegate`. At least as many may wait in ``add_limits``, and clean up at once after an
+            abort. A further one is interrupted there as by a stop, and is started again later.
         attempts: How often a job is tried. An attempt that a stop or a lost lease ends is free, and
             so is a crash during a wait for permits.
-        hold: The time limit of an attempt without its waits for permits, in seconds or as a
-            timedelta. The lease is then lost, and the attempt counts as a crash does. The next one
-            can start while a thread of the last one still runs.
+        hold: The time limit of an attempt, in seconds or as a timedelta. Waits in ``add_limits``
+            and `delegate` do not count. At the limit the lease is lost, and the attempt counts as a
+            crash does. The next one can start while a thread of the last one still runs.
         stop: An event that stops the worker, as Ctrl-C and ``sys.exit()`` in a signal handler do.
             Only the blocking API has this argument.
 
@@ -182,6 +183,7 @@ def delegate(
     ``job`` stores the VMs before any of them gets its job. The same call of a later attempt answers
     for all of them, whichever it lists. If the handler returns without that call, the worker makes
     it. Once a VM's job has ended, only other labels, or another type or name, give a new one.
+    For calls in a loop, keep the loop's position in the phase, by which a call is recognised.
 
     Args:
         job: The handler's job, such as the drain of a host.
@@ -199,7 +201,7 @@ def delegate(
     if not isinstance(job, AsyncJobLease):
         raise BadRequest(f"job must be the lease of a blocking handler, got {type(job).__name__}")
     runner, held = job._runner, job._held  # noqa: SLF001
-    calls = job._attempt.delegation if isinstance(job, _HandlerLease) else None  # noqa: SLF001
+    calls = job._attempt if isinstance(job, _HandlerLease) else None  # noqa: SLF001
     _run(runner, (calls or Delegation(runner.state, held)).delegate(kind, vms, name))
 
 
@@ -284,6 +286,15 @@ class _HandlerLease(AsyncJobLease):
         cancel: threading.Event | None = None,
     ) -> Lease:
         return super().nested(api=api, wait=wait, hold=hold, cancel=self._or_stop(cancel))
+
+    def set_phase(self, phase: str) -> None:
+        self._runner.run(self._attempt.delegation.before_phase(sys.exception()))
+        super().set_phase(phase)
+
+    def end(self) -> None:
+        if self._attempt.has_unanswered_calls:
+            self._run(self._attempt.before_end())
+        super().end()
 
     def add_limits(
         self, limits: Limits, wait: Seconds | None = None, *, cancel: threading.Event | None = None

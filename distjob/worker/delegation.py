@@ -64,7 +64,6 @@ class Delegation:
 
     def __init__(self, state: ClientState, held: HeldJob) -> None:
         self._state, self._held = state, held
-        self._first_phase = self._handlers_phase()
         self._numbers: Counter[tuple[str, str, str]] = Counter()
         self._own: set[Call] = set()
         """The calls for which this attempt's handler waits, or whose result it has received."""
@@ -75,10 +74,7 @@ class Delegation:
 
     @cached_property
     def _calls(self) -> list[Call]:
-        calls = parts.decode(self._held.more) or []
-        for call in calls:
-            call.is_handled |= not call.is_open and call.phase != self._first_phase
-        return calls
+        return parts.decode(self._held.more) or []
 
     def delegate(self, kind: object, vms: object, name: object) -> Op[None]:
         """Accept a job on each of ``vms``, and wait until all have ended."""
@@ -95,6 +91,17 @@ class Delegation:
         yield from self._run(call)
         if call.parts:
             raise call.error()
+
+    def before_phase(self, error: BaseException | None) -> Op[None]:
+        """Store that the handler has gone on after its failed calls.
+
+        While it handles an ``error``, the new phase may be that of a cleanup before it raises.
+        """
+        failed = [call for call in self._own if not (call.is_open or call.is_handled)]
+        if failed and error is None:
+            for call in failed:
+                call.is_handled = True
+            yield from self._persist(partial(self._save, failed[0]))
 
     def unanswered(self) -> list[Call]:
         """Return the calls whose result no handler has acted on."""

@@ -39,6 +39,10 @@ SCAN_INTERVAL, MAX_SCAN_INTERVAL = 0.5, 5.0
 """Seconds between two scans. Within these bounds, scans take a tenth of a worker's time."""
 STOP_WAIT = 10.0
 """Seconds for which a stopped worker waits for its handlers."""
+MAX_HUNG = 100
+"""The most handlers that run past their time limit, outside the bound on concurrency."""
+_ABORTED = ""
+"""The pool for jobs that were aborted during a wait for permits, whose handlers only clean up."""
 
 
 class Router(Protocol):
@@ -133,9 +137,10 @@ class Worker:
         self._context = Context(attempts, seconds, runtime.is_stopping, runtime.call, runtime.wake)
         self._router, self._state, self._runtime, self._handlers = router, state, runtime, handlers
         self._now = state.clock.monotonic
-        self._pools = {name: Pool(concurrency) for name in (None, *handlers)}
+        self._pools = {name: Pool(concurrency) for name in (None, _ABORTED, *handlers)}
         self._running: dict[Attempt, str] = {}
         """The VM of each attempt. An attempt's thread removes its own entry."""
+        self._hung: list[Attempt] = []
         self._last_scan = Scan()
         self._candidates: list[_Candidate] = []
         self._seen: dict[tuple[str, object], float] = {}
@@ -197,16 +202,26 @@ class Worker:
         has_lost_parent = self._last_scan.has_lost_parent(job.accepted)
         if step_for(job.status, self._context.attempts, has_lost_parent=has_lost_parent) != "run":
             return _Candidate(job, None, since, ())
-        waits_for = () if job.status.abort or has_lost_parent else job.accepted.waits_for
+        waits_for = tuple(name for name in job.accepted.waits_for if name not in job.permits)
+        if job.accepted.waits_for and (job.status.abort or has_lost_parent):
+            return _Candidate(job, _ABORTED, since, ())
         return _Candidate(job, job.name, since + backoff(job.accepted), waits_for)
 
     async def _release_hung(self) -> None:
         """Stop counting the handlers that have passed their time limit."""
-        for attempt in self._running.copy():
-            if attempt.is_hung:
+        self._hung = [attempt for attempt in self._hung if not attempt.is_finished]
+        for attempt in filter(lambda each: each.is_hung, self._running.copy()):
+            with suppress(DistjobError):  # the attempt is counted already
+                await attempt.report_timeout()
+            if len(self._hung) < MAX_HUNG:
+                self._hung.append(attempt)
                 self._release(attempt)
-                with suppress(DistjobError):  # the attempt is counted already
-                    await attempt.report_timeout()
+                if len(self._hung) == MAX_HUNG:
+                    log.error(
+                        "%d handlers have not returned at their time limit, and further ones count"
+                        " against the concurrency; restart this worker",
+                        MAX_HUNG,
+                    )
 
     async def _abort_unwanted(self) -> None:
         """End the waits for permits of the jobs whose parent has ended, or was asked to abort."""
@@ -223,9 +238,9 @@ class Worker:
                 is_late = tried and self._now() > until
                 if is_late or self._runtime.is_stopping() or not pool.has_room():
                     break
-                can_go_on = pool.has_room_to_wait(
-                    has_permits=job.has_permits
-                ) or self._last_scan.are_free(waits_for, self._capacities.get(job.vm, {}))
+                may_wait = pool.has_room_to_wait(waits_for, has_permits=bool(job.permits))
+                capacities = self._capacities.get(job.vm, {})
+                can_go_on = may_wait or self._last_scan.are_free(waits_for, capacities)
                 if due <= now and can_go_on and job.vm not in self._running.copy().values():
                     tried.add(job.vm)
                     self._last_scan.add_requests(waits_for)
@@ -256,14 +271,14 @@ class Worker:
 
         async def work() -> None:
             try:
-                await attempt.run(None if name is None else self._handlers[name])
+                await attempt.run(None if name is None else self._handlers[job.name])
             finally:
                 if attempt.deferred_for:
                     self._capacities[vm] = attempt.deferred_for
                 self._release(attempt)
 
         self._running[attempt] = vm
-        attempt.pool.add(attempt, has_permits=job.has_permits)
+        attempt.pool.add(attempt, job.accepted.waits_for, has_permits=bool(job.permits))
         try:
             self._runtime.spawn(work)
         except RuntimeError as error:  # too many threads

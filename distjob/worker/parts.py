@@ -63,7 +63,7 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
     done: int = 0
     """How many parts are done, and are no longer in `parts`."""
     is_handled: bool = False
-    """The call has raised its error, and the handler has gone on."""
+    """The call has raised its error, and the handler has gone on to another call or phase."""
 
     @property
     def is_open(self) -> bool:
@@ -75,7 +75,9 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
         if (self.kind, self.name) != (earlier.kind, earlier.name):
             return False
         if (self.phase, self.number) == (earlier.phase, earlier.number):
-            return True
+            # In a loop over the remaining VMs, the position of a handled call goes to other VMs.
+            vms = {part.vm for part in self.parts}
+            return not (earlier.is_handled and vms and vms.isdisjoint(p.vm for p in earlier.parts))
         return not {part.id for part in self.parts}.isdisjoint(part.id for part in earlier.parts)
 
     def inherit(self, earlier: Call) -> None:

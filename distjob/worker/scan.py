@@ -25,7 +25,8 @@ class WaitingJob(NamedTuple):
     vm: str
     status: JobStatus
     accepted: Acceptance
-    has_permits: bool
+    permits: tuple[str, ...]
+    """For a job that waits for permits, the resources in which it has one."""
 
     @property
     def kind(self) -> str:
@@ -65,8 +66,8 @@ class Scan:
                     self._wanted.add((key.name, job.accepted.ticket))
                 if job.awaits_worker:
                     value = cast("Versioned", values[key.stored])
-                    has_permits = bool(job.accepted.waits_for) and _has_permits(key.name, value)
-                    self.waiting.append(WaitingJob(key.name, job, job.accepted, has_permits))
+                    permits = _permits_of(key.name, value) if job.accepted.waits_for else ()
+                    self.waiting.append(WaitingJob(key.name, job, job.accepted, permits))
 
     def _add_resource(self, status: VMStatus) -> None:
         permits = cast("tuple[PermitStatus, ...]", (*status.holders, *status.waiters))
@@ -97,6 +98,6 @@ class Scan:
         self._requests.update(resources)
 
 
-def _has_permits(vm: str, stored: Versioned) -> bool:
+def _permits_of(vm: str, stored: Versioned) -> tuple[str, ...]:
     holder = cast("JobRecord", VM.decode(vm, stored.version, stored.value)).async_
-    return holder is not None and binding_of(holder.more) is not None
+    return binding.resources if holder and (binding := binding_of(holder.more)) else ()

@@ -10,7 +10,7 @@ import pytest
 
 import distjob
 from distjob import BadRequest, JobFailed, worker
-from distjob.worker import aio
+from distjob.worker import aio, loop
 from support.wait import until
 from support.workers import do, ending, module_for, nothing, running, until_aborted
 
@@ -127,3 +127,22 @@ def test_attempts_that_reach_the_time_limit_count_and_leave_the_pool(jobs, start
         release.set()
     assert (state, jobs.status("vm").long.accepted.attempts) == ("given up", 2)
     assert "time limit (hold=0.2)" in reason
+
+
+@pytest.mark.parametrize("start", ["blocking"], indirect=True)
+def test_handlers_that_never_return_are_bounded(jobs, start, monkeypatch, caplog):
+    monkeypatch.setattr(loop, "MAX_HUNG", 1)
+    release = threading.Event()
+
+    async def hang(_job):
+        release.wait()
+
+    for vm in "xy":
+        worker.accept(jobs, vm, "backup")
+    start({"backup": hang}, {"session": {"ttl": 5}}, attempts=1, concurrency=1, hold=1)
+    try:
+        until(lambda: (job := jobs.status("x").long).accepted.attempts and job.left)
+        assert jobs.status("y").long.accepted.attempts == 0
+        assert "restart this worker" in caplog.text
+    finally:
+        release.set()

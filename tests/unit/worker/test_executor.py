@@ -66,3 +66,13 @@ def test_steps_keep_their_results_and_errors(jobs, start):
 
     start({"backup": handler})
     assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup")) == ("failed", "JobFailed", "7")
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+def test_step_that_the_handler_has_timed_out_does_not_keep_the_job(jobs, start):
+    release = threading.Event()
+    start({"backup": lambda _: asyncio.wait_for(asyncio.to_thread(release.wait), 0.1)}, attempts=1)
+    try:
+        assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup"))[0] == "failed"
+    finally:
+        release.set()

@@ -111,6 +111,51 @@ def test_error_that_the_handler_has_caught_does_not_return(jobs, start, ticket, 
     assert ending(jobs, "host", ticket)[0] == "done"
 
 
+async def ends_its_job(job):
+    await do(job.end())
+
+
+@pytest.mark.parametrize("later", [delegating(""), ends_its_job])
+def test_stop_in_the_cleanup_after_a_failed_call_keeps_the_error(jobs, start, ticket, later):
+    async def drain(job):
+        try:
+            await delegate(job, "a")
+        finally:
+            await until_aborted(job)
+
+    with start({"drain": drain, "start": only_a_fails}):
+        until(lambda: running(jobs))
+    start({"drain": later})
+    assert ending(jobs, "host", ticket)[0] == "failed"
+
+
+def test_call_for_other_vms_does_not_inherit_a_handled_error(jobs, start, ticket):
+    async def drain(job):
+        with suppress(JobFailed):
+            await delegate(job, "a")
+        await delegate(job, "bc")
+
+    with jobs.begin_async("b", "backup"), start({"drain": drain, "start": only_a_fails}):
+        until(lambda: progress(jobs) == (1, 0, 2))
+    start({"drain": delegating("b"), "start": nothing})
+    assert ending(jobs, "host", ticket)[0] == "done"
+
+
+def test_time_limit_is_suspended_during_a_call(jobs, start, ticket):
+    leases, limits = [], []
+
+    async def drain(job):
+        leases.append(job)
+        await delegate(job, "a")
+        await note(job)
+
+    async def note(_job):
+        limits.append(leases[0]._held.hold_until < float("inf"))
+
+    start({"drain": drain, "start": note}, hold=3600)
+    assert (ending(jobs, "host", ticket)[0], limits) == ("done", [False, True])
+
+
 def test_error_is_raised_again_by_the_same_call(jobs, start, ticket):
     guests, errors = ["a"], SimpleQueue()
 

@@ -10,7 +10,7 @@ import pytest
 
 import distjob
 from distjob import JobFailed, worker
-from distjob.worker import loop
+from distjob.worker import attempt, loop
 from support.wait import until
 from support.workers import TIMEOUT, do, ending, finish, nothing, running, until_aborted
 
@@ -73,15 +73,15 @@ def test_job_without_an_owner_starts_again_only_when_its_permits_are_free(jobs, 
         await do(job.add_limits({job.vm: "exclusive"}, wait=3600))
 
     start({"backup": handler, "save": nothing}, concurrency=1, attempts=1)
-    with jobs.acquire("a"):
-        accept(jobs, "a")
-        until(lambda: waiting(jobs) == (1, 0))
+    with jobs.acquire("a"), jobs.acquire("aa"):
+        accept(jobs, "a", "aa")
+        until(lambda: waiting(jobs) == (2, 0))  # the first job of each resource joins its queue
         with jobs.acquire("b", shared=True):
             tickets = accept(jobs, "b")
-            until(lambda: waiting(jobs) == (1, 1))
+            until(lambda: waiting(jobs) == (2, 1))
             for _ in range(3):
                 pass_a_scan(jobs)
-        assert (ending(jobs, "b", tickets["b"])[0], starts) == ("done", ["a", "b", "b"])
+        assert (ending(jobs, "b", tickets["b"])[0], starts) == ("done", ["a", "aa", "b", "b"])
 
 
 def test_handler_that_gets_its_permits_waits_for_those_that_work(jobs, start):
@@ -118,13 +118,24 @@ def test_answer_of_a_handler_that_must_not_wait_is_ignored(jobs, start, answer):
     finish(jobs, "a2")
 
 
-def test_abort_reaches_a_job_that_waits_without_an_owner(jobs, start):
+def test_abort_ends_a_waiting_job_while_other_handlers_fill_the_pool(jobs, start):
     with jobs.acquire("a/out"):
-        tickets = accept(jobs, "a1", "a2")
+        tickets = accept(jobs, "a1", "a2", "b")
         start({"backup": migrate}, concurrency=1)
-        until(lambda: waiting(jobs) == (1, 1))
-        jobs.abort("a2")
-        assert ending(jobs, "a2", tickets["a2"])[0] == "aborted"
+        until(lambda: waiting(jobs) == (1, 1) and running(jobs))
+        for vm in "a2", "a1":
+            jobs.abort(vm)
+            assert ending(jobs, vm, tickets[vm])[0] == "aborted"
+
+
+def test_job_that_gets_its_permits_in_a_full_pool_moves_to_another_worker(jobs, start, monkeypatch):
+    monkeypatch.setattr(attempt, "POOL_WAIT", 0.0)
+    with jobs.acquire("a/out"):
+        accept(jobs, "a", "b")
+        start({"backup": migrate}, concurrency=1)
+        until(lambda: waiting(jobs) == (1, 0) and running(jobs))
+    start({"backup": migrate}, concurrency=1)
+    until(lambda: running(jobs) == ["a", "b"])
 
 
 def test_job_with_permits_waits_in_the_queue_of_a_full_pool(jobs, start):
