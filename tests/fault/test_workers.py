@@ -22,7 +22,7 @@ from distjob.worker import loop
 from support.fixtures.stores import settings_of
 from support.fleet import add_guests
 from support.servers import wait_for
-from support.workers import APIS, Worker, do, module_for
+from support.workers import APIS, Worker, do, module_for, running, until_aborted
 
 JOBS = int(os.environ.get("DISTJOB_TEST_JOBS", "100"))
 WORKER = """
@@ -116,3 +116,26 @@ def test_drain_under_a_limit_survives_a_deploy(kind, api, request, tmp_path, fre
             assert worker.outcome(jobs, "host", ticket, wait=120).state == "done"
         assert sorted(moved) == guests
         wait_for(lambda: jobs.list() == jobs.resources() == [], "an empty store")
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_five_drains_with_a_limit_of_two_run_ten_migrations(
+    api, request, tmp_path, fresh_namespace
+):
+    settings = settings_of("redis", request, tmp_path, fresh_namespace)
+    settings |= {"history": True, "session": {"ttl": 30}, "limits": {"*/out": 2, "*/in": 2}}
+
+    async def drain(job):
+        guests = dict.fromkeys(f"{job.vm}{number}" for number in range(30))
+        await do(module_for(job).delegate(job, "migration out", guests))
+
+    async def migrate(job):
+        await do(job.add_limits([f"{job.vm[0]}/out", f"spare-{job.vm[0]}/in"], wait=3600))
+        await until_aborted(job)
+
+    handlers = {"drain": drain, "migration out": migrate}
+    with distjob.connect(settings) as jobs, Worker(api, settings, handlers):
+        for host in "abcde":
+            worker.accept(jobs, host, "maintenance", name="drain")
+        wait_for(lambda: len(running(jobs)) >= 10, "ten migrations")
+        assert [vm[0] for vm in running(jobs)] == list("aabbccddee")

@@ -8,12 +8,15 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 
 import pytest
 
 from distjob import JobFailed, worker
+from distjob._internal import run_on_shard_of
 from distjob.worker import delegation, loop, protocol
+from distjob.worker.retry import retry
 from support.store_requests import raises
 from support.wait import until
 from support.workers import TIMEOUT, do, ending, finish, module_for, nothing, running, until_aborted
@@ -226,6 +229,19 @@ def test_delegate_keeps_the_handlers_phase(jobs, start, ticket):
     assert jobs.status("host").long.phase == "own"
     finish(jobs, "a")
     assert ending(jobs, "host", ticket)[2] == "own"
+
+
+def test_job_that_is_retried_while_its_parent_waits_counts_as_done(jobs, start, ticket):
+    async def handler(job):
+        await do(job.set_phase("begun"))
+        if job.vm == "a" and not job.accepted.last_error:
+            raise OSError
+
+    with jobs.begin_async("b", "backup"):
+        start({"drain": delegating("ab"), "start": handler}, attempts=1)
+        until(lambda: progress(jobs) == (1, 1, 2) and jobs.status("a").long.left)
+        run_on_shard_of(jobs, "a", partial(retry, vm="a"))
+    assert ending(jobs, "host", ticket)[0] == "done"
 
 
 def test_error_names_the_guest(jobs, start, ticket):
