@@ -2,6 +2,10 @@
 
 They query every configured member and change nothing. They need a blocking store, whose coroutines
 `run_sync` runs synchronously.
+
+etcd does not report its compaction setting. The check warns if etcd has never compacted although
+the namespace is three hours old and 2% of the quota is in use, or if it keeps over 100,000
+revisions and a third of the quota is in use.
 """
 
 from __future__ import annotations

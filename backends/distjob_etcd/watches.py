@@ -17,6 +17,9 @@ ids that the proxy would assign, and the ping is a request that the proxy and et
 
 This module does no I/O and is not thread-safe. `distjob_etcd.subscription` locks it and sends its
 requests.
+
+The watch of another session ends at most two TTLs after the wait, so an idle client receives
+nothing about other clients. A resumed watch replays at most 200 revisions.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ lost, the outcome of every member is unknown. A member keeps its own deadline, a
 without affecting the others, because a separate task sends the group.
 
 Threads form no groups: each hands its request to kazoo at once, so no commits wait together.
+
+Groups form only while a request is in flight, of commits that are for different VMs and wake
+nobody. After a rejection, the next groups are smaller.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@ that were written first, and ``max_age`` is measured against a time that a secon
 (see `Stamp`).
 
 ``keep`` does not apply to the outcomes of accepted jobs, and the size limit removes them last.
+
+The second clock is that of another host, or a monotonic one. So with only one active host, an entry
+can stay for longer. Hosts are told apart by name, so containers that share a wrong clock can
+confirm each other.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A host reads the jobs of its own guests. But it may also be the only one that ca
 a guest that it no longer has. So the host that lists the busy VMs (placement/listings.py) writes
 the range ``orphans``, which has the VMs for each libvirt daemon that an orphan names. An entry is a
 hint: its reader checks each job, and every listing replaces the whole range.
+
+With more than 30 busy VMs and resources, only one ``sync`` in 30 s lists them all.
 """
 
 from __future__ import annotations

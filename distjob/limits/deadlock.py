@@ -8,6 +8,9 @@ it reports a deadlock. One is enough, because the other holders may run for hour
 The ticket of an ``acquire``, or of an earlier release, has no such list. If the search meets one,
 every holder without an async job may be blocked, and it reports a deadlock if all holders may be.
 A false report costs the call only its turn.
+
+A call that waits with permits searches up to twice a second. In a queue of more than four, it reads
+only the resources that it holds, unless their waiters suggest a deadlock.
 """
 
 from __future__ import annotations

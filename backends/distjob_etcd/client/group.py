@@ -10,6 +10,9 @@ reply is lost, every member gets that failure, so the outcome of each is unknown
 the whole request, each member is sent again alone and gets its own answer.
 
 This module does no I/O and is not thread-safe.
+
+A group has up to 100 commits that wake nobody and have at most 4 KiB each. After a rejection, later
+groups adapt to ``--max-txn-ops`` and ``--max-request-bytes``.
 """
 
 from __future__ import annotations
