@@ -130,7 +130,7 @@ class Keep(msgspec.Struct, frozen=True):
 class Marked(bytes):
     """A value with flags that tell a store how to commit it. The flags are not stored.
 
-    `exclusive` and `replicated` are set only for a store with `Guarantees.pauses`.
+    The flags are set only for a store with `Guarantees.pauses`.
     """
 
     exclusive = False
@@ -140,6 +140,8 @@ class Marked(bytes):
 
     The commit returns once the replicas have it, or fails as if its reply had been lost.
     """
+    transient = False
+    """The value replaces a deletion and is deleted next, so a full store should accept it."""
     keep: Keep | None = None
     """Has no effect; see `Keep`."""
 

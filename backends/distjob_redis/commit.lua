@@ -4,7 +4,7 @@
 --   ARGV  1: the expected version ("0": no value; "-1": none matches, but a pause is reported)
 --         2: ":" .. the new value ("": delete the value)
 --         3: the session's settle number as known to the author
---         4: flags ("x": exclusive, "r": replicated)
+--         4: flags ("x": exclusive, "r": replicated, "t": transient)
 --         5: the wake-up command (optional: SPUBLISH in a cluster; default PUBLISH)
 --
 -- Returns one of:
@@ -88,7 +88,7 @@ local new = ARGV[2]
 if new == '' then
   new = digits
   redis.call('DEL', KEYS[2])
-elseif stored then
+elseif stored or string.find(flags, 't') then
   new = digits .. new
   force_set(KEYS[2], new)
 else

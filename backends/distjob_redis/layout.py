@@ -152,11 +152,12 @@ class Layout:
 
         ``sessions`` is the author (the session that writes), followed by the sessions to wake.
         ``number`` is the author's settle number. A `Marked` value sets flags: "x" rejects the
-        commit while grants are paused after a data loss, and "r" makes it wait for the replicas.
+        commit while grants are paused after a data loss, "r" makes it wait for the replicas, and
+        "t" lets a full server create the value.
         """
         flags = b""
         if isinstance(value, Marked):
-            flags = b"x" * value.exclusive + b"r" * value.replicated
+            flags = b"x" * value.exclusive + b"r" * value.replicated + b"t" * value.transient
         return (
             str(len(sessions) + 3),
             self.version,

@@ -192,6 +192,7 @@ class CommitBuilder(msgspec.Struct, eq=False):
         marked.exclusive = 0 in [holder.token for holder in new.owners()]
         self.unreplicated = old.to_replicate(new) or self.unreplicated
         marked.replicated = self.replicated or self.unreplicated is not None
+        marked.transient = value is IDLE_VALUE
         return marked
 
     def _must_rewrite(self, record: Record) -> bool:

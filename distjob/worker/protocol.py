@@ -361,21 +361,28 @@ def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOu
 
 def look_up(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
     """Return the state of a job. Raises `BackendUnavailable` if a fail-over could undo its end."""
-    found = yield from read_outcome(state, vm, ticket)
-    if found.status is None and state.pauses:
+    found, accepted_at = yield from _read_outcome(state, vm, ticket)
+    answer = accepted_at, found  # a key that has expired gives its ticket to another job
+    if found.status is None and state.pauses and answer not in state.cache.confirmed:
         entries = yield from history.replicate(state, vm)
         kept = [past_outcome(vm, entry, entries) for entry in entries if entry.ticket == ticket]
         if kept != [found] or (yield from _present_ticket(state, vm)) == ticket:
             raise _outcome_lost(vm)
+        state.cache.confirmed.append(answer)
     return found
 
 
 def read_outcome(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
     """Return the state of a job, without waiting for the replicas."""
+    return (yield from _read_outcome(state, vm, ticket))[0]
+
+
+def _read_outcome(state: ClientState, vm: str, ticket: str) -> Op[tuple[JobOutcome, float | None]]:
+    """Return the state of a job and, if it has ended, the time of its acceptance."""
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     job = (yield from status(state, vm)).long
     if job is not None and job.accepted is not None and job.accepted.ticket == ticket:
-        return present_outcome(vm, job, job.accepted)
+        return present_outcome(vm, job, job.accepted), None
     deadline = state.clock.monotonic() + REPORT_WAIT
     while True:
         state.set_deadline(state.clock.monotonic() + 2 * GRACE)
@@ -392,7 +399,7 @@ def read_outcome(state: ClientState, vm: str, ticket: str) -> Op[JobOutcome]:
                 " longer has it; pass the ticket that accept returned"
             )
         if found := past_outcome(vm, entry, entries):
-            return found
+            return found, entry.requested
         if state.clock.monotonic() >= deadline:
             raise OutcomeUnknown(
                 f"VM {vm!r}: {entry.job} has ended, but no controller has recorded how;"

@@ -7,6 +7,7 @@ usually waits behind the same session, whose liveness it then need not request a
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Container
 from typing import Any
 
@@ -24,7 +25,7 @@ If the VM has become idle meanwhile, a begin takes two round trips instead of on
 only long enough for a caller that begins its next job at once.
 """
 MAX_ENTRIES = 1000
-"""Maximum number of recent records, and of sessions, to keep."""
+"""Maximum number of recent records, of sessions, and of confirmed outcomes to keep."""
 MAX_STALE_MARKS = 1000
 """Maximum size of `RecordCache.stale_up_to`. Replies in flight concern only the latest VMs."""
 
@@ -58,6 +59,8 @@ class RecordCache:
 
         If it is newer than a grant in that reply, the job may already have been evicted.
         """
+        self.confirmed: deque[object] = deque(maxlen=MAX_ENTRIES)
+        """The latest outcomes of accepted jobs that the replicas are known to have."""
         self._recent: dict[Key, tuple[Snapshot, float]] = {}
         """By key, a record without the current session, and when it was seen."""
 

@@ -161,6 +161,44 @@ def test_answers_survive_a_fail_over(ctl, stall_replica, fail_over):
     assert (ctl.accept(), ctl.stored()) == (ticket, None)
 
 
+@pytest.mark.parametrize("call", ["abort", "discard", "evict", "run"])
+def test_job_ends_and_is_reported_on_a_full_server(ctl, api, settings, server, call):
+    async def handler(job):
+        pass
+
+    ticket = ctl.accept()
+    assert "OK" in server.ask("CONFIG", "SET", "maxmemory", "1")
+    assert ctl.accept() == ticket
+    if call != "run":
+        ctl(getattr(ctl.jobs, call), "vm", *([[ctl.job().ticket]] if call == "evict" else []))
+    with Worker(api, settings, {"backup": handler}):
+        assert ctl.outcome(ticket, wait=60).state == ("done" if call == "run" else "aborted")
+    assert (ctl.accept(), ctl.stored()) == (ticket, None)
+    with pytest.raises(BackendUnavailable, match="the store is full"):
+        ctl.accept(key="order-8")
+
+
+def test_outcome_is_confirmed_only_once(ctl, stall_replica):
+    ticket = ctl.accept()
+    ctl(ctl.jobs.discard, "vm")
+    found = ctl.outcome(ticket)
+    stall_replica()
+    assert ctl.outcome(ticket) == found
+
+
+def test_outcome_of_a_reused_key_is_confirmed_again(ctl, stall_replica):
+    ticket = ctl.accept()
+    ctl(ctl.jobs.discard, "vm")
+    ctl.outcome(ticket)
+    ctl.run(protocol.history._rewrite, ctl.shard.state.session, "vm", lambda _: None)  # expiry
+    assert ctl.accept() == ticket
+    stall_replica()
+    with pytest.raises(OutcomeUnknown):
+        ctl(ctl.jobs.discard, "vm")
+    with pytest.raises(BackendUnavailable):
+        ctl.outcome(ticket)
+
+
 def test_unconfirmed_abort_raises_and_takes_effect(ctl, api, settings, stall_replica):
     started = []
 
