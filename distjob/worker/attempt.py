@@ -90,7 +90,7 @@ class Attempt:
         self._pauses = 1
         """The time limit runs while this is 0: during the handler, except for its waits."""
         self._has_reported_timeout = self._is_in_handler = self.is_finished = False
-        self.delegation = Delegation(self._state, self._held)
+        self.delegation = Delegation(self._state, self._held, context.is_stopping)
         self.deferred_for: Mapping[str, int] = {}
         """The permits for which the handler must not wait, each with the capacity it asked for."""
 

@@ -23,6 +23,7 @@ from distjob.errors import (
     BadRequest,
     ConfigError,
     DistjobError,
+    JobCancelled,
     JobTimeout,
     OutcomeUnknown,
     QueueFull,
@@ -62,8 +63,10 @@ _PHASES = {str(kind): f"delegating {kind}" for kind in AsyncJob}
 class Delegation:
     """The `delegate` calls of one attempt, and those that earlier attempts have stored."""
 
-    def __init__(self, state: ClientState, held: HeldJob) -> None:
-        self._state, self._held = state, held
+    def __init__(
+        self, state: ClientState, held: HeldJob, is_stopping: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._state, self._held, self._is_stopping = state, held, is_stopping
         self._numbers: Counter[tuple[str, str, str]] = Counter()
         self._own: set[Call] = set()
         """The calls for which this attempt's handler waits, or whose result it has received."""
@@ -176,6 +179,8 @@ class Delegation:
             started_at = state.clock.monotonic()
             for part in call.parts:
                 lease.require_held(state, held)
+                if self._is_stopping():  # a thread would otherwise notice that only after the round
+                    raise JobCancelled(f"{held.key}: the worker is stopping", vm=held.key.name)
                 if part.state and not self._may_be_retried(call, part):
                     continue
                 try:

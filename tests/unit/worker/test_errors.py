@@ -87,7 +87,9 @@ TEXT = "磁盘已满\u3000می\u200cشود plein\u00a0: 👩\u200d💻" * 30
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_exception_reaches_the_outcome(jobs, start, ticket, error, expected, public):
+def test_exception_reaches_the_outcome(jobs, start, ticket, caplog, error, expected, public):
+    caplog.set_level("CRITICAL", "distjob")  # xdist cannot send a log with a lone surrogate
+
     async def handler(_job):
         raise error
 

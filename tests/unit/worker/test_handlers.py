@@ -71,6 +71,15 @@ def test_check_that_asks_finds_that_the_store_has_lost_the_job(jobs, other):
     assert error_of(other, handler) is LeaseLost
 
 
+def test_stop_interrupts_a_round_of_delegate(jobs, other, monkeypatch):
+    def handler(job, stop, real=protocol.look_up):
+        monkeypatch.setattr(protocol, "look_up", lambda *a: stop.set() or real(*a))
+        worker.delegate(job, "save", dict.fromkeys("ab"))
+
+    assert error_of(other, handler) is JobCancelled
+    assert jobs.status("b").idle
+
+
 def test_handlers_own_event_cancels_its_call(other):
     (cancel := threading.Event()).set()
     assert error_of(other, lambda job, _: job.nested(cancel=cancel).end()) is JobCancelled
