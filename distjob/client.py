@@ -483,7 +483,7 @@ class Client(BaseClient):
             JobTimeout: The mask does not allow an abort now. ``begin(vm, "abort")`` waits until it
                 does.
             BackendUnavailable: The store is unreachable. The abort was not requested.
-            OutcomeUnknown: The store did not reply. It is safe to call this again.
+            OutcomeUnknown: The store did not confirm it. It is safe to call this again.
         """
         if api or wait is not None:
             from distjob._compat.abort import abort_waiting, warn_abort_arguments
@@ -509,7 +509,7 @@ class Client(BaseClient):
             WrongJob: No async job is running, or it has another ticket.
             NotOwner: The job's owner is alive.
             BackendUnavailable: The store is unreachable. Nothing has changed.
-            OutcomeUnknown: The store did not reply. It is safe to call this again.
+            OutcomeUnknown: The store did not confirm it. It is safe to call this again.
         """
         connection = self._router.route(vm)
         return connection.runner.run(arguments.discard(connection.state, vm, ticket))
@@ -532,7 +532,7 @@ class Client(BaseClient):
         Raises:
             BadRequest: ``tickets`` is empty, or an argument is invalid.
             BackendUnavailable: The store is unreachable. Nothing has changed.
-            OutcomeUnknown: The store did not reply. The jobs may have been removed.
+            OutcomeUnknown: The store did not confirm it. The jobs may have been removed.
         """
         connection = self._router.route(vm)
         return connection.runner.run(arguments.evict(connection.state, vm, tickets, reason))

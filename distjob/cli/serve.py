@@ -1,6 +1,6 @@
 """``distjob serve``: the command that starts the web page, JSON API and metrics server.
 
-Users with an access token can also abort, discard and evict jobs.
+Users with an access token can also abort, retry, discard and evict jobs.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
     type=click.Path(path_type=Path),
     envvar="DISTJOB_SERVE_TOKENS",
     metavar="FILE",
-    help="The users who can abort, discard and evict: one NAME TOKEN line per user.",
+    help="The users who can abort, retry, discard and evict: one NAME TOKEN line per user.",
 )
 @click.option(
     "--allow-host",
@@ -78,7 +78,7 @@ def serve(
         distjob serve --tokens /etc/distjob/tokens
 
     One client reads the store, regardless of the number of browsers. Anyone who can reach the port
-    can view the jobs. Only users with a token can abort, discard and evict.
+    can view the jobs. Only users with a token can abort, retry, discard and evict.
 
     \b
     /                         the page
