@@ -270,6 +270,16 @@ def test_recovery_starts_each_guest_once_despite_a_crash_at_every_line(site):
     assert Counter(process.communicate()[0].split()) >= Counter(recover=4, restart=10)
 
 
+def test_recovery_to_a_host_on_hold_fails_and_can_be_repeated(site):
+    a, b, c = site.fleet.hosts
+    vm = site.boot(a)
+    site.add_worker()
+    with site.powered_off(a), site.jobs.begin_async(b.name, "maintenance"):
+        assert site.finish(site.accept("recover", a, b)).state == "failed"
+        assert site.finish(site.accept("recover", a, c)).state == "done"
+    site.check_guests({c: {vm}})
+
+
 @pytest.mark.parametrize("is_paused", [False, True], ids=["running", "paused"])
 def test_recovery_of_a_dead_target_leaves_the_guest_on_its_source(site, is_paused):
     a, b, c = site.fleet.hosts
