@@ -310,6 +310,6 @@ def test_migration_is_done_if_its_guest_has_left_while_it_waited(
 
 
 @pytest.mark.second_tier
-@pytest.mark.parametrize("file", ["service.py", "handlers.py", "recipes.py"])
-def test_file_of_the_service_has_at_most_100_lines(file):
-    assert len((EXAMPLE / file).read_text().splitlines()) <= 100
+def test_service_and_its_handlers_have_at_most_100_lines_of_text():
+    text = "".join((EXAMPLE / file).read_text() for file in ("service.py", "handlers.py"))
+    assert sum(map(bool, text.splitlines())) <= 100
