@@ -90,7 +90,9 @@ async def delegate(
         raise BadRequest(f"job must be the lease of an asyncio handler, got {type(job).__name__}")
     runner, held = job._runner, job._held  # noqa: SLF001
     calls = job._attempt if isinstance(job, _HandlerLease) else None  # noqa: SLF001
-    await runner.run((calls or Delegation(runner.state, held)).delegate(kind, vms, name))
+    await runner.run(
+        (calls or Delegation(runner.state, held)).delegate(kind, vms, name, sys.exception())
+    )
 
 
 def _checked(jobs: object) -> AsyncClient:
@@ -191,10 +193,13 @@ class _Tasks:
         # `asyncio.run` cancels all tasks at its end, in any order.
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
-        # Otherwise the handler has left its step on purpose, such as after a timeout.
+        # A handler that returns or times out has left its step on purpose.
+        has_failed = error is not None and not any(
+            isinstance(each, TimeoutError) for each in (error, error.__context__)
+        )
         is_interrupted = self.is_stopping() or lease.lost or lease._attempt.deferred_for  # noqa: SLF001
         try:
-            while is_interrupted and steps.are_running:
+            while (is_interrupted or has_failed) and steps.are_running:
                 await asyncio.sleep(STEP_POLL_INTERVAL)
         finally:
             del self._steps[steps]

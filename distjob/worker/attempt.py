@@ -217,9 +217,11 @@ class Attempt:
 
     # -- delegated jobs ------------------------------------------------------------------------
 
-    def delegate(self, kind: object, vms: object, name: object) -> Op[None]:
+    def delegate(
+        self, kind: object, vms: object, name: object, error: BaseException | None
+    ) -> Op[None]:
         """Make a `delegate` call of the handler."""
-        return self._untimed(self.delegation.delegate(kind, vms, name))
+        return self._untimed(self.delegation.delegate(kind, vms, name, error))
 
     @property
     def has_unanswered_calls(self) -> bool:

@@ -202,7 +202,9 @@ def delegate(
         raise BadRequest(f"job must be the lease of a blocking handler, got {type(job).__name__}")
     runner, held = job._runner, job._held  # noqa: SLF001
     calls = job._attempt if isinstance(job, _HandlerLease) else None  # noqa: SLF001
-    _run(runner, (calls or Delegation(runner.state, held)).delegate(kind, vms, name))
+    _run(
+        runner, (calls or Delegation(runner.state, held)).delegate(kind, vms, name, sys.exception())
+    )
 
 
 def key_or_random(key: str | None) -> str:

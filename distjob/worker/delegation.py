@@ -79,14 +79,20 @@ class Delegation:
     def _calls(self) -> list[Call]:
         return parts.decode(self._held.more) or []
 
-    def delegate(self, kind: object, vms: object, name: object) -> Op[None]:
-        """Accept a job on each of ``vms``, and wait until all have ended."""
+    def delegate(
+        self, kind: object, vms: object, name: object, error: BaseException | None
+    ) -> Op[None]:
+        """Accept a job on each of ``vms``, and wait until all have ended.
+
+        ``error`` is the exception that the handler is handling; see `before_phase`.
+        """
         call, held = self._new_call(kind, vms, name), self._held
         if held.phase == _PHASES[call.kind] and held.progress and parts.decode(held.more) is None:
             call.done = max(0, int(held.progress.total or 0) - len(call.parts))  # begun by 0.5.0
         for earlier in self._calls.copy():
             if earlier in self._own:
-                earlier.is_handled = not earlier.is_open
+                if not earlier.is_open and (error is None or call.is_fallback_for(earlier)):
+                    earlier.is_handled = True
             elif call.continues(earlier):
                 call.inherit(earlier)
                 self._calls.remove(earlier)

@@ -80,6 +80,11 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
             return not (earlier.is_handled and vms and vms.isdisjoint(p.vm for p in earlier.parts))
         return not {part.id for part in self.parts}.isdisjoint(part.id for part in earlier.parts)
 
+    def is_fallback_for(self, failed: Call) -> bool:
+        """Return whether this call tries the same work again for all VMs of a ``failed`` one."""
+        is_same = (self.kind, self.name, self.phase) == (failed.kind, failed.name, failed.phase)
+        return is_same and {part.vm for part in failed.parts} <= {part.vm for part in self.parts}
+
     def inherit(self, earlier: Call) -> None:
         """Add the parts of a call that this one continues."""
         parts, vms = {part.id: part for part in self.parts}, {part.vm for part in self.parts}

@@ -14,7 +14,7 @@ from distjob import JobFailed, worker
 from distjob.worker import aio, loop
 from support.store_requests import raises
 from support.wait import until
-from support.workers import TIMEOUT, ending
+from support.workers import TIMEOUT, ending, nothing
 
 
 async def in_a_task(step):
@@ -76,3 +76,24 @@ def test_step_that_the_handler_has_timed_out_does_not_keep_the_job(jobs, start):
         assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup"))[0] == "failed"
     finally:
         release.set()
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+def test_error_beside_a_step_keeps_the_job_until_the_step_has_ended(jobs, start):
+    started, release = threading.Event(), threading.Event()
+
+    async def handler(_job):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.to_thread(lambda: started.set() or release.wait()))
+            await asyncio.to_thread(started.wait)
+            raise OSError
+
+    ticket = worker.accept(jobs, "vm", "backup")
+    start({"backup": handler, "save": nothing}, attempts=1)
+    try:
+        assert started.wait(TIMEOUT)
+        assert ending(jobs, "later", worker.accept(jobs, "later", "save"))[0] == "done"
+        assert worker.outcome(jobs, "vm", ticket).state == "running"
+    finally:
+        release.set()
+    assert ending(jobs, "vm", ticket)[0] == "failed"

@@ -124,12 +124,29 @@ def test_stop_in_the_cleanup_after_a_failed_call_keeps_the_error(jobs, start, ti
         try:
             await delegate(job, "a")
         finally:
+            await delegate(job, "b")
             await until_aborted(job)
 
     with start({"drain": drain, "start": only_a_fails}):
         until(lambda: running(jobs))
     start({"drain": later})
     assert ending(jobs, "host", ticket)[0] == "failed"
+
+
+def test_stop_during_a_fallback_for_the_failed_vms_does_not_fail_the_job(jobs, start, ticket):
+    async def drain(job):
+        try:
+            await delegate(job, "a")
+        except JobFailed:
+            await delegate(job, "a", target="spare")
+
+    async def handler(job):
+        await (until_aborted if job.labels else only_a_fails)(job)
+
+    with start({"drain": drain, "start": handler}):
+        until(lambda: running(jobs))
+    start({"drain": nothing, "start": nothing})
+    assert ending(jobs, "host", ticket)[0] == "done"
 
 
 def test_call_for_other_vms_does_not_inherit_a_handled_error(jobs, start, ticket):
