@@ -132,7 +132,9 @@ class _HandlerLease(AsyncJobLease):
             return
         permits = await self._parent._route_permits(limits, self._held.ticket.api)  # noqa: SLF001
         missing = await run_plan(add_free_limits(self._runner, self._held, permits))
-        if missing and not await self._attempt.wait_for_permits(missing, take):
+        if not missing:
+            await self._attempt.after_free_permits(item.name for _, item in permits)
+        elif not await self._attempt.wait_for_permits(missing, take):
             await self._interrupt()
 
     async def _interrupt(self) -> None:

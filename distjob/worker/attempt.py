@@ -12,7 +12,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
@@ -86,6 +86,8 @@ class Attempt:
         self._accepted_at = self._state.clock.monotonic() - job.seconds
         self._name = f"{self._held.key}: {self.accepted.name or lease.job}"
         self._number = self.accepted.attempts + 1
+        self._waited_for = frozenset(self.accepted.waits_for)
+        """The resources for which the last attempt was waiting when it was interrupted."""
         self._time_left, self._deadline = context.hold, math.inf
         self._pauses = 1
         """The time limit runs while this is 0: during the handler, except for its waits."""
@@ -256,11 +258,20 @@ class Attempt:
         if not await self._resume(POOL_WAIT):
             self.deferred_for = missing
             return False
+        await self._check_after_wait()
+        return True
+
+    async def after_free_permits(self, resources: Iterable[str]) -> None:
+        """Raise as `wait_for_permits` does, if these permits end the last attempt's wait."""
+        if not self._waited_for.isdisjoint(resources):
+            self._waited_for = frozenset()
+            await self._check_after_wait()
+
+    async def _check_after_wait(self) -> None:
         await self._persist(partial(abort_if_unwanted, self._state, self._held))
         if abort := self._held.abort:
             raise cancelled(self._held.key, "aborted", abort.by, abort.reason)
         self._lease.check()
-        return True
 
     async def abort_if_unwanted(self) -> None:
         """Ask the job to abort if its parent has ended, or was asked to abort."""

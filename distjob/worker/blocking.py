@@ -308,7 +308,9 @@ class _HandlerLease(AsyncJobLease):
             return
         permits = self._parent._route_permits(limits, self._held.ticket.api)  # noqa: SLF001
         missing = run_plan(add_free_limits(self._runner, self._held, permits))
-        if missing and not run_sync(self._attempt.wait_for_permits(missing, take)):
+        if not missing:
+            run_sync(self._attempt.after_free_permits(item.name for _, item in permits))
+        elif not run_sync(self._attempt.wait_for_permits(missing, take)):
             message = f"{self._held.key}: {self.job} waits for permits, and starts again later"
             raise JobCancelled(message, job=self.job, vm=self.vm)
 

@@ -297,6 +297,24 @@ def test_discard_ends_the_jobs_that_wait_for_permits(jobs, start, monkeypatch, i
         assert [ending(jobs, *each)[0] for each in tickets.items()] == ["aborted"] * 2
 
 
+@pytest.mark.parametrize("how", ["abort", "discard"])
+def test_interrupted_waiter_whose_permit_is_free_does_not_start_without_its_parent(
+    jobs, start, how
+):
+    started = []
+
+    async def handler(job):
+        await do(job.add_limits({"out": 1}, wait=3600))
+        started.append(job.vm)
+
+    with jobs.acquire("out"), start({"drain": delegating("a"), "start": handler}):
+        until(lambda: jobs.resource("out").waiters)
+    child = jobs.status("a").long.accepted.ticket
+    getattr(jobs, how)("host")
+    start({"start": handler})
+    assert (ending(jobs, "a", child)[0], started) == ("aborted", [])
+
+
 def test_job_that_has_begun_its_work_continues_after_the_discard(jobs, start):
     with start({"drain": delegating("a"), "start": until_aborted}):
         until(lambda: running(jobs))
