@@ -231,7 +231,7 @@ class Attempt:
         return self._is_in_handler and not self._held.ended and bool(self.delegation.unanswered())
 
     def before_end(self) -> Op[None]:
-        """Wait for the jobs that earlier attempts have delegated, and raise their error."""
+        """Wait for the delegated jobs whose result no handler has seen, and raise their error."""
         return self._untimed(self.delegation.finish())
 
     # -- permits -------------------------------------------------------------------------------

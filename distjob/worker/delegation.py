@@ -70,6 +70,8 @@ class Delegation:
         self._numbers: Counter[tuple[str, str, str]] = Counter()
         self._own: set[Call] = set()
         """The calls for which this attempt's handler waits, or whose result it has received."""
+        self._running: set[Call] = set()
+        """The calls for which a task or a thread is waiting now."""
         self._queued: set[str] = set()
         self._blockers: dict[str, str] = {}
         """The ticket of the sync job that each busy VM had in the last round."""
@@ -114,12 +116,17 @@ class Delegation:
 
     def unanswered(self) -> list[Call]:
         """Return the calls whose result no handler has acted on."""
-        return [call for call in self._calls if call not in self._own and not call.is_handled]
+        received = self._own - self._running
+        return [call for call in self._calls if call not in received and not call.is_handled]
 
     def finish(self) -> Op[None]:
         """Wait for the `unanswered` calls, and raise the first error."""
         for call in (calls := self.unanswered()):
-            yield from self._run(call)
+            while call in self._running:  # in a task that the handler has left behind
+                lease.require_held(self._state, self._held)
+                yield from protocol.sleep(protocol.FIRST_INTERVAL)
+            if call in self._calls:
+                yield from self._run(call)
         for call in calls:
             if call.parts:
                 raise call.error()
@@ -164,6 +171,7 @@ class Delegation:
     def _run(self, call: Call) -> Op[None]:
         """Wait for the parts of ``call``, and leave in it only those that have failed."""
         self._own.add(call)
+        self._running.add(call)
         try:
             yield from self._persist(partial(self._save, call))
             yield from self._persist(self._show_phase)
@@ -174,6 +182,8 @@ class Delegation:
         except BaseException:
             self._own.remove(call)
             raise
+        finally:
+            self._running.discard(call)
         if not call.parts:
             self._own.remove(call)
             self._calls.remove(call)

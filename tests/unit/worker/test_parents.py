@@ -235,6 +235,30 @@ def test_concurrent_calls_for_one_vm_run_both_jobs(jobs, start, ticket, monkeypa
     assert (ending(jobs, "host", ticket)[0], sorted(disks)) == ("done", ["1", "2"])
 
 
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+@pytest.mark.parametrize(("handler", "state"), [(nothing, "done"), (only_a_fails, "failed")])
+def test_job_answers_for_a_call_that_its_handler_has_left_running(
+    jobs, start, ticket, handler, state
+):
+    returned = threading.Event()
+
+    async def drain(job):
+        with suppress(JobFailed):
+            await asyncio.gather(delegate(job, "a"), delegate(job, "b"))
+        returned.set()
+
+    async def b_fails(job):
+        if job.vm == "b":
+            raise JobFailed
+        await handler(job)
+
+    with jobs.begin_async("a", "backup"):
+        start({"drain": drain, "start": b_fails})
+        assert returned.wait(TIMEOUT)
+    assert ending(jobs, "host", ticket)[0] == state
+    assert "async start" in {entry.job for entry in jobs.history("a").entries}
+
+
 def test_delegate_keeps_the_handlers_phase(jobs, start, ticket):
     async def drain(job):
         await do(job.set_phase("own"))
