@@ -64,7 +64,7 @@ async def run(
 ) -> None:
     """Carry out accepted jobs, oldest first, until the worker is stopped."""
     router, state = _checked(jobs)._router, jobs._state  # noqa: SLF001
-    named, tasks = check_handlers(handlers), _Tasks(jobs)
+    named, tasks = check_handlers(handlers), _Tasks(jobs, has_time_limit=hold is not None)
     await Worker(
         router, state, tasks, named, concurrency=concurrency, attempts=attempts, hold=hold
     ).run()
@@ -146,8 +146,8 @@ class _HandlerLease(AsyncJobLease):
 class _Tasks:
     """The `Runtime` of an asyncio worker."""
 
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    def __init__(self, client: AsyncClient, *, has_time_limit: bool) -> None:
+        self._client, self._has_time_limit = client, has_time_limit
         self._owner = asyncio.current_task()
         self._cancellations = self._owner.cancelling() if self._owner else 0
         self._stopped = False
@@ -180,7 +180,7 @@ class _Tasks:
 
         if self._stopped:
             return asyncio.CancelledError()
-        self._steps[steps := Steps()] = lease
+        self._steps[steps := Steps(has_own_threads=self._has_time_limit)] = lease
         with watching_executors():
             # A stop cancels only this task, and not the writes before and after it.
             task = lease._task = asyncio.create_task(call(), name="distjob-handler")  # noqa: SLF001
@@ -205,6 +205,7 @@ class _Tasks:
                 await asyncio.sleep(STEP_POLL_INTERVAL)
         finally:
             del self._steps[steps]
+            steps.close()
         return error
 
     def wake(self) -> None:

@@ -121,7 +121,8 @@ def run(
             so is a crash during a wait for permits.
         hold: The time limit of an attempt, in seconds or as a timedelta. Waits in ``add_limits``
             and `delegate` do not count. At the limit the lease is lost, and the attempt counts as a
-            crash does. The next one can start while a thread of the last one still runs.
+            crash does. The next one can start while a thread of the last one still runs. On
+            asyncio, each attempt therefore has its own threads in place of the default executor.
         stop: An event that stops the worker, as Ctrl-C and ``sys.exit()`` in a signal handler do.
             Only the blocking API has this argument.
 

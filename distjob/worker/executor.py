@@ -2,6 +2,9 @@
 
 `asyncio.to_thread` cancels only its future, and asyncio has no way to wait for the thread. So while
 a handler runs, its loop's ``run_in_executor`` is wrapped. Calls of other tasks pass unchanged.
+
+An attempt that reaches its time limit can leave a thread behind, and a few of these would fill the
+loop's default executor. So with a time limit, each attempt has its own executor in place of it.
 """
 
 from __future__ import annotations
@@ -19,8 +22,16 @@ _steps: ContextVar[Steps | None] = ContextVar("distjob_steps", default=None)
 class Steps:
     """The calls of one handler, and of its tasks, that an executor has not finished."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_own_threads: bool) -> None:
         self._futures: set[Future[Any]] = set()
+        self.executor = ThreadPoolExecutor(None, "distjob-step") if has_own_threads else None
+        """Replaces the loop's default executor, until `close`."""
+
+    def close(self) -> None:
+        """Let the own threads exit after their calls. Later calls use the default executor."""
+        if self.executor is not None:
+            self.executor.shutdown(wait=False)
+            self.executor = None
 
     def collect(self) -> None:
         """Collect the calls of the current task, and of the tasks that it creates."""
@@ -61,7 +72,7 @@ class _Wrapper:
             finally:
                 step.set_result(None)
 
-        future = self.original(executor, run)
+        future = self.original(executor or steps.executor, run)
         future.add_done_callback(lambda _: step.cancel())  # unless it has started
         steps.add(step)
         return future

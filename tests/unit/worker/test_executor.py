@@ -97,3 +97,43 @@ def test_error_beside_a_step_keeps_the_job_until_the_step_has_ended(jobs, start)
     finally:
         release.set()
     assert ending(jobs, "vm", ticket)[0] == "failed"
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+def test_steps_that_pass_the_time_limit_leave_the_default_executor_free(jobs, start):
+    release, loops = threading.Event(), []
+
+    async def handler(_job):
+        loops.append(asyncio.get_running_loop())
+        loops[0].set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.to_thread(release.wait)
+
+    start({"backup": handler}, {"session": {"ttl": 5}}, attempts=1, hold=1)
+    try:
+        assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup"))[0] == "given up"
+        call = asyncio.run_coroutine_threadsafe(asyncio.to_thread(abs, -7), loops[0])
+        assert call.result(TIMEOUT) == 7
+    finally:
+        release.set()
+    until(lambda: not any(t.name.startswith("distjob-step") for t in threading.enumerate()))
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+def test_task_that_outlives_its_handler_can_use_threads(jobs, start):
+    results, tasks, has_ended = [], [], asyncio.Event()
+
+    async def later():
+        await has_ended.wait()
+        results.append(await asyncio.to_thread(abs, -7))
+
+    async def first(_job):
+        tasks.append(asyncio.create_task(later()))
+
+    async def second(_job):
+        has_ended.set()
+        await tasks[0]
+
+    start({"backup": first, "save": second}, attempts=1, hold=3600)
+    for kind in "backup", "save":
+        assert ending(jobs, "vm", worker.accept(jobs, "vm", kind))[0] == "done"
+    assert results == [7]
