@@ -26,6 +26,7 @@ DETAILS = " -- errors: "
 _SUBCLASS = f"({JobFailed.__name__})"
 """Follows the stored name of a subclass of `JobFailed`."""
 _INTERRUPTED = "Interrupted: "
+_MAY_INTERRUPT = Exception, KeyboardInterrupt, BaseExceptionGroup
 
 Step: TypeAlias = Literal["run", "done", "abort", "fail", "give up"]
 
@@ -140,7 +141,9 @@ def after_attempt(
     if is_free and not ending.is_overdue:
         waits_for = ending.deferred_for or accepted.waits_for
         return "run", uncounted(accepted, accepted.attempts, waits_for)
-    is_interruption = ending.is_interruption and not isinstance(error, OutcomeUnknown)
+    # Without a stop, a SystemExit or a CancelledError is the handler's own error.
+    is_own = isinstance(error, OutcomeUnknown) or not isinstance(error, _MAY_INTERRUPT)
+    is_interruption = ending.is_interruption and not is_own
     if error is None or is_interruption or ending.lease != "held":
         # Without `error`, no worker assumes that the work is over.
         text = text or "the handler has returned before its work was over"

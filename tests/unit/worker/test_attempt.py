@@ -255,7 +255,7 @@ def test_handler_may_end_or_detach_its_job(run, state, caplog, method, error, ex
     assert method == "end" or run()
 
 
-@pytest.mark.parametrize("error", [DOWN, JobCancelled("cancelled"), SystemExit()])
+@pytest.mark.parametrize("error", [DOWN, JobCancelled("cancelled"), KeyboardInterrupt()])
 def test_interrupted_last_attempt_is_given_up_despite_an_earlier_error(run, state, error):
     run(raises(OSError()), attempts=2)
     run(raises(error), attempts=2)

@@ -82,8 +82,9 @@ TEXT = "磁盘已满\u3000می\u200cشود plein\u00a0: 👩\u200d💻" * 30
             ("failed", "ExceptionGroup", "NoRoom: a; OSError: b"),
             None,
         ),
-        (SystemExit("bad flag"), ("given up", "Interrupted", "SystemExit: bad flag"), None),
-        (GeneratorExit(), ("given up", "Interrupted", "GeneratorExit"), None),
+        (SystemExit("bad flag"), ("failed", "SystemExit", "bad flag"), None),
+        (GeneratorExit(), ("failed", "GeneratorExit", None), None),
+        (asyncio.CancelledError(), ("failed", "CancelledError", None), None),
     ],
     ids=lambda value: type(value).__name__,
 )

@@ -65,7 +65,7 @@ def test_vms_are_stored_before_the_first_job_is_accepted(jobs, start, ticket):
         patch.setattr(protocol, "accept_unless_found", raises(SystemExit()))
         patch.setattr(loop, "backoff", lambda accepted: 3600 * accepted.attempts)
         with start({"drain": delegating("a")}):
-            until(lambda: jobs.status("host").long.accepted.last_error)
+            until(lambda: jobs.status("host").long.accepted.error)
     start({"drain": nothing, "start": only_a_fails})
     assert ending(jobs, "host", ticket)[0] == "failed"
 
