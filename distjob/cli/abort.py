@@ -33,7 +33,7 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     not even for a running step of the job. Only the first request is recorded. If the job has no
     owner, the request is kept for its next owner (see "distjob adopt").
 
-    If no async job is running, this cancels the oldest request for one with limits that waits.
+    If no async job is running, this cancels the oldest waiting async request that has limits.
 
     Exit codes: 0 on success; 1 if there is no such job or request, or --ticket names another job;
     75 if the job's mask does not allow an abort, or the store is unreachable.

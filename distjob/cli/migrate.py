@@ -36,10 +36,10 @@ def migrate(source: Source, dry_run: bool) -> None:
     This moves placements and histories away from the busy VMs, so that listings and name lookups no
     longer read them all. It also converts the records of 0.1.0. It moves no guest.
 
-    First upgrade all controllers and the hooks of all hosts to 0.4.0: afterwards, older releases
-    are refused, and the migration cannot be undone. On SQLite, they are refused in all namespaces
-    of the file. Clients of 0.4.0 keep working meanwhile. If the migration is interrupted, run it
-    again.
+    First upgrade all controllers and the hooks of all hosts to 0.4.0 or later: afterwards, older
+    releases are refused, and the migration cannot be undone. On SQLite, they are refused in all
+    namespaces of the file. Upgraded clients keep working meanwhile. If the migration is
+    interrupted, run it again.
 
     Exit codes: 0 on success; 65 if a stored value is unreadable; 75 if an older release still has
     a session, or if the store is unreachable; 78 if the settings are invalid.

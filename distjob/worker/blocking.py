@@ -116,7 +116,8 @@ def run(
             Other jobs are left to other workers. On asyncio, they are coroutine functions.
         concurrency: The most handlers that work at once, for each name, including those in
             `delegate`. At least as many may wait in ``add_limits``, and clean up at once after an
-            abort. A further one is interrupted there as by a stop, and is started again later.
+            abort. A further one is interrupted there as by a stop, and is started again later
+            with a new ``wait``.
         attempts: How often a job is tried. An attempt that a stop or a lost lease ends is free, and
             so is a crash during a wait for permits.
         hold: The time limit of an attempt, in seconds or as a timedelta. Waits in ``add_limits``
