@@ -179,7 +179,7 @@ def _check_stage(store: Store) -> Iterator[Finding]:
                 f"every listing and name lookup reads all {count} placements and histories",
                 "this backend has no ranges; for a large fleet, use one that has"
                 if stage is None
-                else "upgrade all controllers and hooks to 0.4.0 or later, then run 'distjob migrate'",
+                else "upgrade all controllers and hooks to 0.4.0, then run 'distjob migrate'",
             )
 
 
