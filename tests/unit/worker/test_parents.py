@@ -15,7 +15,7 @@ import pytest
 
 from distjob import JobFailed, worker
 from distjob._internal import run_on_shard_of
-from distjob.worker import delegation, loop, protocol
+from distjob.worker import attempt, delegation, loop, protocol
 from distjob.worker.retry import retry
 from support.store_requests import raises
 from support.wait import until
@@ -322,20 +322,28 @@ def test_discard_ends_the_jobs_that_wait_for_permits(jobs, start, monkeypatch, i
 
 
 @pytest.mark.parametrize("how", ["abort", "discard"])
-def test_interrupted_waiter_whose_permit_is_free_does_not_start_without_its_parent(
-    jobs, start, how
+def test_job_that_got_its_permit_in_a_full_pool_does_not_start_without_its_parent(
+    jobs, start, monkeypatch, how
 ):
+    monkeypatch.setattr(attempt, "POOL_WAIT", 0.0)
     started = []
 
     async def handler(job):
-        await do(job.add_limits({"out": 1}, wait=3600))
-        started.append(job.vm)
+        await do(job.add_limits({job.vm: 1}, wait=3600))
+        if job.vm == "b":
+            await until_aborted(job)
+        else:
+            started.append(job.vm)
 
-    with jobs.acquire("out"), start({"drain": delegating("a"), "start": handler}):
-        until(lambda: jobs.resource("out").waiters)
+    with jobs.acquire("a"):
+        start({"start": handler}, concurrency=1)
+        with start({"drain": delegating("a")}):
+            until(lambda: jobs.resource("a").waiters)
+        worker.accept(jobs, "b", "start")
+        until(lambda: running(jobs))
+    until(lambda: jobs.status("a").long.left)
     child = jobs.status("a").long.accepted.ticket
     getattr(jobs, how)("host")
-    start({"start": handler})
     assert (ending(jobs, "a", child)[0], started) == ("aborted", [])
 
 
