@@ -24,7 +24,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 DOTTED_NAME = r"\bdistjob(?:_[a-z]+)?(?:\.[A-Za-z_]\w*)"
 CODE_BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
-PRIVATE_NAME = re.compile(r"distjob\.(_[a-z]|protocol|rules|drive|files|sqlitefile)")
+PRIVATE_NAME = re.compile(r"\._(?!_)|^distjob\.(protocol|rules|drive|drivers|files|sqlitefile)\b")
 """The docs declare these private."""
 
 
@@ -77,6 +77,9 @@ WITH_FEATURES = RELEASES[2:]
 """The releases that have resources, histories, placements and the identity of a namespace."""
 WITH_WORKERS = RELEASES[4:]
 """The releases that have accepted jobs, resume tokens and the host agent."""
+WITH_INTERNALS = RELEASES[:5]
+"""The releases that also promise `hidden_members`, and the undocumented modules of the package
+`distjob.backend`. Its docstring supports their names if "an earlier release had" them."""
 ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
 
 
@@ -113,7 +116,9 @@ def documentation(root: Path) -> dict[str, str]:
     return {
         str(file.relative_to(root)): file.read_text()
         for file in files
-        if file.suffix in {".md", ".rst", ".py"}
+        if file.suffix in {".md", ".rst"}
+        # The other programs in docs/ build the site, and no reader sees them.
+        or (file.suffix == ".py" and file.is_relative_to(root / "docs/examples"))
     }
 
 
@@ -124,11 +129,23 @@ def module_names(root: Path, pattern: str, containing: str = "") -> set[str]:
     return {name.removesuffix(".__init__") for name in names}
 
 
-def documented_names(root: Path, text: str) -> set[str]:
+def hidden_members(text: str) -> set[str]:
+    """Return the members that the API pages exclude, each as ``.Class.member``."""
+    directive = r"autoclass:: (?:\S+\.)?(\w+)\n(?: +:.*\n)*? +:exclude-members: (.*)"
+    return {
+        f".{owner}.{member.strip()}"
+        for owner, members in re.findall(directive, text)
+        for member in members.split(",")
+    }
+
+
+def documented_names(root: Path, text: str, *, internals: bool = False) -> set[str]:
     """Return the dotted names that the docs mention or import, and the modules with ``__all__``."""
-    names = module_names(root, "distjob/**/*.py", "\n__all__")
+    names = {"distjob.__version__"}
+    names |= module_names(root, "distjob/**/*.py", "\n__all__")
     names |= module_names(root / "backends", "**/*.py", "\n__all__")
-    names |= module_names(root, "distjob/backend/*.py")  # the docs declare the whole package public
+    if internals:
+        names |= module_names(root, "distjob/backend/*.py")
     prose = re.sub(r"(from|-m|currentmodule::) distjob\S*", "", text)
     names |= set(re.findall(f"{DOTTED_NAME}+", prose))
     for module, imported in re.findall(rf"from ({DOTTED_NAME}*) import ([\w, ]+)", text):
@@ -137,21 +154,24 @@ def documented_names(root: Path, text: str) -> set[str]:
             names.add(module)
     module = ""
     for directive, name in re.findall(r"^\.\. (\w+):: (\S+)$", text, re.MULTILINE):
-        if directive == "currentmodule":
+        if directive in {"module", "currentmodule"}:
             module = name
         elif directive.startswith("auto"):
             names.add(name if name.startswith("distjob") else f"{module}.{name}")
-    return {name for name in names if not PRIVATE_NAME.match(name)}
+    return {name for name in names if not PRIVATE_NAME.search(name)}
 
 
-def documented_surface(root: Path) -> str:
+def documented_surface(root: Path, *, internals: bool = False) -> str:
     """Return the content of surface.txt for the release in ``root``."""
     text = "\n".join(documentation(root).values())
-    names = documented_names(root, text)
+    names = documented_names(root, text, internals=internals)
     packages = {name.removesuffix(".__main__") for name in module_names(root, "**/__main__.py")}
     runnable = {*re.findall(rf"-m ({DOTTED_NAME}*)", text), *(names & packages)}
     facts = read_surface(root, names, runnable, expand=True)
     facts -= {f for f in facts if f.startswith("environment ") and f.split()[1] not in text}
+    if not internals:
+        hidden = tuple(hidden_members(text))
+        facts -= {fact for fact in facts if fact.partition("(")[0].endswith(hidden)}
     return "".join(f"{fact}\n" for fact in sorted(facts))
 
 
@@ -205,7 +225,8 @@ def recordings(release: Release) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
         release.check_out(root)
-        return {"surface.txt": documented_surface(root), "examples.toml": documented_examples(root)}
+        surface = documented_surface(root, internals=release in WITH_INTERNALS)
+        return {"surface.txt": surface, "examples.toml": documented_examples(root)}
 
 
 def main() -> None:
