@@ -42,6 +42,15 @@ class Release:
         """The folder with the recordings of this release."""
         return HERE / "recorded" / self.version
 
+    def surface(self) -> set[str]:
+        """Return the facts that the release documents; see surface.py."""
+        return apply_changes(self.previous_surface(), (self.recorded / "surface.diff").read_text())
+
+    def previous_surface(self) -> set[str]:
+        """Return the `surface` of the release before this one. It is empty for the first."""
+        index = RELEASES.index(self)
+        return RELEASES[index - 1].surface() if index else set()
+
     def examples(self) -> dict[str, Any]:
         """Return the tables of the release's examples.toml."""
         return tomllib.loads((self.recorded / "examples.toml").read_text())
@@ -81,6 +90,37 @@ WITH_INTERNALS = RELEASES[:5]
 """The releases that also promise `hidden_members`, and the undocumented modules of the package
 `distjob.backend`. Its docstring supports their names if "an earlier release had" them."""
 ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
+
+
+def format_changes(old: set[str], new: set[str]) -> str:
+    """Return the content of surface.diff, which leads from the facts ``old`` to ``new``."""
+    added, removed = sorted(new - old), sorted(old - new)
+    former = {fact.partition("(")[0]: fact for fact in removed if fact.startswith("def ")}
+    changed = {fact: former[name] for fact in added if (name := fact.partition("(")[0]) in former}
+    sections = {
+        "New": [f"+{fact}" for fact in added if fact not in changed],
+        "Changed signatures": [f"-{before}\n+{after}" for after, before in changed.items()],
+        "No longer recorded; the promises of earlier releases remain": [
+            f"-{fact}" for fact in removed if fact not in changed.values()
+        ],
+    }
+    return "\n".join(
+        "\n".join([f"# {title}", *lines, ""]) for title, lines in sections.items() if lines
+    )
+
+
+def apply_changes(old: set[str], changes: str) -> set[str]:
+    """Apply a result of `format_changes`. Raise ValueError if a line does not fit ``old``."""
+    facts = set(old)
+    for line in changes.splitlines():
+        sign, fact = line[:1], line[1:]
+        if sign == "+" and fact not in facts:
+            facts.add(fact)
+        elif sign == "-" and fact in facts:
+            facts.remove(fact)
+        elif sign not in ("#", ""):
+            raise ValueError(f"{line!r} does not fit the previous release; run releases.py again")
+    return facts
 
 
 def environment_for(root: Path) -> dict[str, str]:
@@ -162,7 +202,7 @@ def documented_names(root: Path, text: str, *, internals: bool = False) -> set[s
 
 
 def documented_surface(root: Path, *, internals: bool = False) -> str:
-    """Return the content of surface.txt for the release in ``root``."""
+    """Return the facts that the release in ``root`` documents, one on each line."""
     text = "\n".join(documentation(root).values())
     names = documented_names(root, text, internals=internals)
     packages = {name.removesuffix(".__main__") for name in module_names(root, "**/__main__.py")}
@@ -226,7 +266,8 @@ def recordings(release: Release) -> dict[str, str]:
         root = Path(folder)
         release.check_out(root)
         surface = documented_surface(root, internals=release in WITH_INTERNALS)
-        return {"surface.txt": surface, "examples.toml": documented_examples(root)}
+        changes = format_changes(release.previous_surface(), set(surface.splitlines()))
+        return {"surface.diff": changes, "examples.toml": documented_examples(root)}
 
 
 def main() -> None:

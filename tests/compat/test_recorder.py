@@ -1,4 +1,4 @@
-"""releases.py records the names that a release's manual calls public, and no others."""
+"""releases.py records the names that a release's manual calls public, as changes."""
 
 from __future__ import annotations
 
@@ -77,3 +77,22 @@ def test_member_that_an_api_page_excludes_is_not_recorded(tmp_path, monkeypatch)
     hidden = {"attribute distjob.Held.watch", "def distjob.Held.plus(lease)"}
     monkeypatch.setattr(releases, "read_surface", lambda *_, **__: shown | hidden)
     assert set(releases.documented_surface(tmp_path).splitlines()) == shown
+
+
+def test_changes_list_new_facts_first_and_rebuild_the_surface():
+    old = {"module a", "def a.f(x)", "def a.gone()"}
+    new = {"module a", "def a.f(x, y=None)", "option a --new"}
+    changes = releases.format_changes(old, new)
+    assert [section.splitlines()[1:] for section in changes.split("\n\n")] == [
+        ["+option a --new"],
+        ["-def a.f(x)", "+def a.f(x, y=None)"],
+        ["-def a.gone()"],
+    ]
+    assert releases.apply_changes(old, changes) == new
+    assert releases.format_changes(new, new) == ""
+
+
+@pytest.mark.parametrize("line", ["+module a", "-module b", "module b"])
+def test_change_that_does_not_fit_the_previous_surface_is_refused(line):
+    with pytest.raises(ValueError, match="does not fit"):
+        releases.apply_changes({"module a"}, line)

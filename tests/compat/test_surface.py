@@ -1,6 +1,8 @@
 """The working tree still offers the documented surface of each release.
 
-recorded/VERSION/surface.txt has one fact per line: a Python name, a flag, a settings key and so on.
+A surface is a set of facts: Python names, flags, settings keys and so on.
+recorded/VERSION/surface.diff has a release's changes to the surface of the one before.
+
 griffe compares the Python names and signatures. Every other fact must still be present as it is.
 accepted.toml lists the exceptions.
 """
@@ -24,13 +26,9 @@ GRIFFE_TYPES = {"module": griffe.Module, "class": griffe.Class, "attribute": gri
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
 
 
-def recorded_surface(release: Release) -> set[str]:
-    return set((release.recorded / "surface.txt").read_text().splitlines())
-
-
 def surface_of(root: Path) -> set[str]:
     """Return the surface of a source tree, for the names that any release documents."""
-    facts = set().union(*map(recorded_surface, RELEASES))
+    facts = set().union(*map(Release.surface, RELEASES))
     python = [match for match in map(PYTHON_FACT.fullmatch, facts) if match]
     classes = {match[2] for match in python if match[1] == "class"}
     names = {match[2] for match in python if match[2].rpartition(".")[0] not in classes}
@@ -78,7 +76,7 @@ def differences(old: set[str], new: set[str]) -> Iterator[str]:
 
 
 def unaccepted(release: Release, surface: set[str]) -> list[str]:
-    broken = set(differences(recorded_surface(release), surface))
+    broken = set(differences(release.surface(), surface))
     return sorted(broken - release.accepted("surface").keys())
 
 
@@ -95,7 +93,7 @@ def test_documented_surface_is_still_offered(release, current_surface):
 
 @each_release
 def test_each_accepted_difference_still_exists(release, current_surface):
-    broken = set(differences(recorded_surface(release), current_surface))
+    broken = set(differences(release.surface(), current_surface))
     stale = release.accepted("surface").keys() - broken
     assert not stale, "remove these from accepted.toml:\n" + "\n".join(sorted(stale))
 
