@@ -86,6 +86,8 @@ WITH_FEATURES = RELEASES[2:]
 """The releases that have resources, histories, placements and the identity of a namespace."""
 WITH_WORKERS = RELEASES[4:]
 """The releases that have accepted jobs, resume tokens and the host agent."""
+WITH_MARKERS = RELEASES[5:]
+"""The releases that have the lock driver's markers, named jobs, managed saves and machines."""
 WITH_INTERNALS = RELEASES[:5]
 """The releases that also promise `hidden_members`, and the undocumented modules of the package
 `distjob.backend`. Its docstring supports their names if "an earlier release had" them."""

@@ -11,21 +11,24 @@ import msgspec
 import pytest
 
 import distjob
-from compat.data.controller import CHILDREN, AgentHost
+from compat.data.controller import CHILDREN, EXPORTS, AgentHost
 from compat.data.stores import STORES, Settings
 from compat.data.support import HISTORY, check_jobs, load_recording
-from compat.releases import RELEASES, WITH_FEATURES, WITH_WORKERS
+from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_WORKERS
 from distjob import worker
+from distjob._internal import run_on_shard_of
 from distjob.config import load, open_backend_async
 from distjob.fencing import Fence, Guard
 from distjob.testing.sync_adapter import ProxyClient
+from distjob.worker.retry import retry
 from support.fixtures.stores import settings_of
-from support.workers import Worker, do, module_for
+from support.workers import Worker, do, ending, module_for
 
 each_api = pytest.mark.parametrize("api", ["blocking", "asyncio"])
 each_store = pytest.mark.parametrize("store", STORES)
 with_features = pytest.mark.parametrize("release", WITH_FEATURES, ids=lambda r: r.version)
 with_workers = pytest.mark.parametrize("release", WITH_WORKERS, ids=lambda r: r.version)
+with_markers = pytest.mark.parametrize("release", WITH_MARKERS, ids=lambda r: r.version)
 CHANGING = frozenset({"version", "seconds", "progress_seconds", "alive", "left", "needs_owner"})
 """The fields of a status that change with the time, or when the recorded session ends."""
 
@@ -188,6 +191,68 @@ def test_worker_continues_the_recorded_jobs_and_repeats_no_finished_one(accepted
         ("running", "copying", 2, {"pool": "cold"}),
         ("running child", "copying", 2, {"target": "b"}),
         ("waiting", "", 1, {"pool": "cold"}),
+    ]
+
+
+@pytest.fixture
+def named(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings, Any]:
+    """Load what `Controller.write_named` left. Return the settings and the outcomes."""
+    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    recording = load_recording(release.version, settings, tmp_path / "guard.db", "named")
+    return settings | {"history": HISTORY}, recording["outcomes"]
+
+
+@each_store
+@with_markers
+def test_recorded_named_jobs_are_read_whole_and_keep_their_keys(named):
+    settings, outcomes = named
+    acceptances = [one["status"]["accepted"] for one in outcomes.values() if one["status"]]
+    used = {field for one in acceptances for field, value in one.items() if value}
+    assert used >= {"name", "parent", "waits_for", "retry_at", "last_error", "failed_parts"}
+    assert outcomes["failed child"]["public_reason"] == "the pool is full"
+    with distjob.connect(settings) as client:
+        for vm, recorded in outcomes.items():
+            ignored = CHANGING | ({"state"} if recorded["state"] == "running" else set())
+            assert_same(recorded, worker.outcome(client, vm, recorded["ticket"]), ignored)
+        ticket = worker.accept(client, "waiting", "backup", name="resize", key="waiting", wait=0)
+        assert ticket == outcomes["waiting"]["ticket"]
+
+
+@pytest.mark.parametrize("api", ["blocking", pytest.param("asyncio", marks=pytest.mark.third_tier)])
+@each_store
+@with_markers
+def test_worker_continues_the_recorded_named_jobs_and_their_delegation(named, api, monkeypatch):
+    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
+    settings, outcomes = named
+    handled = []
+
+    async def handle(name, job):
+        handled.append((job.vm, name, job.phase, job.accepted.attempts, dict(job.labels)))
+        if job.vm == "queued":
+            await do(job.add_limits({"exports": 1}))
+        elif job.vm == "parent":  # only the stored call knows the other children
+            children = {"running child": EXPORTS["running child"]}
+            await do(module_for(job).delegate(job, "save", children, name="export"))
+
+    handlers = {name: partial(handle, name) for name in ("drain", "export", "resize", "backup")}
+    with distjob.connect(settings) as client:
+        client.discard("busy child")
+        run_on_shard_of(client, "given up", lambda state: retry(state, "given up", None))
+        with Worker(api, settings, handlers):
+            endings = {vm: ending(client, vm, one["ticket"]) for vm, one in outcomes.items()}
+        assert (client.list(), client.resources()) == ([], [])
+    unsuccessful = {vm: state for vm, (state, *_) in endings.items() if state != "done"}
+    assert unsuccessful == {"parent": "failed", "failed child": "failed"}
+    assert "the pool is full" in endings["parent"][2]
+    assert sorted(handled) == [
+        ("backoff", "resize", "copying", 2, {}),
+        ("busy child", "export", "", 1, {"target": "b"}),
+        ("given up", "resize", "copying", 1, {}),
+        ("parent", "drain", "copying", 2, {}),
+        ("queued", "export", "copying", 1, {}),
+        ("retried", "export", "copying", 3, {}),
+        ("running child", "export", "copying", 2, {"target": "b"}),
+        ("waiting", "resize", "", 1, {}),
     ]
 
 

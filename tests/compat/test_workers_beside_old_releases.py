@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import distjob
-from compat.releases import RELEASES, environment_for
+from compat.releases import RELEASES, WITH_MARKERS, environment_for
 from distjob import worker
 from support.workers import Worker, do, ending, module_for, nothing
 
@@ -155,3 +155,20 @@ def test_drain_that_0_5_0_has_begun_repeats_no_job(settings, old):
         with Worker("blocking", settings, {"maintenance": drain, "save": save}):
             assert ending(jobs, "host", ticket)[0] == "done"
     assert (saved, progress) == (["c"], [distjob.Progress(3, 3, "jobs")])
+
+
+@pytest.mark.parametrize("version", [each.version for each in WITH_MARKERS], indirect=True)
+def test_old_worker_runs_a_named_job_and_reads_the_outcome_of_its_delegated_one(settings, old):
+    async def export(_job):
+        raise distjob.JobFailed("the pool is full")
+
+    with distjob.connect(settings) as jobs, Worker("blocking", settings, {"export": export}):
+        ticket = worker.accept(jobs, "host", "maintenance", name="drain")
+        old(f"""{OLD_WORKER}
+            def drain(job):
+                worker.delegate(job, "save", dict(guest=None), name="export")
+            worker.run(jobs, dict(drain=drain), stop=when(lambda: jobs.status("host").idle))
+        """)
+        state, _, reason = ending(jobs, "host", ticket)
+    assert state == "failed"
+    assert "the pool is full" in reason

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -27,6 +28,19 @@ from distjob.fencing import Guard
 
 GUESTS = {"migrating": str(uuid.UUID(int=1)), "switched": str(uuid.UUID(int=2))}
 CHILDREN = {"finished child": {"target": "b"}, "running child": {"target": "b"}}
+EXPORTS = {f"{state} child": {"target": "b"} for state in ("done", "failed", "running", "busy")}
+MARKED = {
+    name: str(uuid.UUID(int=number))
+    for number, name in enumerate((*GUESTS, "starting", "running", "paused", "missed pause"), 1)
+}
+STATUSES = {
+    "starting": ("paused", "start"),
+    "paused": ("paused",),
+    "migrating": ("running", "migration out", "begin3"),
+    "copying": ("paused", "migration out", "perform3"),
+    "arriving": ("paused", "migration in", "finish3"),
+}
+"""The state, the job and the phase in libvirt's status file of a guest."""
 
 
 class Controller:
@@ -207,6 +221,177 @@ class Controller:
                 "agents": {host.name: host.dump_state() for host in (source, target)},
             }
 
+    def write_named(self):
+        """Leave named jobs that use each field of 0.6.0. Return their outcomes, by VM."""
+        from distjob import worker
+
+        client, tickets = self.client, {}
+
+        class PoolFull(worker.JobFailed):
+            pass
+
+        def handle(job):
+            tickets[job.vm] = job.accepted.ticket
+            job.set_phase("copying")
+            if job.vm == "parent":
+                worker.delegate(job, "save", EXPORTS, name="export")
+            elif job.vm == "failed child":
+                raise PoolFull("the pool is full")
+            elif job.vm in ("backoff", "given up", "retried") and job.accepted.attempts == 1:
+                raise OSError("the link is down")
+            elif job.vm == "queued":
+                job.add_limits({"exports": 1})
+            elif job.vm != "done child":
+                threading.Event().wait()
+
+        def accept(vm, name):
+            tickets[vm] = worker.accept(client, vm, "backup", name=name, key=vm)
+
+        def start_worker(*names, **options):
+            arguments = client, dict.fromkeys(names, handle)
+            thread = threading.Thread(
+                target=worker.run, args=arguments, kwargs=options, daemon=True
+            )
+            thread.start()
+            return thread
+
+        def job_of(vm):
+            return client.status(vm).long
+
+        def fail_once(vm, name, attempts):
+            accept(vm, name)
+            thread = start_worker(name, attempts=attempts, stop=(stop := threading.Event()))
+            wait_until(lambda: (job := job_of(vm)).accepted.error and job.left)
+            stop.set()
+            thread.join()
+
+        fail_once("given up", "resize", attempts=1)
+        fail_once("backoff", "resize", attempts=2)
+        accept("waiting", "resize")
+        client.begin_async("busy child", "dump", limits={"exports": 1}).detach()
+        for vm, name in ("parent", "drain"), ("queued", "export"), ("retried", "export"):
+            accept(vm, name)
+        start_worker("drain", "export")
+        wait_until(lambda: job_of("parent").progress == distjob.Progress(2, 4, "jobs"))
+        wait_until(lambda: job_of("running child").phase and job_of("retried").accepted.last_error)
+        wait_until(lambda: job_of("queued").accepted.waits_for)
+        wait_until(lambda: client.resource("exports").waiters)
+        outcomes = {vm: worker.outcome(client, vm, ticket) for vm, ticket in tickets.items()}
+        return {"outcomes": msgspec.to_builtins(outcomes)}
+
+    def write_machines(self):
+        """Leave claims with the fingerprints of 0.6.0, and a managed save in each state."""
+        with tempfile.TemporaryDirectory() as folder:
+            machine, other = Machine(Path(folder), "a"), Machine(Path(folder), "b")
+            a, b = machine.host(self.client, "host-a"), other.host(self.client, "host-b")
+            for vm in ("running", "stranded", "saved", "outdated", "noted"):
+                a.start(vm, vm)
+            seen = self.client.placement("stranded")
+            a.confirm_if_unchanged(seen, "stranded", migrating=False, stranded=True)
+            for vm in ("saved", "outdated", "noted"):
+                (image := machine.save(vm)).note("release", machine.root)
+                if vm != "noted":  # saved in an outage, and then released by an operator
+                    image.record(a)
+                a.release(vm)
+            other.start(b, "outdated")
+            b.release("outdated")
+            saves = {vm: a.update_saves(vm, dict) for vm in ("saved", "outdated")}
+            return msgspec.to_builtins(
+                {"placements": self.client.placements(), "saves": saves, "files": machine.dump()}
+            )
+
+    def write_markers(self):
+        """Let the release's lock driver and agent leave a marker of each kind."""
+        # The release's own test support builds the release's driver.
+        sys.path.insert(0, str(Path(distjob.__file__).parents[1] / "tests"))
+        from distjob.placement.host import Host
+        from support.driver_calls import Caller
+
+        with contextlib.ExitStack() as stack:
+            hosts, states = [], {}
+            for name in ("source", "target"):
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                hosts.append(DriverHost(stack, name, Caller(folder)))
+                hosts[-1].start_agent(self.settings)
+            source, target = hosts
+            for name, vm in MARKED.items():
+                Host(self.client, "source").start(vm, name)
+                source.drive("spawn", name, "starting")
+                if name != "starting":
+                    source.drive("acquire", name, "starting")
+            states["paused"] = source.drive("release", "paused", "paused")
+            source.drive("acquire", "missed pause", "paused")
+            for name, vm in GUESTS.items():
+                states[name] = source.drive("inquire", name, "migrating")
+                Host(self.client, "target").start(vm, name, incoming=True)
+                target.drive("spawn", name, "arriving")
+            target.drive("acquire", "switched", "arriving", states["switched"])
+            wait_until(lambda: source.is_settled() and target.is_settled())
+            return {
+                "placements": msgspec.to_builtins(self.client.placements()),
+                "states": states,
+                "markers": {host.name: host.markers() for host in hosts},
+                "agents": {host.name: host.dump_state() for host in hosts},
+            }
+
+
+class Machine:
+    """The files of a host, in a new folder. All its hardware ids consist of the hex ``digit``."""
+
+    def __init__(self, parent, digit):
+        self.root = parent / digit
+        self.names, self.images = self.root / "etc/libvirt/hooks/distjob.names", self.root / "save"
+        for folder in self.names, self.images, self.root / "sys/class/net/eth0/device":
+            folder.mkdir(parents=True)
+        for name, text in {
+            "etc/machine-id": digit * 32,
+            "sys/class/dmi/id/product_uuid": uuid.UUID(digit * 32),
+            "sys/class/net/eth0/address": ":".join([digit * 2] * 6),
+            "sys/class/net/eth0/addr_assign_type": 0,
+        }.items():
+            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.root / name).write_text(f"{text}\n")
+
+    def host(self, client, name):
+        """Return the `Host` of this machine's hook, if its settings have ``name``."""
+        from distjob.hypervisor.identity import identify
+        from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings
+        from distjob.placement.host import Host
+
+        launcher = {"settings": str(SETTINGS_FILE), "lines": f"DISTJOB_HOST={name}"}
+        settings = HostSettings({"DISTJOB_HOST": name, **launcher})
+        return Host(client, identify(settings, root=self.root), "system")
+
+    def image(self, vm):
+        from distjob.hypervisor.saves import Image
+
+        return Image(self.images, vm, vm)
+
+    def save(self, vm):
+        """Write and return a managed save. Its size and time, which identify it, are constant."""
+        (file := self.images / f"{vm}.save").write_text("memory")
+        os.utime(file, (1_700_000_000, 1_700_000_000))
+        return self.image(vm)
+
+    def start(self, host, vm):
+        """Claim a guest as the hook does at a boot or a restore."""
+        self.image(vm).start(host, lambda: host.start(vm, vm))
+
+    def dump(self):
+        """Return the files that distjob has written. The record of a name has its own inode."""
+        return {
+            str(file.relative_to(self.root)): file.read_text().replace(
+                f'"inode":{file.stat().st_ino}', '"inode":INODE'
+            )
+            for file in sorted([*self.names.iterdir(), *self.images.iterdir()])
+            if file.suffix != ".save"
+        }
+
+    def restore(self, files):
+        for name, text in files.items():
+            (file := self.root / name).touch()
+            file.write_text(text.replace("INODE", str(file.stat().st_ino)))
+
 
 class AgentHost:
     """The agent of the host "source" or "target", and a process that takes the place of QEMU."""
@@ -250,9 +435,49 @@ class AgentHost:
         return {file.name.replace(self.process, "PROCESS"): file.read_text() for file in files}
 
     def restore_state(self, files):
-        self.state.mkdir()
+        self.state.mkdir(exist_ok=True)
         for name, text in files.items():
             (self.state / name.replace("PROCESS", self.process)).write_text(text)
+
+
+class DriverHost(AgentHost):
+    """A host whose calls pass through the compiled driver of a `support.driver_calls.Caller`."""
+
+    def __init__(self, stack, name, caller):
+        super().__init__(stack, name)
+        caller.reset()
+        self.caller, self.socket, self.state = caller, caller.socket, caller.markers.folder
+
+    def drive(self, call, guest, status, *state):
+        """Make libvirt's ``call``, and return the new state. Raise PermissionError if it fails."""
+        from support.driver_calls import status_text
+
+        self.caller.status = self.caller.status.with_stem(guest)
+        self.caller.save_status(status_text(self.pid, *STATUSES[status]))
+        reply = self.caller(call, MARKED[guest], self.pid, *state, name=guest)
+        if reply.startswith("-"):
+            raise PermissionError(reply[1:])
+        return reply[1:]
+
+    def markers(self):
+        """Return the text of each guest's marker, as the agent reads it."""
+        read = self.caller.markers.read
+        return {name: read(f"{vm}_{self.process}").text for name, vm in MARKED.items()}
+
+    def is_settled(self):
+        """Return whether the agent has nothing left to tell the store."""
+        from distjob.hypervisor.resumes import Copy, is_settled
+
+        read = self.caller.markers.read
+        return all(
+            is_settled(msgspec.json.decode(file.read_bytes(), type=Copy), read(file.stem))
+            for file in self.state.glob("*.json")
+        )
+
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.01)
 
 
 def write_history(client):

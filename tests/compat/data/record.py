@@ -8,6 +8,9 @@ Add ``-k VERSION`` to record only a new release. It writes these files beside th
     VERSION/STORE-features.json   resources, histories and placements
     VERSION/STORE-workers.json    accepted jobs and their outcomes
     VERSION/STORE-resumes.json    resume tokens, and the state of the host agents
+    VERSION/STORE-named.json      named and delegated jobs, with their waits and retries
+    VERSION/STORE-machines.json   claims of machines, managed saves, and the hosts' files for both
+    VERSION/STORE-markers.json    the lock driver's markers and their tokens; needs a C compiler
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import pytest
 
 from compat.data.stores import STORES, dump, dump_file
 from compat.data.support import HISTORY, OldController, identity_of, recording_path
-from compat.releases import RELEASES, WITH_FEATURES, WITH_WORKERS
+from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_WORKERS
 from support.fixtures.stores import settings_of
 
 PARTS = {
@@ -26,6 +29,9 @@ PARTS = {
     "features": WITH_FEATURES,
     "workers": WITH_WORKERS,
     "resumes": WITH_WORKERS,
+    "named": WITH_MARKERS,
+    "machines": WITH_MARKERS,
+    "markers": WITH_MARKERS,
 }
 
 
@@ -43,7 +49,7 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     root.mkdir()
     release.check_out(root)
     settings = settings_of(store, request, tmp_path, fresh_namespace)
-    if part in ("features", "workers"):
+    if part in ("features", "workers", "named"):
         settings["history"] = HISTORY
     controller = OldController(start, root, settings, guard)
     assert controller.call("connect") is None

@@ -246,7 +246,14 @@ def test_drain_of_0_5_0_continues_on_the_new_library_and_then_in_the_new_example
     assert [fleet.starts_on_target(guest) for guest in fleet.guests] == [1] * GUESTS
 
 
-@pytest.fixture(params=[None, *WITH_WORKERS], ids=lambda r: r.version if r else "current")
+@pytest.fixture(
+    params=[
+        None,
+        WITH_WORKERS[0],
+        *(pytest.param(release, marks=pytest.mark.third_tier) for release in WITH_WORKERS[1:]),
+    ],
+    ids=lambda r: r.version if r else "current",
+)
 def example_folder(request, tmp_path):
     """Provide the example of the docs, and that of each release."""
     if request.param is None:
