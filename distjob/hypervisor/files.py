@@ -42,6 +42,10 @@ _RELEASED = frozenset(
         "3d86e26c84cb2f8c",  # its agent
         "59b5284d2c240848",  # its launcher
         "a040c5f0dca78306",  # its timer
+        "ddcc93753bb80bdd",  # the service of 0.6.0
+        "2ad886e866770721",  # its agent
+        "77ed8afbdbc8812b",  # its launcher
+        "fddd33d276704dd5",  # its power-off service
     )
 )
 """The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""
