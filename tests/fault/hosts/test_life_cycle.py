@@ -1,4 +1,4 @@
-"""Two hosts with the lock driver go from 0.5.0 to the removal of distjob, and need no repair.
+"""Two hosts with the lock driver go from a release to the removal of distjob, and need no repair.
 
 Both define all guests, and each starts one at boot. After every step, the guests that plain libvirt
 would run are running, each on one host, and the other hosts refuse them.
@@ -9,12 +9,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from compat.releases import RELEASES
+import pytest
+
+from compat.releases import WITH_WORKERS, Release
 from support.stock.container import Container
 from support.stock.host import SETUP, SYNC, until
 from support.stock.network import Network
 
-OLD = next(release for release in RELEASES if release.version == "0.5.0")
 WEB, DB, BATCH = "web", "db", "batch"
 """The first host starts `WEB` at boot, and the second `DB`. `BATCH` is started by hand."""
 STORE_DELAY = 60
@@ -27,11 +28,12 @@ done"""
 """A power-off ends the guests by their scopes, which libvirt makes only outside a container."""
 
 
+@pytest.mark.parametrize("release", WITH_WORKERS, ids=lambda release: release.version)
 def test_guests_run_once_from_upgrade_to_removal(
-    network: Network, boot: Callable[..., Container]
+    release: Release, network: Network, boot: Callable[..., Container]
 ) -> None:
     a, b = boot("host-a"), boot("host-b")
-    install_old_release(a, b)
+    install_old_release(release, a, b)
     upgrade(a, b)
     reboot(a, b)
     cut_power(a, b, network)
@@ -59,9 +61,9 @@ def processes(host: Container) -> str:
     return host.run("pgrep -f '^/usr/bin/qemu-system.* guest='")
 
 
-def install_old_release(a: Container, b: Container) -> None:
+def install_old_release(release: Release, a: Container, b: Container) -> None:
     for host, guest in (a, WEB), (b, DB):
-        host.install(OLD)
+        host.install(release)
         host.define(WEB, DB, BATCH)
         host.run(f"{SETUP} --lock-driver; systemctl restart libvirtd")
         host.run(f"virsh autostart {guest}; virsh start {guest}")

@@ -1,4 +1,4 @@
-"""Hosts are upgraded from 0.5.0, whose lock driver asks the agent at every resume."""
+"""Hosts are upgraded from each release. The lock driver of 0.5.0 asks the agent at every resume."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from compat.releases import WITH_WORKERS, Release
 from support.driver_lab import LOST_CALL, LOST_REPLY, OFF, PAUSED, RUNNING, WAIT, Lab, started_lab
 from support.fixtures.hosts import HookedHost
 from support.lock_driver import released
@@ -14,8 +15,12 @@ from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
 
-OLD = "0.5.0"
 Ends = tuple[HookedHost, HookedHost]
+
+
+@pytest.fixture(scope="module", params=[release.version for release in WITH_WORKERS])
+def release(request) -> Release:
+    return released(request.param)
 
 
 @pytest.fixture(scope="module")
@@ -31,13 +36,13 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
 
 
 @pytest.fixture(scope="class", params=["old-host", "old-driver-with-new-agent"])
-def old(request, shared_lab: Lab) -> Iterator[HookedHost]:
+def old(request, shared_lab: Lab, release: Release) -> Iterator[HookedHost]:
     """Provide host b before its upgrade, or in the middle of it."""
     fleet, host = shared_lab.fleet, shared_lab.b
     with ExitStack() as stack:
-        stack.enter_context(fleet.driver_of(released(OLD), host))
+        stack.enter_context(fleet.driver_of(release, host))
         if request.param == "old-host":
-            stack.enter_context(fleet.agent_of(released(OLD), host))
+            stack.enter_context(fleet.agent_of(release, host))
         yield host
 
 
@@ -90,9 +95,9 @@ class TestMixedHosts:
         lab.check_cannot_resume(loser)
 
 
-def test_a_running_guest_needs_no_store_after_its_hosts_upgrade(lab: Lab) -> None:
-    with lab.fleet.driver_of(released(OLD), lab.a):
-        with lab.fleet.agent_of(released(OLD), lab.a):
+def test_a_running_guest_needs_no_store_after_its_hosts_upgrade(lab: Lab, release: Release) -> None:
+    with lab.fleet.driver_of(release, lab.a):
+        with lab.fleet.agent_of(release, lab.a):
             lab.on(lab.a).create()
         lab.on(lab.a).attachDevice(disk := lab.disk("sda"))
         lab.on(lab.a).detachDevice(disk)
@@ -108,8 +113,10 @@ def test_a_running_guest_needs_no_store_after_its_hosts_upgrade(lab: Lab) -> Non
 
 
 @pytest.mark.parametrize("migrates", [False, True], ids=["in-place", "after-a-migration"])
-def test_a_paused_guest_resumes_after_its_hosts_upgrade(lab: Lab, migrates: bool) -> None:
-    with lab.fleet.driver_of(released(OLD), lab.a), lab.fleet.agent_of(released(OLD), lab.a):
+def test_a_paused_guest_resumes_after_its_hosts_upgrade(
+    lab: Lab, release: Release, migrates: bool
+) -> None:
+    with lab.fleet.driver_of(release, lab.a), lab.fleet.agent_of(release, lab.a):
         lab.on(lab.a).create()
         lab.on(lab.a).suspend()
     lab.sync(lab.a)
@@ -123,9 +130,11 @@ def test_a_paused_guest_resumes_after_its_hosts_upgrade(lab: Lab, migrates: bool
         guest.resume()
 
 
-def test_an_outdated_copy_stays_outdated_during_its_hosts_upgrade(lab: Lab) -> None:
-    with lab.fleet.driver_of(released(OLD), lab.a):
-        with lab.fleet.agent_of(released(OLD), lab.a):
+def test_an_outdated_copy_stays_outdated_during_its_hosts_upgrade(
+    lab: Lab, release: Release
+) -> None:
+    with lab.fleet.driver_of(release, lab.a):
+        with lab.fleet.agent_of(release, lab.a):
             lab.on(lab.a).create()
             lab.interrupt()
         lab.check_cannot_resume(lab.a)
