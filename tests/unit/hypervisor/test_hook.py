@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from distjob import BackendUnavailable, Client, ConfigError
-from distjob.hypervisor import boot, daemons, hook
+from distjob.hypervisor import boot, daemons, hook, saves
 from distjob.hypervisor.files import DATA
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.placement.host import Host
@@ -102,6 +102,10 @@ class Daemon:
 def daemon(tmp_path, capsys, caplog, monkeypatch, connect):
     caplog.set_level(logging.ERROR, "distjob")  # restores the level, which the hook sets
     monkeypatch.setattr("distjob.client.connect", connect)
+    # The daemon's folders are those of the system if the tests run as root, and else the user's.
+    monkeypatch.setattr(saves, "SYSTEM_FOLDER", tmp_path / "save")
+    environment_of, folders = daemons.environment_of, {"XDG_CONFIG_HOME": str(tmp_path)}
+    monkeypatch.setattr(daemons, "environment_of", lambda pid: environment_of(pid) | folders)
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
 
         def launch():

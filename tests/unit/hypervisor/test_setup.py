@@ -44,8 +44,8 @@ def test_a_store_on_loopback_counts_as_shared_only_with_an_identity(settings, ex
         ("libvirt/qemu.conf", 'lock_manager = "sanlock"', "selects the lock manager 'sanlock'"),
     ],
 )
-def test_a_host_that_would_be_unprotected_is_refused(tmp_path, monkeypatch, path, text, error):
-    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+@pytest.mark.usefixtures("libvirt_folder")
+def test_a_host_that_would_be_unprotected_is_refused(tmp_path, path, text, error):
     (file := tmp_path / "etc" / path).parent.mkdir(parents=True)
     file.write_text(text)
     with pytest.raises(ConfigError, match=error):
@@ -53,7 +53,7 @@ def test_a_host_that_would_be_unprotected_is_refused(tmp_path, monkeypatch, path
 
 
 @pytest.fixture
-def dry_run(tmp_path, monkeypatch, connect):
+def dry_run(tmp_path, monkeypatch, connect, libvirt_folder):
     """Provide a function that checks a new installation on a live host named ``a``."""
     (hooks := tmp_path / "etc/libvirt/hooks").mkdir(parents=True)
     (hooks / "distjob.conf").write_text("DISTJOB_HOST=a\n")
