@@ -183,7 +183,9 @@ class Setup:
         source = plan.source or variables["DISTJOB_CONFIG"]
         if "://" not in str(source) and not self._tree.is_live:
             inside = tree.locate(Path("/", variables["DISTJOB_CONFIG"]))
-            source = inside if inside.exists() else source
+            # An image's default file may come later, and this machine's does not stand in for it.
+            is_default = plan.source is None and source == str(DEFAULT_CONFIG)
+            source = inside if is_default or inside.exists() else source
         if variables["DISTJOB_CONFIG"] == str(DEFAULT_CONFIG) and not Path(source).exists():
             if self._tree.is_live:
                 raise ConfigError(f"{DEFAULT_CONFIG} does not exist; name the store with --config")

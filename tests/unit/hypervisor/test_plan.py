@@ -58,13 +58,15 @@ class Image:
         assert tree.changes == {}
         return "\n".join(said)
 
+    def findings_as_live_host(self):
+        self.tree.is_live = True
+        return plan.Plan(self.tree, "redis://store").findings
+
 
 @pytest.fixture
-def image(tmp_path, monkeypatch):
-    monkeypatch.delenv("DISTJOB_CONFIG", raising=False)
+def image(tmp_path, monkeypatch, libvirt_folder):
     monkeypatch.setattr(sys, "argv", sys.argv)
     monkeypatch.setattr(driver_files, "_compile", lambda: b"library")
-    (tmp_path / "usr/lib/libvirt/connection-driver").mkdir(parents=True)
     return Image(tmp_path)
 
 
@@ -83,7 +85,7 @@ def test_new_installation_takes_over_the_settings_the_units_and_their_edits(imag
         assert files.programs(image.tree.read(path)) == [NEW]
 
 
-@pytest.mark.parametrize("wrapper", ["/usr/local/bin/distjob", "/usr/local/bin/wrap"])
+@pytest.mark.parametrize("wrapper", ["/opt/wrappers/distjob", "/opt/wrappers/wrap"])
 @pytest.mark.parametrize(
     "text", [f'#!/bin/sh\nexec {OLD} "$@"\n', SCRIPT.replace("import sys", "import sys, mine")]
 )
@@ -93,6 +95,11 @@ def test_wrapper_is_kept(image, wrapper, text):
     image.install()
     assert "edited" not in image.install(NEW)
     assert files.programs(image.tree.read(SERVICE)) == [wrapper]
+
+
+def test_image_without_a_store_is_never_checked_against_that_of_this_machine(image):
+    for _ in range(2):  # the second run finds the default path in distjob.conf
+        assert "did not check the store" in image.install()
 
 
 def test_image_keeps_its_installation_if_another_one_builds_it(image, monkeypatch):
@@ -177,8 +184,8 @@ def test_what_an_image_may_still_get_is_a_danger_on_a_live_host(image, monkeypat
     monkeypatch.setattr(plan.units, "has_systemd", lambda: True)
     image.write(f"{SERVICE}.d/a.conf", "ExecStart=/missing/distjob libvirt sync")
     said = image.install("/var/tmp/venv/distjob")
-    image.tree.is_live = True
-    dangers = str([one.what for one in plan.Plan(image.tree).findings if one.level == "danger"])
+    findings = image.findings_as_live_host()
+    dangers = str([one.what for one in findings if one.level == "danger"])
     for part in "/missing/distjob", "a libvirt host", "temporary folder":
         assert (part in said, part in dangers) == (True, True)
 
@@ -254,8 +261,7 @@ def test_backup_with_other_settings_is_refused_before_the_launcher_exists(image)
 def test_program_of_another_release_is_a_danger(image, path, line, version):
     wrapper = image.write("/opt/wrap", f"#!/bin/sh\necho distjob, version {version}\n")
     image.write(path, line.format(wrapper))
-    image.tree.is_live = True
-    found = [one.level for one in plan.Plan(image.tree).findings if "runs distjob" in one.what]
+    found = [one.level for one in image.findings_as_live_host() if "runs distjob" in one.what]
     assert found == ["danger"] * (version != __version__)
 
 
