@@ -173,7 +173,11 @@ def test_yaml_blocks_load(block: Block, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("args", DISTJOB_COMMANDS)
-def test_distjob_commands_parse(args: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_distjob_commands_parse(
+    args: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # click refuses a file that the user cannot read, such as a host's settings.
+    args = [f"{tmp_path}{arg}" if arg.startswith(("/etc/", "/run/")) else arg for arg in args]
     monkeypatch.setenv("DISTJOB_VM", "vm")  # set by `distjob run`
     monkeypatch.setenv("DISTJOB_FENCE", "sync:sync=1,agent=1,async=1")
     _parse(cli, args[0], args[1:])
