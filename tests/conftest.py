@@ -17,4 +17,5 @@ pytest_plugins = (
     "support.fixtures.stores",
     "support.plugins.xdist_groups",
     "support.plugins.tiers",
+    "support.plugins.isolation",
 )

@@ -25,6 +25,7 @@ from support.plugins.xdist_groups import names_used_by
 from support.servers import FIXTURES
 
 TESTS = Path(__file__).parents[2]
+TIER = pytest.StashKey[int]()
 PARTS = ("stores", "clusters", "libvirt", "hosts", "other")
 CLUSTERS = frozenset({"redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"})
 FAILOVER_FILES = (
@@ -163,7 +164,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     tier, parts, chosen = selected_tier(config), config.getoption("part"), sample(items)
     selected, deselected = [], []
     for item in items:
-        in_tier = tier == "all" or tier_of(item, sampled=item in chosen) == int(tier)
+        item.stash[TIER] = tier_of(item, sampled=item in chosen)
+        in_tier = tier == "all" or item.stash[TIER] == int(tier)
         (selected if in_tier and (not parts or part_of(item) in parts) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected

@@ -1,0 +1,85 @@
+"""Keep the tests independent of the machine's own libvirt and distjob.
+
+No test inherits the user's settings from the environment. A test of the first tier also fails if it
+uses one of `HOST_PATHS`, whether or not the path exists, so that the mistake shows on every
+machine. That check sees only the Python code in pytest's own processes.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.plugins.tiers import TIER
+
+USER_SETTINGS = re.compile(
+    r"DISTJOB|DISTJOB_(CONFIG|HOST|LITERAL|(EXEC|HOOK|SERVE)_\w+)|LIBVIRT_\w+"
+    r"|DISTJOB_(COUNT|FENCE|TICKET|VM)(_\d+)?"  # the tests may be a command of `distjob run`
+    r"|OTEL_\w+|FORCE_COLOR|NO_COLOR|TTY_COMPATIBLE"
+)
+
+
+def _user_folder(variable: str, default: str) -> str:
+    return re.escape(str(Path(os.environ.get(variable) or default).expanduser()))
+
+
+HOST_PATHS = (
+    "/(etc|run|var/run|var/lib)/(libvirt|distjob[^/]*)",
+    "/usr(/local)?/lib[^/]*(/[^/]+)?/libvirt",
+    "/(etc|run)/(systemd|machine-id)",
+    "/sys/fs/selinux",
+    _user_folder("XDG_CONFIG_HOME", "~/.config") + "/libvirt",
+    _user_folder("XDG_STATE_HOME", "~/.local/state") + "/distjob",
+    _user_folder("HOME", "~") + r"/\.cache/distjob-hook",
+)
+"""Regular expressions for the files and folders that differ between a laptop and a libvirt host."""
+_HOST_PATH = re.compile(f"({'|'.join(HOST_PATHS)})(/|$)")
+_FUNCTIONS = {
+    builtins: ("open",),
+    io: ("open",),
+    os: ("listdir", "lstat", "mkdir", "open", "scandir", "stat", "unlink"),
+}
+"""An audit hook cannot replace these wrappers, because ``stat`` raises no audit event."""
+
+
+@pytest.hookimpl(trylast=True)  # after pytest has chosen its own colors
+def pytest_configure() -> None:
+    for name in filter(USER_SETTINGS.fullmatch, list(os.environ)):
+        del os.environ[name]
+
+
+class _Guarded:
+    """Wraps a function that takes a path. A host path is refused, and added to ``used``."""
+
+    def __init__(self, function: Callable[..., Any], used: set[str]) -> None:
+        self._function, self._used = function, used
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        has_path = args and isinstance(args[0], str | bytes | os.PathLike)
+        if has_path and _HOST_PATH.match(path := os.fsdecode(args[0])):
+            self._used.add(path)
+            pytest.fail(f"a test of the first tier must not use this machine's {path}")
+        return self._function(*args, **options)
+
+
+@pytest.fixture(autouse=True)
+def used_host_paths(request: pytest.FixtureRequest) -> Iterator[set[str]]:
+    """Refuse `HOST_PATHS`. Fail afterwards too, because the tested code may catch the refusal."""
+    used: set[str] = set()
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.stash[TIER] == 1:
+            for module, names in _FUNCTIONS.items():
+                for name in names:
+                    patch.setattr(module, name, _Guarded(getattr(module, name), used))
+            # shutil looks for the function in this set when it copies a link.
+            patch.setattr(os, "supports_follow_symlinks", os.supports_follow_symlinks | {os.stat})
+        yield used
+    if used:
+        pytest.fail(f"the test used this machine's {min(used)}; use tmp_path, or a later tier")
