@@ -18,4 +18,5 @@ pytest_plugins = (
     "support.plugins.xdist_groups",
     "support.plugins.tiers",
     "support.plugins.isolation",
+    "support.plugins.summary",
 )

@@ -25,6 +25,10 @@ class TestMemory(StoreContract):
     def make_unmigrated(self, server: MemoryServer) -> Callable[[], None]:  # type: ignore[override]
         return lambda: setattr(server, "stage", Stage.RESERVED_NAMES)
 
+    @pytest.fixture
+    def entries(self, server: MemoryServer) -> Callable[[], int]:
+        return lambda: len(server._values)
+
     def test_watcher_receives_ended_when_a_session_closes_or_expires(
         self,
     ) -> None:

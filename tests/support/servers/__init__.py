@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import secrets
 import signal
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
@@ -27,7 +27,6 @@ from support.servers.libvirt import Libvirtd, libvirt_pair, libvirtd, require_li
 from support.servers.machine import free_port
 from support.servers.node import RUNNING, Node, wait_for
 from support.servers.plan import (
-    CHOSEN,
     DEPLOYMENTS,
     KINDS,
     Kind,
@@ -140,19 +139,6 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     _prepare([kind for kind in KINDS if any(kind in name for name in names)])
     if any("newer_etcd" in name for name in names):
         prepared_newer_etcd()
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None]:
-    """End the report with the servers that were used, and with those that were missing."""
-    yield
-    if CHOSEN:
-        terminalreporter.section("servers")
-    for _, plan in sorted(CHOSEN.items(), key=lambda item: (not item[1].origin, item[0])):
-        if plan.origin:
-            terminalreporter.line(str(plan))
-        else:
-            terminalreporter.line(f"NOT TESTED: {plan}. To fix this, run: {plan.remedy}", red=True)
 
 
 @pytest.hookimpl(trylast=True)
