@@ -26,7 +26,7 @@ types:  ## run mypy --strict
 	$(BIN)/mypy
 
 fast:  ## run the library's short unit tests (a minute, no server)
-	$(BIN)/python -m pytest tests/unit -m "not second_tier and not third_tier" \
+	$(BIN)/python -m pytest --tier 1 tests/unit \
 	$(addprefix --ignore=tests/unit/,bench cli project support testing)
 
 test:  ## run the first tier: unit tests, a short simulation, and the contract on each store

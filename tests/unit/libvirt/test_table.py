@@ -148,6 +148,7 @@ def test_monitor_command_is_a_query_only_if_it_reads(calls: Any, command: str, j
         assert calls.table()["libvirt_qemu", name].required_jobs({"cmd": command}, int).job == job
 
 
+@pytest.mark.usefixtures("libvirt")
 def test_table_is_read_from_a_zip_archive(tmp_path: Path) -> None:
     root = Path(distjob.__file__).parents[1]
     archive = shutil.make_archive(str(tmp_path / "app"), "zip", root, "distjob")
