@@ -34,10 +34,21 @@ def pass_a_scan(jobs):
     assert ending(jobs, "later", worker.accept(jobs, "later", "save"))[0] == "done"
 
 
-def test_five_hosts_with_a_limit_of_two_run_ten_jobs(jobs, start):
+def test_five_hosts_with_a_limit_of_two_run_ten_jobs(jobs, start, monkeypatch):
+    # On a busy machine, frequent scans or polls of 60 jobs would leave no time to start them.
+    monkeypatch.setattr(loop, "MAX_SCAN_INTERVAL", 5.0)
+    started = SimpleQueue()
+
+    async def handler(job):
+        await do(job.add_limits({f"{job.vm[0]}/out": 2}, wait=3600))
+        started.put(job.vm)
+        await until_aborted(job)
+
     accept(jobs, *(f"{host}{number}" for host in "abcde" for number in range(12)))
-    start({"backup": migrate})
-    until(lambda: [vm[0] for vm in running(jobs)] == list("aabbccddee"))
+    start({"backup": handler})
+    vms = sorted(started.get(timeout=TIMEOUT) for _ in range(10))
+    assert [vm[0] for vm in vms] == list("aabbccddee")
+    until(lambda: running(jobs) == vms)
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(1000, marks=pytest.mark.third_tier)])
