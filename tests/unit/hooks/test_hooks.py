@@ -91,7 +91,7 @@ def test_hooks_are_called_with_no_lock_held(clients: Clients, pool: ThreadPoolEx
     listener.wait_for_event(Waiting)
     lease.end()
     call.result(TIMEOUT).end()
-    lease = a.begin("vm", "modify")
+    keep(a.begin("vm", "modify"))
     b.evict("vm", [b.status("vm").holders[0].ticket])
     renew_now(b)
     listener.wait_for_event(Renewed)
@@ -99,7 +99,6 @@ def test_hooks_are_called_with_no_lock_held(clients: Clients, pool: ThreadPoolEx
     clients.end_session(b)
     listener.wait_for_event(Lost)
     assert {*seen} >= {Waiting, TimedOut, Begun, Ended, Evicted, Renewed, Lost}
-    del lease
 
 
 def test_client_call_in_a_hook_does_not_extend_the_callers_deadline(clients: Clients) -> None:
