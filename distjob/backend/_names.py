@@ -283,24 +283,3 @@ def _is_numeric(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-# -- the interface of 0.5.0 ------------------------------------------------------------------------
-
-
-class Resolver:
-    """A `ClientResolver` for one host, which raises the error of a lookup."""
-
-    def __init__(self, host: str, port: int) -> None:
-        self.host, self.port, self._resolver = host, port, ClientResolver()
-
-    def resolve(self, timeout: float) -> list[Address]:
-        return addresses_of(*self._resolver.resolve([(self.host, self.port)], timeout))
-
-    async def resolve_async(self, timeout: float) -> list[Address]:
-        return addresses_of(*await self._resolver.resolve_async([(self.host, self.port)], timeout))
-
-
-def resolve_all(resolvers: Sequence[Resolver], timeout: float) -> list[Answer]:
-    """Look up the names of ``resolvers`` concurrently, and return an answer for each."""
-    return ClientResolver().resolve([(one.host, one.port) for one in resolvers], timeout)

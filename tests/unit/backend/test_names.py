@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 import threading
@@ -106,9 +105,3 @@ def test_child_does_not_wait_for_the_lookups_of_its_parent(dns):
 
 def test_link_local_address_keeps_its_zone():
     assert _names.as_host((socket.AF_INET6, ("fe80::1", 2181, 0, 3))) == ("fe80::1%3", 2181)
-
-
-def test_interface_of_0_5_0_still_resolves():
-    resolver, expected = _names.Resolver("127.0.0.1", 1), [(socket.AF_INET, ("127.0.0.1", 1))]
-    assert resolver.resolve(1) == asyncio.run(resolver.resolve_async(1)) == expected
-    assert _names.resolve_all([resolver], 1) == [expected]
