@@ -132,7 +132,8 @@ def test_installation_removes_only_markers_that_no_driver_keeps(
 def test_units_of_a_release_do_not_count_as_edited(release):
     if not release.is_in_clone():
         pytest.skip("the clone lacks the release")
-    for unit in files.LAUNCHER, files.SERVICE, files.TIMER, files.AGENT:
+    newer = [] if release.version == "0.5.0" else [files.POWEROFF]
+    for unit in files.LAUNCHER, files.SERVICE, files.TIMER, files.AGENT, *newer:
         name = "distjob-hook" if unit == files.LAUNCHER else unit.name
         command = ["git", "show", f"{release.commit}:distjob/hypervisor/data/{name}"]
         assert not files.is_edited(unit, subprocess.check_output(command, cwd=ROOT))
