@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import distjob
+from distjob import fencing
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
@@ -19,24 +20,26 @@ def without_numbers(text):
 
 
 @pytest.mark.parametrize("store", ["redis", "etcd", "zookeeper"])
-def test_example_prints_a_token_or_names_the_holder(
+def test_example_makes_its_change_or_names_the_holder(
     store, request, tmp_path, fresh_namespace, monkeypatch, capsys
 ):
     server = request.getfixturevalue(f"{store}_server")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("socket.gethostname", lambda: "host-a")
+    monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # tmp_path may be on tmpfs
     section = re.search(rf"{store}: .*", first_block("yaml"))[0]
     section = re.sub(r"localhost:\d+", f"{server.host}:{server.port}", section)
     (file := Path("distjob.yaml")).write_text(
         f"namespace: {fresh_namespace}\ncontroller: api-1\n{section}\n"
     )
 
+    exec(first_block("python"), first_run := {})
     exec(first_block("python"), {})
-    with (
-        distjob.connect(file) as jobs,
-        jobs.begin("vm-42", "modify", api="resize") as lease,
-    ):
-        assert lease.token > int(capsys.readouterr().out.split()[-1])
+    assert capsys.readouterr().out == "attach the disk\n" * 2
+    with fencing.Guard("marks.db") as guard, pytest.raises(distjob.StaleToken):
+        guard.admit("vm-42", first_run["lease"].fence)
+
+    with distjob.connect(file) as jobs, jobs.begin("vm-42", "modify", api="resize"):
         file.write_text(file.read_text() + "job: {wait: 0.2}\n")
         with pytest.raises(distjob.JobTimeout) as raised:
             exec(first_block("python"), {})
