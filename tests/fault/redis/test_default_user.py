@@ -1,0 +1,55 @@
+"""The manual's line for the ``default`` user refuses anonymous clients, and loses no data."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+import distjob
+from distjob import worker
+from distjob.placement.host import Host
+from support.cli import invoke
+from support.servers import DEPLOY
+from support.servers.plan import process_plan
+from support.servers.redis_one import redis_process
+
+REFERENCE = Path(__file__).parents[3] / "docs/reference"
+PASSWORD = "secret"
+
+pytestmark = pytest.mark.second_tier
+
+
+def line_in(page):
+    [line] = re.findall(r"`(user default [^`]*)`", (REFERENCE / page).read_text())
+    return line
+
+
+def write_acl(folder, line):
+    users = re.sub(r">\S+", f">{PASSWORD}", (DEPLOY / "users.acl").read_text())
+    (folder / "users.acl").write_text(f"{users}{line}\n")
+
+
+@pytest.mark.parametrize(
+    ("page", "former_line"), [("stores/redis.md", None), ("upgrading.md", "user default off")]
+)
+def test_hold_claim_and_accepted_job_survive_a_restart(request, tmp_path, page, former_line):
+    write_acl(tmp_path, former_line or line_in(page))
+    flags = "--appendonly", "yes", "--appendfsync", "always", "--aclfile", f"{tmp_path}/users.acl"
+    server = redis_process(process_plan("redis"), tmp_path, *flags)
+    request.addfinalizer(server.kill)
+    server.answers = lambda: "+PONG" in server.ask(f"AUTH distjob {PASSWORD}\r\nPING")
+    server.wait_until_ready()
+    url = server.url.replace("//", f"//distjob:{PASSWORD}@")
+    with distjob.connect(url) as jobs:
+        worker.accept(jobs, "accepted", "backup")
+        Host(jobs, "host-a").start("claimed", "web")
+    assert invoke("hold", "held", "--reason", "new disk", "--store", url).exit_code == 0
+
+    write_acl(tmp_path, line_in(page))
+    server.stop()
+    server.start()
+
+    assert server.ask("PING").startswith("-NOAUTH")
+    with distjob.connect(url) as jobs:
+        assert [status.vm for status in jobs.list()] == ["accepted", "held"]
+        assert [placement.vm for placement in jobs.placements()] == ["claimed"]
