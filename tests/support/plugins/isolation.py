@@ -2,7 +2,8 @@
 
 No test inherits the user's settings from the environment. A test of the first tier also fails if it
 uses one of `HOST_PATHS`, whether or not the path exists, so that the mistake shows on every
-machine. That check sees only the Python code in pytest's own processes.
+machine. That check wraps Python's file functions during the test. It does not see child processes,
+C libraries, imports, or fixtures that several tests share.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _HOST_PATH = re.compile(f"({'|'.join(HOST_PATHS)})(/|$)")
 _FUNCTIONS = {
     builtins: ("open",),
     io: ("open",),
-    os: ("listdir", "lstat", "mkdir", "open", "scandir", "stat", "unlink"),
+    os: ("access", "listdir", "lstat", "mkdir", "open", "scandir", "stat", "unlink"),
 }
 """An audit hook cannot replace these wrappers, because ``stat`` raises no audit event."""
 
@@ -55,17 +56,23 @@ def pytest_configure() -> None:
         del os.environ[name]
 
 
+def _check(path: str, used: set[str]) -> None:
+    """Refuse a host path, and add it to ``used``."""
+    if _HOST_PATH.match(path):
+        used.add(path)
+        pytest.fail(f"a test of the first tier must not use this machine's {path}")
+
+
 class _Guarded:
-    """Wraps a function that takes a path. A host path is refused, and added to ``used``."""
+    """Checks the path that a function gets. Like a built-in, it never becomes a bound method."""
 
     def __init__(self, function: Callable[..., Any], used: set[str]) -> None:
         self._function, self._used = function, used
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         has_path = args and isinstance(args[0], str | bytes | os.PathLike)
-        if has_path and _HOST_PATH.match(path := os.fsdecode(args[0])):
-            self._used.add(path)
-            pytest.fail(f"a test of the first tier must not use this machine's {path}")
+        if has_path:
+            _check(os.fsdecode(args[0]), self._used)
         return self._function(*args, **options)
 
 
@@ -73,11 +80,18 @@ class _Guarded:
 def used_host_paths(request: pytest.FixtureRequest) -> Iterator[set[str]]:
     """Refuse `HOST_PATHS`. Fail afterwards too, because the tested code may catch the refusal."""
     used: set[str] = set()
+    glob = Path.glob
+
+    def guarded_glob(folder: Path, pattern: str, **options: Any) -> Iterator[Path]:
+        _check(str(folder / pattern), used)  # some Pythons bind os.scandir at import
+        return glob(folder, pattern, **options)
+
     with pytest.MonkeyPatch.context() as patch:
         if request.node.stash[TIER] == 1:
             for module, names in _FUNCTIONS.items():
                 for name in names:
                     patch.setattr(module, name, _Guarded(getattr(module, name), used))
+            patch.setattr(Path, "glob", guarded_glob)
             # shutil looks for the function in this set when it copies a link.
             patch.setattr(os, "supports_follow_symlinks", os.supports_follow_symlinks | {os.stat})
         yield used

@@ -39,6 +39,12 @@ def test_host_path_is_refused_except_under_another_root(used_host_paths, tmp_pat
     assert path.startswith(used_host_paths.pop())
 
 
+def test_search_for_libvirt_is_refused(used_host_paths):
+    with pytest.raises(pytest.fail.Exception, match="must not use this machine's"):
+        list(Path("/").glob("usr/lib*/libvirt/connection-driver"))
+    assert "/libvirt" in used_host_paths.pop()
+
+
 def test_default_store_is_refused(used_host_paths):
     with pytest.raises(pytest.fail.Exception, match="must not use this machine's"):
         distjob.connect()
