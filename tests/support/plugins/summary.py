@@ -10,7 +10,11 @@ import pytest
 
 from support.servers.plan import CHOSEN
 
-DOES_NOT_APPLY = re.compile(r"(the|this|only a) (store|backend)\b|`\w+` has no test:")
+DOES_NOT_APPLY = re.compile(
+    r"(the|this|only a) (store|backend)\b"  # a guarantee that the store does not claim
+    r"|`\w+` has no test:"  # a field of Guarantees that only informs
+    r"|[a-z]+: "  # a fault that the store cannot have, from Harness.cannot
+)
 """With these reasons, the store contract skips a test on every machine."""
 
 
@@ -23,15 +27,21 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
         for plan in servers:
             terminalreporter.line(str(plan))
 
-    skipped = terminalreporter.stats.get("skipped", ())
-    reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
+    inapplicable, reasons = 0, Counter[str]()
+    for report in terminalreporter.stats.get("skipped", ()):
+        file, _, message = report.longrepr
+        reason = message.removeprefix("Skipped: ")
+        if "distjob/testing/contract/" in file and DOES_NOT_APPLY.match(reason):
+            inapplicable += 1
+        else:
+            reasons[reason] += 1
     missing = {str(plan): plan.remedy for plan in plans if not plan.origin}
-    if reasons or missing:
+    if inapplicable or reasons or missing:
         terminalreporter.write_sep("=", "skipped")
-    if count := sum(reasons[reason] for reason in filter(DOES_NOT_APPLY.match, reasons)):
-        terminalreporter.line(f"as expected: checks that do not apply to a store ({_tests(count)})")
+    if inapplicable:
+        terminalreporter.line(f"not applicable to their store: {_tests(inapplicable)}")
     for reason, count in sorted(reasons.items()):
-        if reason not in missing and not DOES_NOT_APPLY.match(reason):
+        if reason not in missing:
             text = reason.removeprefix("NOT TESTED: ")
             terminalreporter.line(f"NOT TESTED: {text} ({_tests(count)})", yellow=True)
     for reason, remedy in missing.items():
