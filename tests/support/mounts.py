@@ -28,7 +28,7 @@ def alias_path(file: Path, link_kind: LinkKind) -> Iterator[Path]:
         return
     other.touch()
     if subprocess.run(["mount", "--bind", str(file), str(other)], check=False).returncode:
-        pytest.skip("an SQLite file behind a bind mount, because mounting needs root")
+        pytest.skip("mounting a file needs CAP_SYS_ADMIN")
     try:
         yield other
     finally:

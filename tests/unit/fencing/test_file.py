@@ -94,7 +94,9 @@ def test_in_memory_database_and_fifo_are_rejected(
     assert list(path.parent.iterdir()) == [path]
 
 
-@pytest.mark.parametrize("link_kind", ["hard link", "mount"])
+@pytest.mark.parametrize(
+    "link_kind", ["hard link", pytest.param("mount", marks=pytest.mark.second_tier)]
+)
 def test_hard_link_or_bind_mount_of_the_file_is_rejected(
     path: Path, guard: fencing.Guard, link_kind: LinkKind
 ) -> None:

@@ -151,7 +151,12 @@ def test_network_file_system_is_rejected(
 
 @pytest.mark.parametrize(
     ("link_kind", "advice"),
-    [("hard link", "it has 2 names"), ("mount", "without its directory: mount the directory")],
+    [
+        ("hard link", "it has 2 names"),
+        pytest.param(
+            "mount", "without its directory: mount the directory", marks=pytest.mark.second_tier
+        ),
+    ],
 )
 def test_hard_link_or_bind_mount_of_the_file_is_rejected(
     connect: Connect, path: Path, link_kind: LinkKind, advice: str
