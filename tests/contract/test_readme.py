@@ -36,7 +36,7 @@ def test_example_makes_its_change_or_names_the_holder(
     exec(first_block("python"), first_run := {})
     exec(first_block("python"), {})
     assert capsys.readouterr().out == "attach the disk\n" * 2
-    with fencing.Guard("marks.db") as guard, pytest.raises(distjob.StaleToken):
+    with fencing.Guard("vm-42.db") as guard, pytest.raises(distjob.StaleToken):
         guard.admit("vm-42", first_run["lease"].fence)
 
     with distjob.connect(file) as jobs, jobs.begin("vm-42", "modify", api="resize"):
