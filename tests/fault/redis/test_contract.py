@@ -33,7 +33,7 @@ class RedisHarness(Harness):
         # The abilities that this harness lacks. Tests that need one are skipped.
         self.cannot = {"ends": "Redis does not announce the end of a session; its time is known"}
         if not server.tls:
-            self.cannot["secured"] = "this Redis was built without TLS"
+            self.cannot["secured"] = "NOT TESTED: this Redis was built without TLS"
 
     def section(self, at: At) -> tuple[str, Mapping[str, Any]]:
         return "redis", {"url": f"redis://{at.address}/0", "timeout": at.timeout}

@@ -13,7 +13,7 @@ from support.servers.plan import CHOSEN
 DOES_NOT_APPLY = re.compile(
     r"(the|this|only a) (store|backend)\b"  # a guarantee that the store does not claim
     r"|`\w+` has no test:"  # a field of Guarantees that only informs
-    r"|[a-z]+: "  # a fault that the store cannot have, from Harness.cannot
+    r"|[a-z]+: (?!NOT TESTED)"  # a fault that the store cannot have, from Harness.cannot
 )
 """With these reasons, the store contract skips a test on every machine."""
 
@@ -42,7 +42,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
         terminalreporter.line(f"not applicable to their store: {_tests(inapplicable)}")
     for reason, count in sorted(reasons.items()):
         if reason not in missing:
-            text = reason.removeprefix("NOT TESTED: ")
+            text = reason.replace("NOT TESTED: ", "")
             terminalreporter.line(f"NOT TESTED: {text} ({_tests(count)})", yellow=True)
     for reason, remedy in missing.items():
         terminalreporter.line(f"NOT TESTED: {reason}. To fix this, run: {remedy}", red=True)
