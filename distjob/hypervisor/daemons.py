@@ -123,6 +123,26 @@ def has_replaced(pid: int, library: Path) -> bool:
     return has_loaded(pid, library.with_name(f"{library.name} (deleted)"))
 
 
+def is_starting(pid: int) -> bool:
+    """Return whether a daemon is still loading its drivers, or reconnecting to its guests."""
+    # In this order, because the first thread starts the others before it ends.
+    return "daemon-init" in _thread_names(pid) or bool(reconnecting_guests(pid))
+
+
+def reconnecting_guests(pid: int) -> list[str]:
+    """Return the guests to which a daemon is still reconnecting. A name is cut after ten bytes."""
+    return [name.removeprefix("init-") for name in _thread_names(pid) if name.startswith("init-")]
+
+
+def _thread_names(pid: int) -> list[str]:
+    names = []
+    with suppress(OSError):  # the process has ended
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):  # the thread has ended
+                names.append((thread / "comm").read_text(errors="replace").strip())
+    return names
+
+
 def start_time(pid: int) -> float:
     """Return when a process began, in seconds since the boot. Raises OSError."""
     return _stat_field(pid, 22) / os.sysconf("SC_CLK_TCK")

@@ -51,7 +51,7 @@ PRIVATE_STORE = (
 )
 """The warning if `may_be_private`, and its advice."""
 _UNITS = TIMER, SERVICE, POWEROFF, AGENT
-_RELOAD_SECONDS, _AGENT_SECONDS = 15.0, 20.0
+_RELOAD_SECONDS, _AGENT_SECONDS, _STARTUP_SECONDS = 15.0, 20.0, 60.0
 
 
 class Setup:
@@ -115,11 +115,16 @@ class Setup:
 
         Returns:
             False if the daemon must be restarted first, because it has loaded the lock driver.
+
+        Raises:
+            ConfigError: The daemon does not finish reconnecting to its guests. Nothing was changed.
         """
         tree = self._tree
+        if not self._dry_run and not self._is_driver_loaded():
+            self._await_startup()
         driver_files.plan_selection(tree, selected=False)
         # Without the agent, such a daemon would refuse every start and resume.
-        is_possible = not any(map(driver_files.is_loaded, self._daemons()))
+        is_possible = not self._is_driver_loaded()
         if is_possible:
             for copy in filter(launchers.is_spare, tree.locate(LAUNCHER).parent.glob("*")):
                 # It would take the launcher's place, and no timer would repair its claims.
@@ -152,6 +157,29 @@ class Setup:
                 " distjob placement release --host NAME --all --powered-off"
             )
         return is_possible
+
+    def _is_driver_loaded(self) -> bool:
+        return any(map(driver_files.is_loaded, self._daemons()))
+
+    def _await_startup(self) -> None:
+        """Wait until no daemon is reconnecting to its guests, or raise ConfigError.
+
+        For each guest, the daemon lists the hooks and then runs them. It kills the guest if a
+        listed hook is gone. ``systemctl restart`` returns before these calls.
+        """
+        deadline = clock.monotonic() + _STARTUP_SECONDS
+        for pid, program in self._daemons().items():
+            if daemons.is_starting(pid):
+                self._say(f"waiting for {program} (pid {pid}) to reconnect to its guests")
+            while daemons.is_starting(pid) and clock.monotonic() < deadline:
+                time.sleep(0.2)
+            # The rest of the startup can take much longer, because it includes the autostart.
+            if guests := daemons.reconnecting_guests(pid):
+                raise ConfigError(
+                    f"{program} (pid {pid}) is still reconnecting to {', '.join(sorted(guests))},"
+                    " and a change of the hook could kill a guest now. No file was changed. Run"
+                    " this command again later, or look for a QEMU process or a hook that hangs"
+                )
 
     def _advise_restart(self) -> None:
         """Say what the operator must restart, unless the daemon has the installed driver."""
@@ -232,6 +260,8 @@ class Setup:
     def _apply(self, plan: Plan, conn: Any, *, is_tested: bool) -> None:
         """Write the files, test the hook and start the units. Restore the files if that fails."""
         tree, library = self._tree, driver_files.library(self._tree)
+        if LAUNCHER in tree.changes:  # it is untested, and a failed test removes it again
+            self._await_startup()
         # A daemon can restart at any time, and an earlier agent would refuse the new driver. So a
         # library is replaced after the agent's restart. A first one must precede qemu.conf.
         last = [path for path in tree.changes if path == library and tree.locate(path).exists()]

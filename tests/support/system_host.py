@@ -78,7 +78,7 @@ class SystemHost:
         assert not (check and result.returncode), result.stdout
         return result
 
-    def restart_daemon(self, mounts: str = "true") -> None:
+    def restart_daemon(self, mounts: str = "true", until_works: str = "virsh list") -> None:
         """Restart the daemon, after the command ``mounts`` has changed only its own mounts."""
         if pid := self.run("cat /run/libvirtd.pid 2>/dev/null || true").stdout.strip():
             self.run(f"kill -9 {pid}; rm /run/libvirtd.pid /run/libvirt/libvirt-sock")
@@ -88,7 +88,7 @@ class SystemHost:
             f"LIBVIRT_DRIVER_DIR={self._folder}/drivers unshare --mount sh -c {daemon}"
             " >>/run/log 2>&1 &"
         )
-        until(lambda: self.run("virsh list", check=False).returncode == 0, 120)
+        until(lambda: self.run(until_works, check=False).returncode == 0, 120)
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -197,6 +198,59 @@ def test_the_lock_driver_is_loaded_and_removed_by_the_operators_restarts(host) -
     assert "distjob.so" in host.run("distjob libvirt setup --remove").stdout
     assert host.run("cat /etc/libvirt/qemu.conf").stdout == conf
     assert ".marker" not in host.run("ls /run/distjob-agent/socket.state").stdout
+
+
+@contextmanager
+def reconnecting(host: SystemHost) -> Iterator[None]:
+    """Restart the daemon, and keep it in a hook that precedes distjob's while /run/gate exists."""
+    hook = "/etc/libvirt/hooks/qemu.d/another"
+    script = """#!/bin/sh
+    [ $2 = reconnect ] || exit 0
+    echo entered >/run/gate
+    while [ -e /run/gate ]; do sleep 0.1; done"""
+    host.run(f"echo {shlex.quote(script)} | install -D /dev/stdin {hook}")
+    try:
+        host.restart_daemon(until_works="test -e /run/gate")
+        yield
+    finally:
+        host.run("rm -f /run/gate")
+
+
+@pytest.mark.second_tier
+def test_removal_waits_for_a_daemon_that_reconnects_to_its_guests(host) -> None:
+    host.run(SETUP)
+    with reconnecting(host):
+        # The daemon continues when the command prints its first line.
+        output = host.run(
+            "distjob libvirt setup --remove | { read l; rm /run/gate; echo $l; cat; }"
+        )
+    host.run(f"virsh suspend old; virsh resume old; test ! -e {HOOK}")
+    assert output.stdout.startswith("waiting for libvirtd")
+
+
+def test_removal_changes_nothing_if_the_daemon_does_not_finish_reconnecting(host) -> None:
+    host.run(SETUP)
+    with reconnecting(host):
+        before = host.run(FILES).stdout
+        result = host.run("distjob libvirt setup --remove", check=False)
+        assert host.run(FILES).stdout == before
+    assert result.returncode == 78
+    assert "still reconnecting to old" in " ".join(result.stdout.split())
+    host.run("distjob libvirt setup --remove; virsh suspend old; virsh resume old")
+
+
+def test_new_hook_is_not_written_while_the_daemon_reconnects(host) -> None:
+    """QEMU is stopped, so the daemon answers calls, and has not listed the hooks yet."""
+    qemu = host.run("cat /run/libvirt/qemu/old.pid").stdout
+    host.run(f"kill -STOP {qemu}")
+    try:
+        host.restart_daemon()
+        on_wait = f"test ! -e {HOOK}; kill -CONT {qemu}; cat"
+        output = host.run(f"{SETUP} | {{ grep -m 1 '^waiting for'; {on_wait}; }}").stdout
+    finally:
+        host.run(f"kill -CONT {qemu}")
+    assert "libvirt executes the hook" in output
+    host.run("virsh suspend old; virsh resume old")
 
 
 def test_sync_keeps_the_claims_of_the_hosts_other_daemons(host, url) -> None:
