@@ -125,7 +125,8 @@ def has_replaced(pid: int, library: Path) -> bool:
 
 def is_starting(pid: int) -> bool:
     """Return whether a daemon is still loading its drivers, or reconnecting to its guests."""
-    # In this order, because the first thread starts the others before it ends.
+    # libvirt names these threads in daemonStateInit and qemuProcessReconnectHelper. The order
+    # matters: daemon-init starts a thread init-GUEST for each guest before it ends.
     return "daemon-init" in _thread_names(pid) or bool(reconnecting_guests(pid))
 
 

@@ -46,6 +46,7 @@ _ENTRY_POINT = re.compile(
     rb"(?:(?:if __name__ .*|.*sys\.argv\[0\].*|)\n)* +sys\.exit\(main\(\)\)\s*"
 )
 """The script that pip, uv and their like write. Any other program is the operator's wrapper."""
+_NOT_AT_STARTUP = ". If libvirt's daemon has just restarted, wait first, or it can kill guests"
 _TEMPORARY = "/tmp", "/var/tmp"  # noqa: S108
 _VERSION_SECONDS = 30.0
 
@@ -177,6 +178,8 @@ class Plan:
         else:
             advice = f"to get the current one, delete it and {files.RUN_SETUP}"
             what = f"kept {tree.locate(path)}, which was edited"
+            if path == LAUNCHER:
+                advice += _NOT_AT_STARTUP
             if path == LAUNCHER and b"watchdog=yes" not in old:
                 what += ", and does not wait for a store that is late after a boot"
             if missing := self._missing_lines(path, edited):
@@ -251,7 +254,8 @@ class Plan:
 
     def _check_other_hooks(self) -> None:
         """Report the copies of the hook that would handle each call a second time."""
-        launcher, advice = self._tree.locate(LAUNCHER), "delete it, or run chmod -x on it"
+        launcher = self._tree.locate(LAUNCHER)
+        advice = f"delete it, or run chmod -x on it{_NOT_AT_STARTUP}"
         old = self._tree.read(LAUNCHER)
         planned = old if old and files.is_edited(LAUNCHER, old) else files.template(LAUNCHER)
         for file in launcher.parent.with_name("qemu"), *sorted(launcher.parent.glob("*")):

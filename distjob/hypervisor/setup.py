@@ -170,15 +170,15 @@ class Setup:
         deadline = clock.monotonic() + _STARTUP_SECONDS
         for pid, program in self._daemons().items():
             if daemons.is_starting(pid):
-                self._say(f"waiting for {program} (pid {pid}) to reconnect to its guests")
+                self._say(f"waiting for {program} (pid {pid}) to finish starting")
             while daemons.is_starting(pid) and clock.monotonic() < deadline:
                 time.sleep(0.2)
             # The rest of the startup can take much longer, because it includes the autostart.
             if guests := daemons.reconnecting_guests(pid):
                 raise ConfigError(
-                    f"{program} (pid {pid}) is still reconnecting to {', '.join(sorted(guests))},"
-                    " and a change of the hook could kill a guest now. No file was changed. Run"
-                    " this command again later, or look for a QEMU process or a hook that hangs"
+                    f"{program} (pid {pid}) is still reconnecting to a guest whose name begins with"
+                    f" {guests[0]!r}, so no file was changed. Retry, or look for a QEMU process or"
+                    " a hook that hangs"
                 )
 
     def _advise_restart(self) -> None:
@@ -260,7 +260,7 @@ class Setup:
     def _apply(self, plan: Plan, conn: Any, *, is_tested: bool) -> None:
         """Write the files, test the hook and start the units. Restore the files if that fails."""
         tree, library = self._tree, driver_files.library(self._tree)
-        if LAUNCHER in tree.changes:  # it is untested, and a failed test removes it again
+        if LAUNCHER in tree.changes:  # a launcher that fails its test is removed again
             self._await_startup()
         # A daemon can restart at any time, and an earlier agent would refuse the new driver. So a
         # library is replaced after the agent's restart. A first one must precede qemu.conf.

@@ -216,16 +216,19 @@ def reconnecting(host: SystemHost) -> Iterator[None]:
         host.run("rm -f /run/gate")
 
 
+def run_through_wait(host: SystemHost, command: str, meanwhile: str) -> None:
+    """Run a command that must wait for the daemon, and succeed after the script ``meanwhile``."""
+    # The sleep gives a command that only announces its wait the time to change the files.
+    reader = f"grep -m 1 '^waiting for libvirtd'; sleep 1; {meanwhile}; cat"
+    host.run(shlex.join(["bash", "-eo", "pipefail", "-c", f"{command} | {{ {reader}; }}"]))
+
+
 @pytest.mark.second_tier
 def test_removal_waits_for_a_daemon_that_reconnects_to_its_guests(host) -> None:
     host.run(SETUP)
     with reconnecting(host):
-        # The daemon continues when the command prints its first line.
-        output = host.run(
-            "distjob libvirt setup --remove | { read l; rm /run/gate; echo $l; cat; }"
-        )
+        run_through_wait(host, "distjob libvirt setup --remove", f"test -x {HOOK}; rm /run/gate")
     host.run(f"virsh suspend old; virsh resume old; test ! -e {HOOK}")
-    assert output.stdout.startswith("waiting for libvirtd")
 
 
 def test_removal_changes_nothing_if_the_daemon_does_not_finish_reconnecting(host) -> None:
@@ -235,7 +238,7 @@ def test_removal_changes_nothing_if_the_daemon_does_not_finish_reconnecting(host
         result = host.run("distjob libvirt setup --remove", check=False)
         assert host.run(FILES).stdout == before
     assert result.returncode == 78
-    assert "still reconnecting to old" in " ".join(result.stdout.split())
+    assert "a guest whose name begins with 'old'" in " ".join(result.stdout.split())
     host.run("distjob libvirt setup --remove; virsh suspend old; virsh resume old")
 
 
@@ -245,12 +248,23 @@ def test_new_hook_is_not_written_while_the_daemon_reconnects(host) -> None:
     host.run(f"kill -STOP {qemu}")
     try:
         host.restart_daemon()
-        on_wait = f"test ! -e {HOOK}; kill -CONT {qemu}; cat"
-        output = host.run(f"{SETUP} | {{ grep -m 1 '^waiting for'; {on_wait}; }}").stdout
+        run_through_wait(host, SETUP, f"test ! -e {HOOK}; kill -CONT {qemu}")
     finally:
         host.run(f"kill -CONT {qemu}")
-    assert "libvirt executes the hook" in output
-    host.run("virsh suspend old; virsh resume old")
+    host.run(f"virsh suspend old; virsh resume old; test -x {HOOK}")
+
+
+def test_removal_waits_for_a_daemon_that_has_not_begun_to_reconnect(host) -> None:
+    """The daemon blocks while it opens its qemu.conf, which is a pipe in its own mounts."""
+    host.run(f"{SETUP}; mkfifo /run/pipe")
+    try:
+        mounts = "mount --bind /run/pipe /etc/libvirt/qemu.conf"
+        host.restart_daemon(mounts, until_works="grep -q daemon-init /proc/*/task/*/comm")
+        meanwhile = f"test -x {HOOK}; cat /etc/libvirt/qemu.conf >/run/pipe"
+        run_through_wait(host, "distjob libvirt setup --remove", meanwhile)
+    finally:
+        host.restart_daemon()
+    host.run(f"virsh suspend old; virsh resume old; test ! -e {HOOK}")
 
 
 def test_sync_keeps_the_claims_of_the_hosts_other_daemons(host, url) -> None:
