@@ -173,7 +173,7 @@ class Setup:
                 self._say(f"waiting for {program} (pid {pid}) to finish starting")
             while daemons.is_starting(pid) and clock.monotonic() < deadline:
                 time.sleep(0.2)
-            # The rest of the startup can take much longer, because it includes the autostart.
+            # Only a reconnect is an error now: the autostart of guests may outlast the deadline.
             if guests := daemons.reconnecting_guests(pid):
                 raise ConfigError(
                     f"{program} (pid {pid}) is still reconnecting to a guest whose name begins with"
@@ -260,7 +260,7 @@ class Setup:
     def _apply(self, plan: Plan, conn: Any, *, is_tested: bool) -> None:
         """Write the files, test the hook and start the units. Restore the files if that fails."""
         tree, library = self._tree, driver_files.library(self._tree)
-        if LAUNCHER in tree.changes:  # a launcher that fails its test is removed again
+        if LAUNCHER in tree.changes:  # the rollback below may delete it
             self._await_startup()
         # A daemon can restart at any time, and an earlier agent would refuse the new driver. So a
         # library is replaced after the agent's restart. A first one must precede qemu.conf.
