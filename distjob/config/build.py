@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn, TypeVar, get_origin
 
 import msgspec
@@ -23,6 +24,7 @@ from distjob._util.text import suggestion
 from distjob._validation import check_not_months, parse_duration
 from distjob.backend.credentials import FileText, read_text, trimmed
 from distjob.backend.sections import InvalidSetting
+from distjob.backend.transport import TLS_FILES
 from distjob.config.field_types import (
     accepts_text,
     alternative_names,
@@ -244,8 +246,25 @@ class Builder:
             if node.template is not None and (problem := _secret_problem(node.value)):
                 log.warning("%s", self._origin.error(path, node.line, problem))
         value = self.build(node, field.type, path)
+        if field.name in TLS_FILES and isinstance(value, str):
+            return self._find_tls_file(value, node, path)
         # msgspec may have converted a FileText to a plain str.
         return node.value if isinstance(node.value, FileText) and value == node.value else value
+
+    def _find_tls_file(self, name: str, node: Node, path: str) -> str:
+        """Return the path of a TLS file, which may be relative to the settings file."""
+        given, beside = Path(name), self._origin.folder.absolute() / name
+        if not name or given.is_absolute() or not os.access(beside, os.F_OK):
+            return name
+        # Releases up to 0.6.0 looked only in the working directory, so that file comes first.
+        if os.access(given, os.F_OK) and not given.samefile(beside):
+            message = (
+                "exists beside the settings, but the file in the working directory is used;"
+                " change the directory, or write an absolute path"
+            )
+            log.warning("%s", self._origin.error(path, node.line, message))
+            return name
+        return str(beside)
 
     def _raise_unknown_key(
         self, key: str, lookalike: str, node: Node, known: Collection[str], path: str
