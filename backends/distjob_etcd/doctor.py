@@ -37,7 +37,11 @@ _NEVER_COMPACTED_SHARE = 0.02
 _LONG_HISTORY, _LONG_HISTORY_SHARE = 100_000, 1 / 3
 """A history is too long at any age if it has this many revisions and this share of the quota."""
 _RETENTION = "--auto-compaction-retention=1h"
-_AS_ROOT = "run doctor once with an etcd.user that has the role root"
+_AS_ROOT = "run doctor once as a user that has the role root"
+_ENABLE_AUTH = (
+    "create the user root, and a user with readwrite on the prefix {prefix}; give every client of"
+    " this etcd its login, and only then run `etcdctl auth enable`"
+)
 _PAUSED_LEADER = ok(  # not a warning: no upgrade or setting would let ``doctor --strict`` pass
     "a leader that resumes after a pause of several seconds may end live sessions (etcd issue "
     "15247); until a holder notices, two leases can be valid",
@@ -96,7 +100,7 @@ def _check_members(
         elif status.forbidden:
             message = f"only root may read the version, space and leader of {where}"
             advice = f"{_AS_ROOT}, or upgrade: 3.5.32 and 3.6.12 allow every user to read them"
-            yield warning(message, advice)
+            yield ok(message, advice)
         else:
             unreachable += 1
             message = f"{where} does not answer: {status.text}"
@@ -228,7 +232,7 @@ def _check_cluster_size(cluster: Cluster) -> Iterator[Finding]:
         return
     voters = voters_of(response)
     if voters == 0:
-        yield warning(
+        yield ok(
             f"{cluster.name} is a gRPC proxy: the members behind it cannot be checked",
             "run doctor once with the members in etcd.endpoints",
         )
@@ -268,12 +272,12 @@ def _check_alarms(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _read(cluster: Cluster, method: str, request: Any, subject: str) -> Any:
-    """Return the response, or a warning that ``subject`` cannot be read."""
+    """Return the response, or a finding that ``subject`` cannot be read."""
     try:
         return run_sync(cluster.request(method, request))
     except StoreError as fault:
         if isinstance(fault, EtcdError) and fault.failure.forbidden:
-            return warning(f"only root may read {subject}", _AS_ROOT)
+            return ok(f"only root may read {subject}", _AS_ROOT)
         return warning(f"cannot read {subject}: {fault}")
 
 
@@ -286,7 +290,8 @@ def _check_access(cluster: Cluster) -> Iterator[Finding]:
     if not local and cluster.secure is False:
         yield warning(
             "the connection is not encrypted: traffic can be read and changed on the network",
-            "set up TLS and use https:// in etcd.endpoints",
+            "give each member https:// client URLs, --cert-file, --key-file and --trusted-ca-file;"
+            " then use https:// in etcd.endpoints, with etcd.ca_file, cert_file and key_file",
         )
     dummy_login = rpc.AuthenticateRequest(name="-", password="-")  # noqa: S106
     try:
@@ -296,7 +301,7 @@ def _check_access(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "ok" if local else "warning",
                 "authentication is off: any client that can connect may change all data",
-                "" if local else "enable it, or require client certificates",
+                "" if local else _ENABLE_AUTH.format(prefix=cluster.prefix),
             )
         elif fault.failure.rejected:
             yield ok("authentication is on")

@@ -106,12 +106,12 @@ def doctor(node: EtcdNode, user: str, password: str, folder: Path) -> dict[str, 
     return {finding["what"]: finding["level"] for finding in json.loads(result.stdout)["findings"]}
 
 
-def test_doctor_warns_if_the_user_may_not_read_the_status(
+def test_doctor_notes_that_the_user_may_not_read_the_status(
     auth_server: EtcdNode, tmp_path: Path
 ) -> None:
     hidden = f"only root may read the version, space and leader of etcd at {auth_server.address}"
     findings = doctor(auth_server, "distjob", SECRET, tmp_path)
-    assert (findings.get(hidden) == "warning") == (not user_can_read_status(auth_server))
+    assert (findings.get(hidden) == "ok") == (not user_can_read_status(auth_server))
     assert findings["all 1 endpoints answer"] == "ok"
     assert findings["authentication is on"] == "ok"
     assert any("a waiter got the job" in message for message in findings)
@@ -155,7 +155,7 @@ def test_store_opens_if_only_root_may_list_the_members(
         findings = [
             finding.what
             for finding in backend.examine(store)
-            if "only root may read" in finding.what
+            if "only root may read" in finding.what and finding.level == "ok"
         ]
         assert store.guarantees.failover == "none"  # the weakest guarantee
     finally:
