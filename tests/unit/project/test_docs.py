@@ -36,7 +36,7 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json", "sql"}
-SPHINX_DIRECTIVES = {"{toctree}"}  # checked by the Sphinx build in test_site.py
+SPHINX_DIRECTIVES = {"{toctree}", "{literalinclude}"}  # checked by the build in test_site.py
 _CODE_BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\]\(([^()\s]+)\)")
 _PATH = re.compile(r"`((?:\.ci|backends|deploy|distjob|docs|tests)/[\w./-]+)`")
@@ -129,7 +129,7 @@ def test_make_targets_in_the_docs_exist() -> None:
 
 @pytest.mark.parametrize("block", BLOCKS, ids=str)
 def test_every_code_block_has_a_known_language(block: Block) -> None:
-    assert block.kind in KINDS | SPHINX_DIRECTIVES
+    assert block.kind in KINDS or block.kind.partition(" ")[0] in SPHINX_DIRECTIVES
 
 
 @pytest.mark.second_tier

@@ -1,0 +1,13 @@
+# The controllers' settings for three etcd members. deploy/prepare.sh fills in the addresses.
+namespace: prod
+backend: etcd
+
+etcd:
+  endpoints:
+    - https://192.0.2.1:2379
+    - https://192.0.2.2:2379
+    - https://192.0.2.3:2379
+  ca_file: secrets/ca.pem
+  # The certificate logs in as the user distjob.
+  cert_file: secrets/distjob.pem
+  key_file: secrets/distjob.key

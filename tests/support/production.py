@@ -1,0 +1,155 @@
+"""Deploy the files of ``deploy/*/production`` by the manual's commands.
+
+The three servers share this machine. Each listens on the machine's address in a Docker network of
+its own, so the files need no change.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from support.servers import debian
+from support.servers.machine import output
+from support.servers.plan import NEWER_ETCD, compose_command, prepared, run, skip_missing
+from support.servers.reaper import name_of_this_run
+
+ROOT = Path(__file__).parents[2]
+GUIDE = "howto/production.md"
+SERVERS = {
+    "# On each server": (0, 1, 2),
+    "# On server 1": (0,),
+    "# On server 2": (1,),
+    "# On server 3": (2,),
+    "# On servers 2 and 3": (1, 2),
+}
+"""The first lines of the manual's blocks, with the servers that run them."""
+NO_NAT = "--opt=com.docker.network.bridge.enable_ip_masquerade=false"
+"""Servers compare the source address of a peer with its certificate."""
+COMPOSE_1 = """docker() {
+    if [ "$1" = compose ]; then shift; docker-compose "$@"; else command docker "$@"; fi
+}
+"""
+
+
+def blocks_of(page, heading):
+    """Return the shell blocks of a page in docs/, from ``heading`` to the next heading."""
+    _, section = re.split(rf"(?m)^##+ {re.escape(heading)}\n", (ROOT / "docs" / page).read_text())
+    section = re.split(r"(?m)^##+ ", section)[0]
+    blocks = re.findall(r"(?ms)^( *)```sh\n(.*?)^\1```$", section)
+    assert blocks, f"{page} has no commands under {heading!r}"
+    return [re.sub(rf"(?m)^{indent}", "", text) for indent, text in blocks]
+
+
+def shell(script, folder, *, check=True, **variables):
+    """Run ``script`` in an environment that has only the programs and Docker's own settings."""
+    env = {name: text for name, text in os.environ.items() if name.startswith(("DOCKER_", "HOME"))}
+    env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    done = subprocess.run(
+        ["sh", "-ec", script], cwd=folder, env=env | variables, stdin=subprocess.DEVNULL,
+        capture_output=True, text=True, errors="replace", timeout=240, check=False,
+    )  # fmt: skip
+    assert not (check and done.returncode), f"{script}\n{done.stdout}{done.stderr}"
+    return done
+
+
+class Site:
+    """The folders that ``deploy/prepare.sh`` has created. Servers are numbered from 0."""
+
+    def __init__(self, store, folder, addresses, image):
+        self.store = store
+        self.addresses = addresses
+        self.image = image
+        self.servers = [folder / f"server{number}" for number in (1, 2, 3)]
+        self.controller = folder / "controller"
+        self.config = self.controller / "distjob.yaml"
+        self.secrets = folder / "secrets"
+        self._project = f"{name_of_this_run()}-{secrets.token_hex(4)}"
+
+    def on_server(self, server, script, *, check=True):
+        variables = {
+            "COMPOSE_PROJECT_NAME": f"{self._project}-{server}",
+            f"DISTJOB_{self.store.upper()}_IMAGE": self.image,
+        }
+        if compose_command() == "docker-compose":
+            script = COMPOSE_1 + script
+        return shell(script, self.servers[server], check=check, **variables)
+
+    def on_each_server(self, script):
+        for server in range(3):
+            self.on_server(server, script)
+
+    def on_controller(self, script, *, check=True):
+        return shell(script, self.controller, check=check)
+
+    def follow(self, heading, page=None):
+        """Run a procedure of the store's page, or of ``page``, and return its output."""
+        results = []
+        for block in blocks_of(page or f"reference/stores/{self.store}.md", heading):
+            place = block.partition("\n")[0]
+            if place == "# On a controller":
+                results.append(self.on_controller(block))
+            else:
+                results += [self.on_server(server, block) for server in SERVERS[place]]
+        return "".join(done.stdout for done in results)
+
+    def copy_backup(self):
+        """Copy the backup from the first server to the others."""
+        [backup] = self.servers[0].glob("backup.*")
+        for folder in self.servers[1:]:
+            shutil.copy(backup, folder)
+
+
+def image_of(store):
+    plan = prepared(store)
+    if plan.origin != "docker":
+        skip_missing(f"the production files need Docker, and here it would be {plan}")
+    version = tuple(map(int, re.findall(r"\d+", plan.version)))
+    if store == "etcd" and version < NEWER_ETCD:  # an old release cannot run the manual's restore
+        debian.script("build-images.sh", "etcd", SUITE="testing", TAG="testing")
+        return "distjob-etcd:testing"
+    return plan.target
+
+
+@contextmanager
+def own_address():
+    """Give this machine another address, in a new network."""
+    name = f"{name_of_this_run()}-{secrets.token_hex(4)}"
+    for _ in range(20):
+        net = f"198.{18 + secrets.randbelow(2)}.{secrets.randbelow(256)}"
+        if run("docker", "network", "create", f"--subnet={net}.0/24", NO_NAT, name):
+            break
+    else:
+        raise AssertionError("Docker cannot create a network")
+    try:
+        yield f"{net}.1"
+    finally:
+        output(["docker", "network", "rm", name])
+
+
+@contextmanager
+def deployed(store, folder):
+    """Prepare a store in ``folder``, start its servers, and yield the `Site`."""
+    image = image_of(store)
+    with ExitStack() as stack:
+        addresses = [stack.enter_context(own_address()) for _ in range(3)]
+        (folder / "deploy").symlink_to(ROOT / "deploy")
+        [prepare] = blocks_of(GUIDE, "Prepare the files")
+        example = "etcd 192.0.2.1 192.0.2.2 192.0.2.3"
+        assert example in prepare
+        shell(prepare.replace(example, " ".join([store, *addresses])), folder)
+        site = Site(store, folder / f"distjob-{store}", addresses, image)
+        stack.callback(site.on_each_server, "docker compose down -v -t 0 --remove-orphans")
+        try:
+            site.follow("Start the servers")
+            yield site
+        except BaseException:
+            for server in range(3):
+                print(site.on_server(server, "docker compose logs --tail 9", check=False).stdout)
+            raise
