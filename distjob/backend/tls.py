@@ -117,4 +117,6 @@ def speaks_tls(handshake: Callable[[ssl.SSLContext], object]) -> bool:
         handshake(context)
     except OSError as error:
         return isinstance(error, ssl.SSLCertVerificationError) or "_ALERT_" in str(error)
-    return True
+    # No handshake can succeed without a CA. `wrap_socket` skips it if the peer has reset the
+    # connection already, as a full server does.
+    return False
