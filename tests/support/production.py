@@ -70,13 +70,13 @@ class Site:
         self.controller = folder / "controller"
         self.config = self.controller / "distjob.yaml"
         self.secrets = folder / "secrets"
-        self._project = f"{name_of_this_run()}-{secrets.token_hex(4)}"
+        for server in self.servers:  # several sites share this machine's Docker engine
+            project = f"COMPOSE_PROJECT_NAME={name_of_this_run()}-{secrets.token_hex(4)}"
+            env = server / ".env"
+            env.write_text(re.sub(r"COMPOSE_PROJECT_NAME=.*", project, env.read_text()))
 
     def on_server(self, server, script, *, check=True):
-        variables = {
-            "COMPOSE_PROJECT_NAME": f"{self._project}-{server}",
-            f"DISTJOB_{self.store.upper()}_IMAGE": self.image,
-        }
+        variables = {f"DISTJOB_{self.store.upper()}_IMAGE": self.image}
         if compose_command() == "docker-compose":
             script = COMPOSE_1 + script
         return shell(script, self.servers[server], check=check, **variables)
