@@ -18,7 +18,6 @@ from distjob.cli.options import (
     Source,
     WrapperCommand,
     hold_option,
-    load_for_jobs,
     stop_options,
     store_options,
     ticket_option,
@@ -32,6 +31,7 @@ from distjob.cli.run.execute import (
     run_under_lease,
 )
 from distjob.cli.run.watchdog import Policy
+from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
 from distjob.rules.jobs import AsyncJob
@@ -74,7 +74,7 @@ def adopt(
     """
     require_linux()
     descriptors = inherited_descriptors()
-    settings = load_for_jobs(source)
+    settings = load(source)
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         vm = resolve(client, vm)
         lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)

@@ -155,7 +155,7 @@ def cli() -> None:
     -v, are accepted before or after the subcommand. Without settings, the store is an SQLite file
     that is local to this host and user: /var/lib/distjob/jobs.db for root, else
     $XDG_STATE_HOME/distjob/jobs.db or ~/.local/state/distjob/jobs.db. The directory is created if
-    necessary. To see which store is used:
+    necessary, and each command warns that no store is named. To see which store is used:
 
     \b
         distjob config path

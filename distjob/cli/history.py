@@ -83,7 +83,7 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
     settings = load(source)
     with connect(settings) as client:
         result = client.history(resolve(client, vm), since=since, at=at)
-    location = location_suffix(source, settings)
+    location = location_suffix(settings)
     if json_:
         click.echo(history_json(result))
     else:

@@ -18,9 +18,10 @@ from distjob.cli.libvirt_reach import unreachable_part
 from distjob.cli.options import Source, source_origin, store_options
 from distjob.cli.output import EX_CONFIG, fail, print_message
 from distjob.cli.run.watchdog import restore_locale
-from distjob.config import load
+from distjob.config import load_and_check
 from distjob.errors import BadRequest
 
+_REFUSED = "no store is named, so changing calls will be refused"
 STARTUP = Path(__file__).resolve().with_name("startup")
 _STORE, _KEEPALIVE = "DISTJOB_EXEC_STORE", "DISTJOB_EXEC_KEEPALIVE"
 
@@ -67,10 +68,7 @@ def exec_(command: tuple[str, ...], keepalive: KeepAlive | None, source: Source)
     if source_origin(click.get_current_context()) == "DISTJOB_CONFIG":
         source = environment.get(_STORE) or source  # the --store of an enclosing exec
     if source is None:
-        print_message(
-            "no store is named, so changing calls will be refused; use --config, --store or"
-            " DISTJOB_CONFIG"
-        )
+        print_message(f"{_REFUSED}; use --config, --store or DISTJOB_CONFIG")
     else:
         _check_settings(source, keepalive)
     if isinstance(source, Path):  # the program may change its directory
@@ -89,7 +87,11 @@ def exec_(command: tuple[str, ...], keepalive: KeepAlive | None, source: Source)
 
 def _check_settings(source: Source, keepalive: KeepAlive | None) -> None:
     """Exit with the error that each changing call would otherwise raise."""
-    settings = load(source)
+    settings, unnamed = load_and_check(source)
+    if unnamed and unnamed.missing == "backend":
+        print_message(f"{_REFUSED}. {unnamed.remedy}")
+    elif unnamed:
+        unnamed.warn()
     if keepalive is not None:
         try:
             keepalive.check_ttl(settings.session.ttl)

@@ -112,7 +112,7 @@ def ls(
     mute_controller_warnings()
     settings = load(source)
     empty_message = _empty_message(resource=resource, vms=vms, **filters)
-    empty_message += location_suffix(source, settings)
+    empty_message += location_suffix(settings)
     with exit_on_signals(), ExitStack() as stack:
         # Connect lazily, so that --watch also retries the first connection. cache() does not
         # store exceptions.

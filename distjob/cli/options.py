@@ -22,7 +22,7 @@ from click.shell_completion import CompletionItem
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
 from distjob._util.text import suggestion
 from distjob._validation import check_not_months, parse_duration
-from distjob.cli.output import log_to_stderr, print_message
+from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
 
 Source: TypeAlias = str | Path | None
@@ -187,29 +187,11 @@ def _split_at_separator(args: list[str]) -> tuple[list[str], bool, tuple[str, ..
     return args[:index], index < len(args), tuple(args[index + 1 :])
 
 
-def load_for_jobs(source: Source) -> Settings:
-    """Load the settings of a command that takes a job, and warn if they name no store."""
-    from distjob.config import has_key, load
-
-    settings = load(source)
-    is_named = source is not None
-    if settings.backend == "sqlite" and isinstance(source, Path) and source.is_file():  # no pipe
-        is_named = has_key(source, "backend") or has_key(source, "sqlite")
-    if not is_named:
-        print_message(
-            "warning: no store is named, so this job excludes only this user's programs on this"
-            " host; use --config or --store (cron and sudo do not pass on DISTJOB_CONFIG)"
-        )
-    return settings
-
-
-def location_suffix(source: Source, settings: Settings) -> str:
+def location_suffix(settings: Settings) -> str:
     """Return a suffix for "nothing found" messages that says where the command looked.
 
     An empty result often means that the user queried the wrong store or namespace.
     """
-    if source is None:  # the default store is per user
-        return " in this user's default store (see 'distjob config path')"
     return f" in namespace {settings.namespace!r}"
 
 

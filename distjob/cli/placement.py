@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 
@@ -24,7 +25,8 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.client import Client, connect
-from distjob.config import load
+from distjob.config import Settings, load
+from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
 from distjob.placement.conflicts import explain_stranded, stranded_hosts
 from distjob.placement.given_up import end_or_report
 from distjob.placement.host import format_time
@@ -44,6 +46,8 @@ def placement() -> None:
     A claim is an entry in the store that says that a host runs a guest. libvirt's hook on each host
     claims a guest before it starts, and refuses the start if another host has a claim. The hook
     releases the claim after the guest has stopped. A claim never expires.
+
+    Without --config, --store or DISTJOB_CONFIG, the store is that of this host's hook.
     """
 
 
@@ -63,10 +67,10 @@ def ls(host: str | None, json_: bool, source: Source) -> None:
     Exit codes: 0 on success; 65 if a record is unreadable.
     """
     mute_controller_warnings()
-    settings = load(source)
+    settings = _load(source)
     with connect(settings) as client:
         found = client.placements(host=host)
-    _print(found, f"no guest is claimed{location_suffix(source, settings)}", json_=json_)
+    _print(found, f"no guest is claimed{location_suffix(settings)}", json_=json_)
 
 
 @placement.command()
@@ -79,10 +83,10 @@ def show(vm: str, json_: bool, source: Source) -> None:
     VM is the guest's UUID or its name in libvirt.
     """
     mute_controller_warnings()
-    settings = load(source)
+    settings = _load(source)
     with connect(settings) as client:
         found = client.placement(resolve(client, vm))
-    _print([found], f"no host claims VM {vm!r}{location_suffix(source, settings)}", json_=json_)
+    _print([found], f"no host claims VM {vm!r}{location_suffix(settings)}", json_=json_)
 
 
 @placement.command()
@@ -129,7 +133,7 @@ def release(
         )
     mute_evictions()
     mute_controller_warnings()
-    with exit_on_signals(), connect(source) as client:
+    with exit_on_signals(), connect(_load(source)) as client:
         if vm is None:
             if machine is None:
                 former = client.release_claims(host, powered_off=True)
@@ -146,6 +150,14 @@ def release(
         print_result(f"VM {name!r}: released the claim of host {host!r}")
     if not released:
         print_note(f"host {host!r} has no claims" + (f" of machine {machine!r}" if machine else ""))
+
+
+def _load(source: Source) -> Settings:
+    """Load the settings. On a host with the hook, the default is the store that has its claims."""
+    # Unlike Path.exists, this does not raise for a user who may not enter libvirt's folder.
+    if source is None and os.access(SETTINGS_FILE, os.F_OK):
+        return HostSettings(read_variables(SETTINGS_FILE)).store()
+    return load(source)
 
 
 def _release_machine(client: Client, host: str, machine: str) -> list[Placement]:

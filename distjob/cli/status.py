@@ -65,7 +65,7 @@ def status(
 
         click.echo(status_json(statuses, conflicts))
     else:
-        location = location_suffix(source, settings)
+        location = location_suffix(settings)
         if not print_jobs(statuses, columns, header=not no_header) and not vms:
             print_note(f"all {'resources' if resource else 'VMs'} are idle{location}")
         busy = {name_of(each) for each in statuses if not each.idle}

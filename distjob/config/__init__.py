@@ -9,10 +9,10 @@ This package imports no client library. Backends are looked up by name, see `bac
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import socket
+import traceback
 import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
@@ -35,6 +35,7 @@ from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX, Builder
 from distjob.config.hints import client_hint, missing_file_hint, sqlite_file_hint, suggest_key_path
 from distjob.config.tree import Node, Origin, child_path, read_python
+from distjob.config.unnamed import Unnamed, find_unnamed
 from distjob.errors import ConfigError
 from distjob.history.rules import HistorySettings
 from distjob.limits.rules import MAX_PERMITS
@@ -52,7 +53,6 @@ __all__ = [
     "shards_of",
 ]
 
-log = logging.getLogger("distjob")
 _NAMESPACE = r"^[A-Za-z0-9._-]{1,64}\Z"
 _STORE_ID = r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z"
 _STORE_ID_FORMAT = "a UUID in lower case, as 'distjob init' prints it"
@@ -208,11 +208,7 @@ def has_key(source: str | os.PathLike[str], key: str) -> bool:
     Raises:
         ConfigError: The file cannot be read or parsed.
     """
-    found = _read(source)[1].value
-    *sections, key = key.split(".")
-    for name in sections:
-        found = found[name].value if isinstance(found, dict) and name in found else None
-    return isinstance(found, dict) and not found.keys().isdisjoint((key, key + FILE_SUFFIX))
+    return _read(source)[1].find(key) is not None
 
 
 def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = None) -> Settings:
@@ -220,9 +216,12 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
 
     A value, or a pattern in ``limits``, can contain ``${VAR}``, which is replaced by that
     environment variable. A text key ``K`` can be written as ``K_file``, with the path of a file
-    that contains the value. Both also work in a mapping. Relative paths in ``K_file`` and
-    ``sqlite.path`` start at the directory of the settings file, or at the current directory for a
-    mapping.
+    that contains the value. Both also work in a mapping. Relative paths in ``K_file``, the TLS
+    files and ``sqlite.path`` start at the directory of the settings file, or at the current
+    directory for a mapping.
+
+    Settings that name no store select an SQLite file of this user, and a warning is logged. With
+    ``backend: sqlite`` they select the same file without the warning.
 
     Args:
         source: One of the following.
@@ -240,8 +239,34 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
         ConfigError: The settings are invalid. The message describes the first problem, with file,
             line, key path and the expected value. It never includes the actual value.
     """
+    try:
+        settings, unnamed = load_and_check(source)
+    finally:
+        del source  # see `load_and_check`
+    if unnamed:
+        unnamed.warn()
+    return settings
+
+
+def load_and_check(source: object) -> tuple[Settings, Unnamed | None]:
+    """Load settings like `load`, but leave it to the caller to warn of a default or refuse it."""
     if isinstance(source, Settings):
-        return source
+        return source, None
+    if source is None and (file := os.environ.get("DISTJOB_CONFIG")):
+        source = Path(file)  # never a URL, because the command takes the variable as a path
+    try:
+        return _load(source)
+    except ConfigError as error:
+        # Error trackers record the variables of each frame. Here they hold the settings' text,
+        # and so does the error of a parser.
+        del source
+        traceback.clear_frames(error.__traceback__)
+        if error.__suppress_context__:
+            error.__context__ = None
+        raise
+
+
+def _load(source: object) -> tuple[Settings, Unnamed | None]:
     origin, root = _read(source)
     builder = Builder(origin)
     root = builder.expand_variables(root)
@@ -294,11 +319,13 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
         path, message = problem
         line = root.line_of(path) or root.line_of("session.ttl") or root.line_of(common.backend)
         raise origin.error(path, line, builder.without_secrets(message))
-    return Settings(
+    settings = Settings(
         **{name: getattr(common, name) for name in Common.__struct_fields__},
         section=section,
         templates=builder.templates,
     )
+    origin_name = None if source is None else origin.name
+    return settings, find_unnamed(root, common.backend, sections, origin_name)
 
 
 def _check_patterns(limits: Mapping[str, int], root: Node, origin: Origin) -> None:
@@ -442,16 +469,7 @@ def json_schema() -> dict[str, Any]:
 
 
 def _read(source: object) -> tuple[Origin, Node]:
-    """Parse any ``source`` that `load` accepts. Return its origin, for errors, and its tree."""
-    if source is None and (env_path := os.environ.get("DISTJOB_CONFIG")):
-        source = Path(
-            env_path
-        )  # The command reads this variable too. Both must use the same store.
-    if source is None and "DISTJOB_CONFIG" in os.environ:
-        log.warning(
-            "DISTJOB_CONFIG is empty, so the store is a local SQLite file that other hosts and"
-            " containers do not see; set it to the settings file, or unset it"
-        )
+    """Parse a file, a URL, a mapping or None. Return its origin, for errors, and its tree."""
     if source is None or isinstance(source, Mapping):
         origin = Origin("settings", Path())
         return origin, read_python({} if source is None else source, origin)
@@ -484,7 +502,4 @@ def _read(source: object) -> tuple[Origin, Node]:
         raise origin.error("", line, "is not UTF-8; save it as UTF-8") from None
     from distjob.config.yaml_reader import read_yaml  # imported late: only files need PyYAML
 
-    root = read_yaml(text, origin)
-    if not root.value:
-        log.warning("%s is empty: all settings are the defaults", origin.name)
-    return origin, root
+    return origin, read_yaml(text, origin)

@@ -27,12 +27,23 @@ class Node(msgspec.Struct, kw_only=False):
     template: str | None = None
     """The text before variables were expanded; None if the value is literal."""
 
-    def line_of(self, path: str) -> int:
-        """Return the line of the dotted key ``path`` or of its ``_file`` form, else 0."""
+    def __repr__(self) -> str:
+        return f"Node(line={self.line})"  # any value may be a secret
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        return [("line", self.line)]
+
+    def find(self, path: str) -> Node | None:
+        """Return the node of the dotted key ``path`` or of its ``_file`` form, else None."""
         node: Node | None = self
         for key in path.split("."):
             children = node.value if node is not None and isinstance(node.value, dict) else {}
             node = children.get(key) or children.get(f"{key}_file")
+        return node
+
+    def line_of(self, path: str) -> int:
+        """Return the line of the node that `find` returns, else 0."""
+        node = self.find(path)
         return node.line if node is not None else 0
 
 

@@ -45,13 +45,6 @@ _UNITS = {
     **dict.fromkeys(("h", "hour", "hours"), 3600),
     "d": 86400,
 }
-_ADDRESS_KEYS = {
-    "sqlite": ("sqlite", "backend"),
-    "redis": ("redis.url", "redis.sentinel", "redis.cluster"),
-    "etcd": ("etcd.endpoints",),
-    "zookeeper": ("zookeeper.hosts",),
-}
-"""The keys that name a store. Without any of them, a backend uses a store on this machine."""
 
 
 class HostSettings:
@@ -100,7 +93,8 @@ class HostSettings:
             ConfigError: The settings are invalid, a variable is misspelt, or no store is named.
                 The default stores are local, so that each host would admit every guest.
         """
-        from distjob.config import has_key, load
+        from distjob._util.redact import redacted
+        from distjob.config import load_and_check
 
         if not (source := source or self.variables.get("DISTJOB_CONFIG")):
             self._check_names("")
@@ -111,18 +105,14 @@ class HostSettings:
             )
         try:
             with _environment(self.variables):
-                settings = load(source)
+                settings, unnamed = load_and_check(source)
         except ConfigError as error:
             raise ConfigError(
                 f"{error}; check DISTJOB_CONFIG in the hook's distjob.conf"
             ) from error
-        keys = _ADDRESS_KEYS.get(settings.backend, ())
-        if keys and "://" not in str(source) and not any(has_key(source, key) for key in keys):
-            missing = "the section" if settings.backend == "sqlite" else keys[0]
-            raise ConfigError(
-                f"no store is configured: {source} names none. Add {missing} for the store that all"
-                " hosts share"
-            )
+        if unnamed:
+            name = redacted(str(source))
+            raise ConfigError(f"no store is configured: {name} names none. {unnamed.remedy}")
         self._check_names(" ".join(settings.templates.values()))
         return settings
 

@@ -30,7 +30,7 @@ from weakref import WeakSet
 from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob.backend.runtime import run_sync
 from distjob.client import Client, connect
-from distjob.config import Settings, has_key, load
+from distjob.config import Settings, load_and_check
 from distjob.drivers.blocking import blocks_anyway
 from distjob.errors import (
     ConfigError,
@@ -59,6 +59,10 @@ log = logging.getLogger("distjob")
 T = TypeVar("T")
 Source: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | Settings | Client | None
 
+_NO_STORE = (
+    "the call was refused, because no distjob settings name a store. Set DISTJOB_CONFIG to a file"
+    " with a section such as 'redis:', or pass the settings to install()"
+)
 _STOPS_A_BACKUP = (Job.ABORT, Job.DESTROY)
 _STOP_DELAYS = (0.0, 0.05, 0.2, 0.5, 1.0)
 """Seconds before each look at stopped work, which ends only after ``abortJob`` has returned."""
@@ -144,11 +148,13 @@ class _Installation:
         source = self._source or _absolute(os.environ.get("DISTJOB_CONFIG"))
         if isinstance(source, Client):
             return source
-        if not source or not _names_a_store(source, settings := load(source)):
-            raise ConfigError(
-                "the call was refused, because no distjob settings name a store. Set DISTJOB_CONFIG"
-                " to a file with a section such as 'redis:', or pass the settings to install()"
-            )
+        if not source:
+            raise ConfigError(_NO_STORE)
+        settings, unnamed = load_and_check(source)
+        if unnamed:
+            if unnamed.missing == "backend":
+                raise ConfigError(_NO_STORE)
+            unnamed.warn()
         return connect(settings)
 
     def for_call(self) -> AbstractContextManager[_Installation]:
@@ -170,11 +176,6 @@ def _absolute(source: Source) -> Source:
     """Make the path of a settings file absolute: the program may change its directory."""
     is_path = isinstance(source, str) and source and not re.match(r"[\w+.-]+://", source)
     return Path(source).absolute() if is_path or isinstance(source, os.PathLike) else source  # type: ignore[arg-type]
-
-
-def _names_a_store(source: Any, settings: Settings) -> bool:
-    """Return whether the store was chosen. The default one is a file that no other user sees."""
-    return source is settings or has_key(source, "backend") or has_key(source, settings.backend)
 
 
 def _close() -> None:

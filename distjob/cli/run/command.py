@@ -23,7 +23,6 @@ from distjob.cli.options import (
     Source,
     WrapperCommand,
     hold_option,
-    load_for_jobs,
     stop_options,
     store_options,
     vms_argument,
@@ -38,6 +37,7 @@ from distjob.cli.run.execute import (
 from distjob.cli.run.permits import Permits, acquire_all, parse_permits, permit_options
 from distjob.cli.run.watchdog import Policy
 from distjob.client import Client
+from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease, Leases
 from distjob.placement.twins import begin_async_jobs
@@ -141,7 +141,7 @@ def run(
     orphans = on_owner_loss == OnOwnerLoss.ORPHAN or (migrates and on_owner_loss is None)
     require_linux()
     descriptors = inherited_descriptors()
-    settings = load_for_jobs(source)
+    settings = load(source)
     for vm in vms:
         check_vm(vm)  # Its warning must not be deferred: another spelling is another lock.
     permits = parse_permits(settings, limit, shared, exclusive)

@@ -404,12 +404,9 @@ def test_empty_file_logs_a_warning(
 ) -> None:
     path = write(text)
     load(path)
-    expected = f"{path} is empty: all settings are the defaults"
-    assert [record.getMessage() for record in caplog.records] == [expected]
-    caplog.clear()
-    load(None)
-    load({})
-    assert caplog.records == []
+    [message] = caplog.messages
+    assert message.startswith("no store is named")
+    assert str(path) in message
 
 
 def test_variable_with_undecodable_bytes_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -421,7 +418,7 @@ def test_variable_with_undecodable_bytes_is_rejected(monkeypatch: pytest.MonkeyP
 def test_variable_without_braces_is_kept_and_logs_a_warning(
     write: Write, caplog: pytest.LogCaptureFixture
 ) -> None:
-    path = write("controller: $HOST_NAME\n")
+    path = write("controller: $HOST_NAME\nbackend: sqlite\n")
     assert load(path).controller == "$HOST_NAME"
     warning = "'$NAME' is not expanded; write ${NAME} for an environment variable"
     assert [record.getMessage() for record in caplog.records] == [

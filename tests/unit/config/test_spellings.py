@@ -139,7 +139,7 @@ def test_an_age_that_could_be_in_months_is_refused(text):
     ("text", "seconds"), [("1H30M", 5400), ("90MIN", 5400), ("180D", 180 * 86_400), ("90m", 5400)]
 )
 def test_an_unambiguous_age_is_accepted(text, seconds, caplog):
-    assert load({"history": {"max_age": text}}).history.max_age == seconds
+    assert load({"backend": "sqlite", "history": {"max_age": text}}).history.max_age == seconds
     assert parse_time(text, now=1e9).start == 1e9 - seconds
     assert not caplog.records
 

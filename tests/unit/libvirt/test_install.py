@@ -238,9 +238,16 @@ def test_settings_file_can_be_named_after_install(env, tmp_path, monkeypatch):
 def test_default_store_is_accepted_if_it_is_chosen(env, monkeypatch, is_loaded):
     module, source = import_module("distjob.libvirt.installed"), {"backend": "sqlite"}
     monkeypatch.setattr(module, "connect", lambda _: env.jobs)
-    with installed(module.load(source) if is_loaded else source):
+    with installed(import_module("distjob.config").load(source) if is_loaded else source):
         env.raw.suspend()
         assert env.pop_begun_jobs() == ["suspend"]
+
+
+def test_ignored_section_is_accepted_with_a_warning(env, monkeypatch, caplog):
+    monkeypatch.setattr(import_module("distjob.libvirt.installed"), "connect", lambda _: env.jobs)
+    with installed({"backend": "sqlite", "redis": {}}):
+        env.raw.suspend()
+    assert "'redis:' is ignored" in caplog.text
 
 
 FORKS = """

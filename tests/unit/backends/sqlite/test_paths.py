@@ -29,7 +29,10 @@ from distjob_sqlite import paths
 
 pytestmark = pytest.mark.second_tier
 NOBODY = 65534
-DEFAULT_STORE_NOTE = " in this user's default store (see 'distjob config path')"
+WARNING = (
+    "distjob: no store is named, so only this user on this host sees these jobs. Name one with"
+    " --config, connect(FILE) or DISTJOB_CONFIG, which cron and sudo drop\n"
+)
 CHILD = """
 import os, sys, tempfile
 from distjob import connect
@@ -117,23 +120,23 @@ def mode(path: Path) -> int:
 
 def test_command_creates_a_private_store_in_the_home_directory(home: Path) -> None:
     result = as_user(COMMAND, "status", HOME=str(home))
-    assert result == (0, "", f"all VMs are idle{DEFAULT_STORE_NOTE}\n")
+    assert result == (0, "", f"{WARNING}all VMs are idle in namespace 'default'\n")
     folder = home / ".local" / "state" / "distjob"
     assert (folder / "jobs.db").is_file()
     assert [mode(path) for path in (folder, folder.parent, folder.parent.parent)] == [0o700] * 3
     again = as_user(COMMAND, "status", "vm", HOME=str(home))
-    assert again == (0, "", f"VM 'vm' is idle{DEFAULT_STORE_NOTE}\n")
+    assert again == (0, "", f"{WARNING}VM 'vm' is idle in namespace 'default'\n")
 
 
 def test_controller_creates_its_store_in_the_home_directory(home: Path) -> None:
-    assert as_user(CONTROLLER, HOME=str(home)) == (0, "held True\n", "")
+    assert as_user(CONTROLLER, HOME=str(home)) == (0, "held True\n", WARNING)
     assert (home / ".local" / "state" / "distjob" / "jobs.db").is_file()
 
 
 def test_xdg_state_home_takes_precedence_over_home(home: Path) -> None:
     state = home / "my" / "state"
     result = as_user(CONTROLLER, HOME=str(home), XDG_STATE_HOME=str(state))
-    assert result == (0, "held True\n", "")
+    assert result == (0, "held True\n", WARNING)
     assert (state / "distjob" / "jobs.db").is_file()
     assert mode(state) == mode(state / "distjob") == 0o700
     assert not (home / ".local").exists()
@@ -145,7 +148,7 @@ def test_existing_directory_keeps_its_mode(home: Path) -> None:
     if os.getuid() == 0:
         os.chown(home / "distjob", NOBODY, NOBODY)
     result = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
-    assert result == (0, "", f"all VMs are idle{DEFAULT_STORE_NOTE}\n")
+    assert result == (0, "", f"{WARNING}all VMs are idle in namespace 'default'\n")
     assert mode(home / "distjob") == 0o770
 
 
@@ -181,7 +184,7 @@ def test_read_only_home_is_reported(home: Path) -> None:
     home.chmod(0o555)
     code, stdout, stderr = as_user(COMMAND, "status", HOME=str(home))
     home.chmod(0o700)
-    assert (code, stdout, stderr.count("\n")) == (78, "", 1)
+    assert (code, stdout, stderr.removeprefix(WARNING).count("\n")) == (78, "", 1)
     folder = home / ".local" / "state" / "distjob"
     assert "sqlite.path is not set (this is the default for users other than root: $HOME/" in stderr
     assert f"and the directory {folder} cannot be created" in stderr
@@ -195,7 +198,7 @@ def test_config_path_reports_an_inaccessible_home(home: Path) -> None:
     other_home.mkdir()
     other_home.chmod(0)
     code, stdout, stderr = as_user(COMMAND, "config", "path", HOME=str(other_home))
-    assert (code, stderr) == (0, "")
+    assert (code, stderr) == (0, WARNING)
     assert f"{other_home}/.local/state/distjob cannot be used: Permission denied" in stdout
 
 
@@ -212,7 +215,7 @@ def test_read_only_default_directory_is_reported(home: Path) -> None:
     folder = home / "distjob"
     folder.mkdir(0o555)
     code, _, stderr = as_user(COMMAND, "status", XDG_STATE_HOME=str(home))
-    assert (code, stderr.count("\n")) == (78, 1)
+    assert (code, stderr.removeprefix(WARNING).count("\n")) == (78, 1)
     assert f"and the directory {folder} is not writable by this user" in stderr
     assert "sqlite.path is not set" in stderr
 
