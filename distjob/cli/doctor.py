@@ -32,7 +32,7 @@ from distjob.cli.output.json_format import doctor_json
 from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
-from distjob.errors import BackendUnavailable, ConfigError, RecordError
+from distjob.errors import BackendUnavailable, ConfigError, JobTimeout, RecordError
 from distjob.limits.kind import RESOURCE
 from distjob.ranges import Ranges, Stage
 from distjob.rules.jobs import Job
@@ -68,7 +68,7 @@ def doctor(source: Source, as_json: bool, strict: bool, host: bool) -> None:
                 findings.append(finding)
                 if not as_json:
                     _print_finding(finding)
-        except (BackendUnavailable, ConfigError) as error:
+        except (BackendUnavailable, ConfigError, JobTimeout) as error:
             findings.append(Finding("danger", str(error)))
             code = EX_CONFIG if isinstance(error, ConfigError) else EX_TEMPFAIL
             if not as_json:
@@ -185,13 +185,19 @@ def _check_stage(store: Store) -> Iterator[Finding]:
 
 def describe_guarantees(guarantees: Guarantees) -> str:
     """Summarize a store's guarantees in one line."""
+    if guarantees.durable:
+        durability = "survives a restart"
+    elif guarantees.durable_with:  # the server may have the setting, and hide it from this user
+        durability = f"survives a restart only with {guarantees.durable_with} (not confirmed)"
+    else:
+        durability = "does NOT survive a restart"
     parts = [
         {
             "process": "shared within one process",
             "host": "shared within this host",
             "network": "shared between hosts",
         }[guarantees.reach],
-        "survives a restart" if guarantees.durable else "does NOT survive a restart",
+        durability,
         {
             "none": "no failover",
             "lossy": "failover may lose the latest writes",
