@@ -323,7 +323,8 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         is ``qemuDomainObjReleaseAsyncJob``.
 
         Raises:
-            DistjobError: Any error of `end`, with the same meaning.
+            DistjobError: Any error of `end`. After OutcomeUnknown, the client detaches the job in
+                the background.
         """
         try:
             self._runner.run(async_job_ops.detach_job(self._runner.state, self._held))

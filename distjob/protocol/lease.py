@@ -66,7 +66,7 @@ def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
     """Return the error that explains why the job is no longer held."""
     name = f"{held.key}: {held.name} (token {held.token})"
     if held.ended:
-        return NotOwner(f"{name} was ended already")
+        return NotOwner(f"{name} was {'detached' if held.detaches else 'ended'} already")
     # The cause "hold" is the hold limit; "closed" means that the client was closed.
     if held.evicted or held.loss_cause == "hold" or held.session.loss_cause != "closed":
         return _lease_lost_error(held)
@@ -89,7 +89,8 @@ def _lease_lost_error(held: HeldJob) -> LeaseLost:
         whose = "its own or its async job's" if held.ticket.nested else "its"
         text = (
             f": it reached {whose} time limit (hold={held.hold_until - held.granted_at:g}). The job"
-            " is being ended; another client may hold it now"
+            f" is being {'detached' if held.may_orphan else 'ended'};"
+            " another client may hold it now"
         )
     else:
         text = (
@@ -216,22 +217,26 @@ def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[boo
 
 
 def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) -> OutcomeUnknown:
-    """Return the error for an end that the store has not answered."""
-    job = held.name
-    name = f"{job} (token {held.token})"
-    problem = f"it is not known whether {name} has ended"
+    """Return the error for an end or a detach that the store has not confirmed."""
+    name = f"{held.name} (token {held.token})"
+    done = "been detached" if held.detaches else "ended"
+    problem = f"it is not known whether {name} has {done}"
     if isinstance(cause, BackendUnavailable):  # no commit can have been applied
-        problem = f"{name} has not ended yet"
-    fallback = (
-        "in its next session if the current one ends first"
-        if held.may_orphan
-        else f"the job expires with the session, {state.ttl:g} s after the last renewal"
-    )
+        problem = f"{name} has not {done} yet"
+    if held.detaches:  # only this session can detach the job
+        fate = "becomes an orphan" if held.may_orphan else "ends"
+        cleanup = f"detaches it in the background. If the session ends first, the job {fate}"
+    elif held.may_orphan:
+        cleanup = "ends it in the background, or in its next session if the current one ends first"
+    else:
+        cleanup = (
+            "ends it in the background, or the job expires with the session,"
+            f" {state.ttl:g} s after the last renewal"
+        )
     return OutcomeUnknown(
-        f"{held.key}: {problem}: {cause}. Treat the job as not held. The client ends it"
-        f" in the background, or {fallback}",
+        f"{held.key}: {problem}: {cause}. Treat the job as not held. The client {cleanup}",
         **held.key.fields,
-        job=job,
+        job=held.name,
     )
 
 

@@ -21,9 +21,11 @@ from distjob.drivers import arguments
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
+    ClientClosed,
     ConfigError,
     DistjobError,
     JobTimeout,
+    LeaseLost,
     OutcomeUnknown,
     WrongJob,
 )
@@ -157,7 +159,7 @@ def _accept_or_find(
             with suppress(DistjobError):  # the job then ends in the background
                 yield from lease.end(state, held)
             return earlier
-        yield from async_job.detach_job(state, held)
+        yield from _hand_over(state, held)
     except _AcceptedMeanwhile as found:
         return found.ticket
     except JobTimeout:
@@ -169,6 +171,31 @@ def _accept_or_find(
             lease.end_later(state, job)  # unless it has ended, or its detach has begun
     yield from _report_acceptance(state, held, ticket)
     return None
+
+
+def _hand_over(state: ClientState, held: HeldJob) -> Op[None]:
+    """Detach the job, which accepts it. Raises `OutcomeUnknown` or `LeaseLost`.
+
+    After a failure, the commit may have been applied, or the client's cleanup may repeat it.
+    """
+
+    def explain(cause: object) -> str:
+        reason = str(cause).removeprefix(f"{held.key}: ")
+        return (
+            f"{held.key}: it is not known whether {held.name} is accepted: {reason}. A worker"
+            " may still run it, so repeat the call only if it has a key"
+        )
+
+    vm = held.key.name
+    try:
+        yield from async_job.detach_job(state, held)
+    except OutcomeUnknown as error:
+        raise OutcomeUnknown(explain(error.__cause__), vm=vm, job=held.name) from error.__cause__
+    except ClientClosed:  # that error would tell the caller that the job is not accepted
+        raise OutcomeUnknown(explain("the client was closed"), vm=vm, job=held.name) from None
+    except LeaseLost as error:
+        message = explain("its lease was lost")
+        raise LeaseLost(message, vm=vm, job=held.name, token=held.token) from error
 
 
 def ticket_of(request: JobRequest) -> str:

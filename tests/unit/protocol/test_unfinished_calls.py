@@ -43,7 +43,7 @@ def test_failed_release_is_completed_in_the_background(store, a, release, left, 
     if fault == "cancelled":
         call.cancel()
     elif fault == "refused":
-        call.raises(OutcomeUnknown, "has not ended yet")
+        call.raises(OutcomeUnknown, "has not been detached yet" if left else "has not ended yet")
     else:
         call.lose_reply().raises(OutcomeUnknown, "not known whether")
     a.catch_up()
