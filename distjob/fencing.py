@@ -280,8 +280,9 @@ def _stale_token_error(vm: bytes, slot: Slot, fence: Fence, highest: int) -> Sta
     name = vm.decode()
     return StaleToken(
         f"token {fence.token} of VM {name!r} ({slot} slot) is stale: a newer token {highest} has"
-        " been seen; the job has another holder. Nothing was done. Stop, and begin a new job"
-        " instead of retrying with this fence",
+        " been seen. Nothing was done. Usually the job has another holder: stop, and begin a new"
+        " job. If new jobs fail too, the store was changed or restored: stop all clients and run"
+        " 'distjob init', and if that does not help, 'distjob guard forget'",
         vm=name,
         slot=slot.value,
         token=fence.token,

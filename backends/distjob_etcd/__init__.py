@@ -7,7 +7,7 @@ the store operations.
 
 The guarantees hold as long as a majority of the members keeps its disks. A cluster that is restored
 from a snapshot loses all later writes. Versions, and therefore fencing tokens, then go backwards
-unless it is restored with ``etcdutl snapshot restore --bump-revision``.
+until ``distjob init`` has raised them.
 """
 
 from __future__ import annotations

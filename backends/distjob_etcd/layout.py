@@ -21,6 +21,7 @@ wall-clock time in microseconds at which the namespace was created. A wiped clus
 revisions, but the namespace then gets a larger base, so versions keep increasing. No session
 outlives its base: if the base is lost, so are the session's keys. After a restore from backup, a
 client that has seen later versions writes a new base and ends all sessions in the same transaction.
+``distjob init`` writes a new base if there is no session.
 
 This module does no I/O.
 """
@@ -114,7 +115,7 @@ class Layout:
         self.ranges = self.prefix + b"range/"
         self.ranges_end = self.prefix + b"range0"
         self.base = 0
-        """The version base, read at connect and whenever a session is opened."""
+        """The version base, read at connect, for each new session, and with each read."""
         self.stage = Stage.RANGES
         """The stage that this client saw last. It is used only if the key ``format`` is lost."""
 
@@ -190,8 +191,14 @@ class Layout:
         )
 
     def read_with_identity(self, *ranges: rpc.RangeRequest) -> rpc.TxnRequest:
-        """Build a transaction that reads the identity and ``ranges`` atomically."""
-        reads = (rpc.RangeRequest(key=self.identity_key), *ranges)
+        """Build a transaction that reads the identity and ``ranges`` atomically.
+
+        Its first operation also reads the format key, which sorts just before the identity.
+        """
+        reads = (
+            rpc.RangeRequest(key=self.format_key, range_end=self.identity_key + b"\0"),
+            *ranges,
+        )
         return rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
 
     def write_identity_request(self, identity: str, *, overwrite: bool) -> rpc.TxnRequest:

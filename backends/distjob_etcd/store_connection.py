@@ -83,9 +83,13 @@ from distjob_etcd.layout import (
     MIGRATING,
     Format,
     Layout,
+    equal,
     lease_of,
     new_lease,
     older_owners,
+    put_op,
+    range_is_empty,
+    range_op,
     seconds_left,
     session_id,
     ttl_of,
@@ -163,7 +167,7 @@ class EtcdStoreConnection:
                 created = await self.cluster.request(TXN, request, change=True)
             if created.succeeded:
                 with self._wrong_store_cancels_rebase():
-                    _check_identity(self.cluster, self._identity, created)
+                    _check_identity(self.cluster, self.layout, self._identity, created)
         except WrongStore:
             with suppress(StoreError):  # otherwise the lease expires
                 await self.end(session)
@@ -379,6 +383,26 @@ class EtcdStoreConnection:
             request = advance_request(self.layout, key, stored._replace(stage=stage), owners.kvs)
             await self.cluster.request(TXN, request, change=True, idempotent=True)
 
+    async def _raise_versions(self) -> bool:
+        """Raise the version base to the clock. Return False instead if there is a session.
+
+        A session gets the base in the transaction that creates it, so none writes with an old one.
+        """
+        sessions = self.layout.sessions, self.layout.sessions_end
+        while True:
+            key, stored = await self._read_format()
+            raised = stored._replace(base=max(stored.base, new_base()))
+            request = rpc.TxnRequest(
+                compare=[equal(key.key, mod_revision=key.mod_revision), range_is_empty(sessions)],
+                success=[put_op(key=key.key, value=raised.encode())],
+                failure=[range_op(key=sessions[0], range_end=sessions[1], count_only=True)],
+            )
+            response = await self.cluster.request(TXN, request, change=True, idempotent=True)
+            if response.succeeded:
+                return True
+            if response.responses[0].response_range.count:
+                return False
+
     async def feeds(self) -> Collection[Subscription]:
         return (self._subscription,)
 
@@ -402,7 +426,11 @@ class EtcdStoreConnection:
         """Read ``ranges`` atomically. Raises `StoreError`, also if a different store responded."""
         response = await self.cluster.request(TXN, self.layout.read_with_identity(*ranges))
         with self._wrong_store_cancels_rebase():
-            _check_identity(self.cluster, self._identity, response)
+            _check_identity(self.cluster, self.layout, self._identity, response)
+        # The base can rise while this client has no session. Under the old one, newer records would
+        # look damaged, because their tokens would exceed their versions.
+        if stored := Format.decode(_value_of(self.layout.format_key, response) or b""):
+            self.layout.base = max(self.layout.base, stored.base)
         results = [op.response_range for op in response.responses[1:]]
         for result in results:  # the header of a nested response may be empty
             result.header.revision = response.header.revision
@@ -546,18 +574,25 @@ async def ensure_identity(
     ``identity.overwrites``.
     """
     response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
-    missing = not response.responses[0].response_range.kvs
+    missing = _value_of(layout.identity_key, response) is None
     if (proposal := identity.proposal()) and (missing or identity.overwrites):
         request = layout.write_identity_request(proposal, overwrite=identity.overwrites)
         await cluster.request(TXN, request, change=True, idempotent=True, deadline=deadline)
         response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
-    _check_identity(cluster, identity, response)
+    _check_identity(cluster, layout, identity, response)
 
 
-def _check_identity(cluster: Cluster, identity: Identity, response: rpc.TxnResponse) -> None:
+def _check_identity(
+    cluster: Cluster, layout: Layout, identity: Identity, response: rpc.TxnResponse
+) -> None:
     """Check the identity that the first operation of a transaction has read."""
+    identity.check(_value_of(layout.identity_key, response), f"etcd at {cluster.name}")
+
+
+def _value_of(key: bytes, response: rpc.TxnResponse) -> bytes | None:
+    """Return the value of ``key`` in the first operation of a transaction; None if missing."""
     kvs = response.responses[0].response_range.kvs
-    identity.check(kvs[0].value if kvs else None, f"etcd at {cluster.name}")
+    return next((kv.value for kv in kvs if kv.key == key), None)
 
 
 async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) -> None:

@@ -43,8 +43,11 @@ _POLL_INTERVAL = 1.0
 """Seconds between two checks of the sessions that a backup may have brought back."""
 
 
-async def catch_up(connection: Connection, layout: Layout) -> None:
-    """Raise the base to the wall clock if the namespace has no session. Raises `StoreError`."""
+async def catch_up(connection: Connection, layout: Layout) -> bool:
+    """Raise the base to the wall clock, or return False if there is a session.
+
+    Raises `StoreError`.
+    """
     first_read = None
     for _ in range(_MAX_ATTEMPTS):
         format_node, sessions_stat = await connection.request(
@@ -55,18 +58,18 @@ async def catch_up(connection: Connection, layout: Layout) -> None:
             or sessions_stat is None
             or sessions_stat.numChildren
         ):
-            return
+            return False
         stored = check_format(connection, layout, format_node)
         first_read = first_read or stored
         base = round(wall() * 1e6) - connection.client.last_zxid
         # Stop if the base is high enough, or if another client has just raised it.
         if base <= stored.base or stored.base != first_read.base:
-            return
+            return True
         new = Format(stored.stage, base)
         request = multi(partial(_raise_base, layout, new, format_node[1].version, sessions_stat))
         (results,) = await connection.request(request, change=True)
         if not isinstance(results, MultiFailure):
-            return
+            return True
     raise StoreError(f"{connection.where}: {layout.sessions} changes too often", "try again")
 
 

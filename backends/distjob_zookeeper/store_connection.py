@@ -57,7 +57,7 @@ from distjob_zookeeper.layout import (
 )
 from distjob_zookeeper.migration import migrate
 from distjob_zookeeper.request_size import LARGE_COMMIT_BYTES, LargeCommits
-from distjob_zookeeper.restore import end_restored_sessions
+from distjob_zookeeper.restore import catch_up, end_restored_sessions
 from distjob_zookeeper.sessions import Sessions
 from distjob_zookeeper.settings import PROMISES, ZookeeperSettings, full_timeout, shortest_timeout
 from distjob_zookeeper.stages import Stages
@@ -150,6 +150,10 @@ class ZookeeperStoreConnection:
         else:  # a migration may be unfinished
             await migrate(self.connection, self.layout)
         await end_restored_sessions(self.connection, self.layout, self._expirer, now)
+
+    async def _raise_versions(self) -> bool:
+        """Raise the version base to the clock. Return False instead if there is a session."""
+        return await catch_up(self.connection, self.layout)
 
     async def feeds(self) -> Collection[Subscription]:
         """Return the subscription, after replacing a kazoo client that cannot reconnect."""

@@ -6,16 +6,20 @@ refuse a store that has another identity or none.
 
 from __future__ import annotations
 
+from contextlib import closing
 from time import sleep
 
 import click
 
 from distjob.backend.identity import Identity, Write
+from distjob.backend.runtime import run_sync
+from distjob.backend.wrappers import Blocking, OpenStore, translate_errors
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import exit_on_signals, mute_controller_warnings, print_note
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.backends import find
-from distjob.errors import ConfigError
+from distjob.errors import BackendUnavailable, ConfigError
+from distjob.store import Store
 
 
 @click.command()
@@ -31,6 +35,9 @@ def init(source: Source, force: bool) -> None:
     With store_id, this writes that identity into a namespace that has lost it. It first waits for
     one session.ttl, so that the leases that the store has forgotten expire. Never write one
     identity into two stores that are both in use.
+
+    If no client is connected, this also raises the fencing tokens of etcd and ZooKeeper to this
+    machine's clock. Guards need that after a restore or a change of the store.
 
     Exit codes: 0 on success; 75 if the store is unreachable; 78 if the settings are invalid, or if
     the namespace has a different identity and --force is not given.
@@ -61,4 +68,32 @@ def init(source: Source, force: bool) -> None:
 def _open_all(settings: Settings, identities: list[Identity]) -> None:
     """Connect to every shard. That writes its identity as its `Identity` directs, and checks it."""
     for shard, identity in enumerate(identities):
-        open_backend(settings, shard, identity).close()
+        with closing(open_backend(settings, shard, identity)) as store:
+            _raise_tokens(store)
+
+
+def _raise_tokens(store: Store) -> None:
+    """Raise the tokens of a store that counts its writes. The others read the clock for each token.
+
+    Jobs without an owner do not prevent this: no valid fence has their tokens, and a restored
+    backup usually has such jobs.
+    """
+    if not isinstance(store, Blocking) or not isinstance(store.operations, OpenStore):
+        return
+    raise_versions = getattr(store.operations.connection, "_raise_versions", None)
+    if raise_versions is None:
+        return
+    try:
+        is_raised = run_sync(translate_errors(raise_versions()))
+    except BackendUnavailable as error:
+        if not error.full:
+            raise
+        print_note(f"the fencing tokens were not raised: {error}")
+        return
+    if is_raised:
+        print_note("the fencing tokens are up to date")
+    else:
+        print_note(
+            "the fencing tokens were not raised, because clients have sessions; after a restore or"
+            " a change of the store, stop all clients and repeat this command"
+        )

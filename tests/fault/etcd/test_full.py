@@ -201,6 +201,7 @@ def test_commands_can_look_at_a_full_server(small_server: EtcdNode, tmp_path: Pa
         assert "modify" in run("ls")
         assert "modify" in run("status", "vm-1")
         assert "has raised NOSPACE" in run("doctor")
+    assert run("init").strip()
 
 
 def test_begin_rejected_by_a_full_server_does_not_hold_the_job(
