@@ -3,8 +3,6 @@
 import importlib
 import json
 import re
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
@@ -15,6 +13,7 @@ from distjob.fencing import Guard
 from distjob.placement.host import Host
 from support.production import GUIDE, ROOT, blocks_of, deployed
 from support.wait import until
+from support.workers import Worker, nothing
 
 WAIT = 120
 OLD_RELEASE = re.compile(r"is version \d|ZOOKEEPER-4537")
@@ -22,10 +21,14 @@ OLD_RELEASE = re.compile(r"is version \d|ZOOKEEPER-4537")
 pytestmark = pytest.mark.timeout(1200)
 
 
-def connect(site):
+def with_history(site):
     settings = distjob.config.load(site.config)
     history = distjob.config.load({"history": True, "backend": "sqlite"}).history
-    return distjob.connect(msgspec.structs.replace(settings, history=history))
+    return msgspec.structs.replace(settings, history=history)
+
+
+def connect(site):
+    return distjob.connect(with_history(site))
 
 
 def assert_files_are_unchanged(site):
@@ -66,14 +69,9 @@ def use_all_features(site, guard, name):
         with jobs.acquire("pool", limit=1), pytest.raises(distjob.JobTimeout):
             other.acquire("pool", limit=1, wait=0)
 
-        ticket, stop = worker.accept(jobs, f"{name}-done", "backup"), threading.Event()
-        with ThreadPoolExecutor() as pool:
-            running = pool.submit(worker.run, other, {"backup": lambda job: None}, stop=stop)
-            try:
-                assert worker.outcome(jobs, f"{name}-done", ticket, wait=WAIT).state == "done"
-            finally:
-                stop.set()
-            running.result()
+        ticket = worker.accept(jobs, f"{name}-done", "backup")
+        with Worker("asyncio", with_history(site), {"backup": nothing}):
+            assert worker.outcome(jobs, f"{name}-done", ticket, wait=WAIT).state == "done"
         assert jobs.history(f"{name}-done")
 
         worker.accept(jobs, f"{name}-accepted", "dump", labels={"pool": "cold"})

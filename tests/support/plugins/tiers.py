@@ -147,7 +147,7 @@ def part_of(item: pytest.Item) -> str:
         return "hosts"
     if "libvirt/" in file:
         return "libvirt"
-    if CLUSTERS & names or file == "fault/test_leader_campaign.py":
+    if CLUSTERS & names or file == "fault/test_leader_campaign.py" or "test_production" in file:
         return "clusters"
     return "stores" if FIXTURES & names and "browser" not in names else "other"
 
