@@ -254,7 +254,7 @@ def check_server(info: Mapping[str, Any], name: str, *, cluster: bool = False) -
     if not info.get("aof_enabled") and not info.get("loading"):  # it is off until the data is read
         log.warning(
             "%s has no append-only file: a restart loses the jobs that are held; "
-            "set appendonly yes",
+            "run 'distjob doctor' for the steps that enable it without losing data",
             where,
         )
 

@@ -2,11 +2,13 @@
 
 The checks query every server and sentinel as the store's own user, and change nothing. They need a
 blocking store, whose coroutines `run_sync` runs synchronously. Problems that already prevent
-connecting are not checked again.
+connecting are not checked again. A setting that this user may not read yields a note of level "ok",
+so that ``--strict`` can pass with the least privileges.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -14,11 +16,12 @@ from distjob._util.clock import wall
 from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
+from distjob_redis._doctor_logins import check_sentinel_logins, check_server_logins
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Router, Server
 from distjob_redis.connecting import parse_version
-from distjob_redis.safety import credentials_of, exposure_problem, is_local
+from distjob_redis.safety import APPEND_ONLY_ADVICE
 
 OLDEST_MAINTAINED = (7, 0)
 """Older versions no longer receive upstream fixes."""
@@ -32,18 +35,28 @@ _PROBE_CONNECTIONS = 8
 
 A balancer that picks one of two servers at random goes undetected in 1 of 128 cases.
 """
-_CONFIG_PATTERNS = ("*append*", "cluster-require-full-coverage", "cluster-node-timeout")
+_MAX_OTHER_KEYS = 20_000
+"""The tolerated number of other programs' keys. Each 1,000 add a round trip to a listing."""
+_SAMPLED_KEYS = 1000
+_CONFIG_PATTERNS = (
+    "*append*",
+    "min-replicas-to-write",
+    "cluster-require-full-coverage",
+    "cluster-node-timeout",
+)
 
 
 def examine(store: Any) -> Iterator[Finding]:
     """Yield the findings for all servers and sentinels of ``store``."""
     router: Router = store.operations.connection.router
     ttl: float = store.operations.connection.ttl
+    key: bytes = store.operations.connection.agreement.layout.vm("")
     for server in run_sync(router.servers()):
         name = f"Redis at {server.name}"
         try:
             info = run_sync(server.info(*_CONFIG_PATTERNS))
             offset = _clock_offset(server)
+            other_keys = _count_other_keys(server, info)
         except StoreError as error:
             yield danger(str(error), "start the server, or remove it from the deployment")
             continue
@@ -51,7 +64,8 @@ def examine(store: Any) -> Iterator[Finding]:
         yield from _check_memory(name, info)
         yield from _check_persistence(name, info)
         yield from _check_replicas(name, info, required=router.kind != "single")
-        yield from _check_access(name, server.client)
+        yield from _check_other_keys(name, other_keys)
+        yield from check_server_logins(name, server, key)
         yield from _check_clock(name, offset)
         if router.kind == "single":
             yield from _check_load_balancer(name, server)
@@ -86,28 +100,32 @@ def _check_memory(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
 def _check_persistence(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
     if not info.get("aof_enabled"):
         problem = f"{name} has no append-only file: a restart loses the jobs that are held"
-        yield danger(problem, "set appendonly yes, and appendfsync always")
+        yield danger(problem, APPEND_ONLY_ADVICE)
         return
     if info.get("aof_last_write_status", "ok") != "ok":
         yield danger(f"{name} cannot write its append-only file", "check its log and its disk")
     loss_by_fsync = {
         "everysec": "may lose the last two seconds of writes in a crash, also on a slow disk",
         "no": "may lose the last 30 seconds of writes or more in a crash",
-        None: "does not let this user read appendfsync; unless it is always, a crash may lose the "
-        "last seconds of writes",
     }
     fsync = info.get("appendfsync")
     if info.get("no-appendfsync-on-rewrite") == "yes":
         yield warning(
             f"{name} has no-appendfsync-on-rewrite yes: it does not sync during a background save "
             "or rewrite, and a power failure then may lose recent jobs and holds",
-            "set no-appendfsync-on-rewrite no",
+            _advice_to_set("no-appendfsync-on-rewrite no"),
         )
     elif fsync == "always":
         yield ok(f"{name} syncs each write to disk before it replies")
-    if fsync != "always":
+    if fsync is None:
+        yield ok(
+            f"not checked: {name} does not let this user read appendfsync",
+            "as the server's administrator, check that CONFIG GET *appendfsync* shows appendfsync "
+            "always and no-appendfsync-on-rewrite no",
+        )
+    elif fsync != "always":
         problem = f"{name} {loss_by_fsync.get(fsync, fsync)}: recent jobs and holds would be lost"
-        yield warning(problem, "set appendfsync always, and use guards")
+        yield warning(problem, _advice_to_set("appendfsync always"))
     if delayed := info.get("aof_delayed_fsync"):
         problem = f"{name} had to wait {delayed} time(s) for its disk to sync"
         yield warning(
@@ -118,27 +136,57 @@ def _check_persistence(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
 def _check_replicas(name: str, info: Mapping[str, Any], *, required: bool) -> Iterator[Finding]:
     replicas = int(info.get("connected_slaves") or 0)
     if required and not replicas:
-        yield warning(f"{name} has no replica: it cannot fail over", "start a replica")
-    # INFO has this field only if min-replicas-to-write is set.
-    if replicas and "min_slaves_good_slaves" not in info:
         yield warning(
-            f"{name} keeps granting jobs when it is cut off from its {replicas} replica(s); a "
-            "promoted replica could grant the same jobs",
-            "set min-replicas-to-write 1 and min-replicas-max-lag to less than session.ttl",
+            f"{name} has no replica: it cannot fail over",
+            "start a replica. If one runs but cannot log in (masteruser, masterauth): "
+            + _advice_to_set("masterauth PASSWORD"),
         )
-
-
-def _check_access(name: str, client: Any) -> Iterator[Finding]:
-    if is_local(client):
+    # INFO has this field only if min-replicas-to-write is in effect.
+    if not replicas or "min_slaves_good_slaves" not in info:
         return
-    if not credentials_of(client):
+    # A promoted server has one replica fewer. A value that this user may not read is at least 1.
+    needed = info.get("min-replicas-to-write")
+    if int(needed or 1) > replicas - 1:
         yield warning(
-            f"{name} is used without a password: anyone who can connect can take jobs away",
-            "require a password; deploy/redis/users.acl defines a user with minimal permissions",
+            f"{name} has min-replicas-to-write and only {replicas} replica(s): after the loss of "
+            "one server, the primary refuses every job",
+            _advice_to_set("min-replicas-to-write 0"),
         )
-    if found := exposure_problem(client):
-        problem, advice = found
-        yield warning(f"{name} {problem}", advice)
+    elif needed is None:
+        yield ok(
+            f"not checked: {name} has min-replicas-to-write, but does not let this user read it",
+            f"as the server's administrator, set it to 0, or check that it is below {replicas}",
+        )
+
+
+def _advice_to_set(setting: str) -> str:
+    """Return the advice to change a setting so that it outlasts a restart and a fail-over."""
+    return (
+        f"on each primary and replica, run `CONFIG SET {setting}`, and save it with "
+        "`CONFIG REWRITE` or in the server's command line"
+    )
+
+
+def _count_other_keys(server: Server, info: Mapping[str, Any]) -> int:
+    """Estimate the number of other programs' keys in the store's database. Raises `StoreError`."""
+    database = server.client.connection_pool.connection_kwargs.get("db", 0)
+    total = re.match(r"keys=(\d+)", info.get(f"db{database}", ""))
+    if total is None:
+        return 0
+    # SCAN returns keys in the order of their hashes, so its first page is a random sample.
+    _, sample = run_sync(server.execute("SCAN", 0, "COUNT", _SAMPLED_KEYS))
+    others = sum(not key.startswith(b"distjob:") for key in sample)
+    return int(total[1]) * others // max(1, len(sample))
+
+
+def _check_other_keys(name: str, count: int) -> Iterator[Finding]:
+    if count > _MAX_OTHER_KEYS:
+        yield warning(
+            f"{name} has about {round(count, -3):,} keys of other programs in distjob's database: "
+            "every listing, name lookup and worker scans them",
+            "move those programs to another database or server; if you move distjob instead, its "
+            "holds, claims and accepted jobs stay behind",
+        )
 
 
 def _check_clock(name: str, offset: float) -> Iterator[Finding]:
@@ -220,7 +268,7 @@ def _check_sentinels(router: SentinelRouter, ttl: float) -> Iterator[Finding]:
             )
         down_after = int(state["down-after-milliseconds"])
         yield from _check_failover_time(name, "down-after-milliseconds", down_after, ttl)
-        yield from _check_access(name, server.client)
+        yield from check_sentinel_logins(name, server, state)
 
 
 def _check_cluster(router: ClusterRouter) -> Iterator[Finding]:

@@ -85,7 +85,8 @@ _ERROR_RULES = (
     ),
     _ErrorRule(
         "NoPermissionError|ACL failure|can't run this command",
-        "the ACL user lacks a permission: grant the permissions in deploy/redis/users.acl",
+        "the ACL user lacks a permission: grant those of the user distjob in "
+        "deploy/redis/users.acl (or cluster.users.acl, or sentinel.users.acl)",
         permanent=True,
     ),
     _ErrorRule(
@@ -109,7 +110,10 @@ _ERROR_RULES = (
         FaultKind.LOST,
         refused=False,
     ),
-    _ErrorRule("NOREPLICAS", "too few replicas are connected (min-replicas-to-write)"),
+    _ErrorRule(
+        "NOREPLICAS",
+        "too few replicas are connected (min-replicas-to-write): set it to 0 on each server",
+    ),
     _ErrorRule("MISCONF", "the server cannot write to its disk and refuses writes: see its log"),
     _ErrorRule("TryAgainError|TRYAGAIN", "the slot is being migrated: retry later"),
     _ErrorRule("ClusterDownError|CLUSTERDOWN", "see CLUSTER INFO", FaultKind.LOST, refused=False),

@@ -27,6 +27,12 @@ _MAX_TRACKED = 1000
 """The limit on the number of overdue sessions that are tracked."""
 _TLS_CONNECTIONS = (redis.SSLConnection, redis.asyncio.SSLConnection)
 NO_EVICTION_ADVICE = "set maxmemory-policy noeviction, or use another server"
+APPEND_ONLY_ADVICE = (
+    "on each running server, run `CONFIG SET appendfsync always` and `CONFIG SET appendonly yes`. "
+    "When INFO shows no AOF rewrite in progress or scheduled, save both with `CONFIG REWRITE` or "
+    "in the server's command line. Only editing the configuration and restarting loses all keys"
+)
+"""A server that starts with ``appendonly yes`` ignores its snapshot, and later overwrites it."""
 
 
 class ClockMonitor:

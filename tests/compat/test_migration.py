@@ -19,9 +19,9 @@ from compat.data.support import check_jobs, load_recording, recording_path
 from distjob.backend.appending import appended
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.tail import log_entry_for
+from support.backends.redis import shipped_rules
 from support.cli import invoke
 from support.fixtures.stores import settings_of
-from support.servers import DEPLOY
 
 WRITES = {"sqlite": 2, "redis": 1, "etcd": 6, "zookeeper": 7}
 """How many writes it takes to migrate the recording."""
@@ -200,8 +200,8 @@ def test_placeholder_of_a_deleted_record_does_not_block_the_vm(old_namespace):
 @pytest.mark.parametrize("store", ["redis"])
 def test_shipped_acl_permits_the_migration(old_namespace, redis_server, fresh_namespace):
     namespace = old_namespace()
-    _, _, *rules = (DEPLOY / "users.acl").read_text().split()
-    login = f"{fresh_namespace}:change-this-password"
+    rules = [">secret", *shipped_rules()]
+    login = f"{fresh_namespace}:secret"
     namespace.settings["redis"] = {"url": f"redis://{login}@{redis_server.address}"}
     with redis.Redis.from_url(redis_server.url) as admin:
         admin.execute_command("ACL", "SETUSER", fresh_namespace, *rules)

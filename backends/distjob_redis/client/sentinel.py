@@ -185,7 +185,8 @@ def _check_peer_count(sentinel: Server, state: Mapping[str, str], majority: int)
     others = int(state["num-other-sentinels"])
     if others + 1 < majority:
         msg = f"the sentinel at {sentinel.name} knows {others} others, but needs {majority - 1}"
-        raise StoreError(msg, "check that all sentinels monitor the same primary")
+        advice = "check that all sentinels monitor the same primary, and can log in (auth-pass)"
+        raise StoreError(msg, advice)
 
 
 class SwitchSubscriber(Subscriber):

@@ -17,9 +17,9 @@ import redis
 from distjob.store import Store
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob_redis import RedisSettings
-from support.backends.redis import APIS, SECRET, TTL, URL_SECRET, Connect, open_store
+from support.backends.redis import APIS, SECRET, TTL, URL_SECRET, Connect, open_store, shipped_rules
 from support.backends.redis_tls import OwnServer
-from support.servers import DEPLOY, RedisServer
+from support.servers import RedisServer
 
 
 @pytest.fixture(params=APIS)
@@ -89,10 +89,7 @@ def configure_server(admin: redis.Redis) -> Iterator[Callable[..., None]]:
 def acl_login(admin: redis.Redis) -> Iterator[str]:
     """Create the ACL user of deploy/redis/users.acl, and yield "user:password@" for a URL."""
     acl: Callable[..., object] = admin.execute_command
-    words = (DEPLOY / "users.acl").read_text(encoding="utf-8").split()
-    # Skip "user <name>" and the file's password rule.
-    rules = [word for word in words[2:] if not word.startswith(">")]
-    acl("ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", *rules)
+    acl("ACL", "SETUSER", "distjob", "reset", "on", f">{SECRET}", *shipped_rules())
     yield f"distjob:{URL_SECRET}@"
     acl("ACL", "DELUSER", "distjob")
 

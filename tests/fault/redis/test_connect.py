@@ -16,8 +16,14 @@ import redis
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings, backend
-from support.backends.redis import SECRET, assert_password_hidden, open_blocking_store, open_store
-from support.servers import DEPLOY, RedisCluster, RedisSentinel, RedisServer, free_port
+from support.backends.redis import (
+    SECRET,
+    assert_password_hidden,
+    open_blocking_store,
+    open_store,
+    shipped_rules,
+)
+from support.servers import RedisCluster, RedisSentinel, RedisServer, free_port
 from support.servers.redis_sentinel import DOWN_AFTER
 
 TIMEOUT = 1.0
@@ -93,9 +99,7 @@ def test_tls_to_a_plain_server_is_a_configuration_error(
 def acl_user(nodes: Sequence[RedisServer], kind: str, *rules: str) -> Iterator[None]:
     """Create the ACL user "distjob" with the documented permissions, modified by ``rules``."""
     file = "cluster.users.acl" if kind == "cluster" else "users.acl"
-    words = (DEPLOY / file).read_text(encoding="utf-8").split()
-    # Skip "user <name>" and the file's password rule.
-    granted = [word for word in words[2:] if not word.startswith(">")]
+    granted = shipped_rules(file)
     clients = [redis.Redis(host=node.host, port=node.port) for node in nodes]
     for client in clients:
         client.execute_command(
@@ -301,15 +305,9 @@ def test_doctor_reports_sentinel_problems(
         before = admin.config_get(name)[name]
         admin.config_set(name, 0)
         try:
-            assert (
-                level_of(findings_of(all_sentinels, fresh_namespace), "cut off from its 1")
-                == "warning"
-            )
+            assert level_of(findings_of(all_sentinels, fresh_namespace), name) == "nothing"
             admin.config_set(name, 1)
-            assert (
-                level_of(findings_of(all_sentinels, fresh_namespace), "cut off from its 1")
-                == "nothing"
-            )
+            assert level_of(findings_of(all_sentinels, fresh_namespace), name) == "warning"
             assert (
                 level_of(
                     findings_of(all_sentinels, fresh_namespace),

@@ -8,8 +8,8 @@ import pytest
 import distjob
 from distjob import worker
 from distjob.placement.host import Host
+from support.backends.redis import shipped_rules
 from support.cli import invoke
-from support.servers import DEPLOY
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
@@ -25,7 +25,7 @@ def line_in(page):
 
 
 def write_acl(folder, line):
-    users = re.sub(r">\S+", f">{PASSWORD}", (DEPLOY / "users.acl").read_text())
+    users = f"user distjob >{PASSWORD} {' '.join(shipped_rules())}\n"
     (folder / "users.acl").write_text(f"{users}{line}\n")
 
 

@@ -30,9 +30,10 @@ from support.backends.redis import (
     open_blocking_store,
     open_store,
     raw_client,
+    shipped_rules,
     wait_for_replication,
 )
-from support.servers import DEPLOY, RedisSentinel, RedisServer, wait_for
+from support.servers import RedisSentinel, RedisServer, wait_for
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
@@ -357,9 +358,7 @@ def test_documented_sentinel_acl_user_can_follow_a_fail_over(
     request: pytest.FixtureRequest,
 ) -> None:
     """Without SUBSCRIBE it gets a warning, and without SENTINEL it is refused."""
-    words = (DEPLOY / "sentinel.users.acl").read_text(encoding="utf-8").split()
-    # Skip "user <name>" and the file's password rule.
-    rules = [word for word in words[2:] if not word.startswith(">")]
+    rules = shipped_rules("sentinel.users.acl")
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
     section = RedisSettings(
         sentinel=SentinelSettings(

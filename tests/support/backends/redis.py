@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from hashlib import sha256
 from typing import Any, cast
 
 import redis
@@ -17,7 +18,7 @@ from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import RedisSettings
 from distjob_redis.layout import Layout
 from distjob_redis.store_connection import RedisStoreConnection
-from support.servers import RedisServer, wait_for
+from support.servers import DEPLOY, RedisServer, wait_for
 
 TTL = 10.0
 SECRET = "s3cret-p@ss"
@@ -78,6 +79,20 @@ def raw_client(node: RedisServer) -> Iterator[redis.Redis]:
     """Yield a plain redis-py client for ``node``."""
     with redis.Redis(host=node.host, port=node.port, protocol=2) as client:
         yield client
+
+
+def shipped_rules(file: str = "users.acl") -> list[str]:
+    """Return the rules of the user distjob in an ACL file of deploy/redis, without a password."""
+    rules = (DEPLOY / file).read_text(encoding="utf-8").partition("user distjob ")[2]
+    return [rule for rule in rules.split() if not rule.startswith("#")]
+
+
+def shipped_acl(file: str = "users.acl", *, admin: str, distjob: str) -> str:
+    """Return the text of an ACL file of deploy/redis, with these passwords filled in."""
+    text = (DEPLOY / file).read_text(encoding="utf-8")
+    for name, password in (("ADMIN", admin), ("DISTJOB", distjob)):
+        text = text.replace(f"{name}_PASSWORD_SHA256", sha256(password.encode()).hexdigest())
+    return text
 
 
 def run_command(node: RedisServer, *command: object) -> None:
