@@ -2,7 +2,7 @@
 #
 #   docker compose -f deploy/redis/compose.yaml up -d      then: redis: {url: "redis://localhost:6379/0"}
 #
-# To serve other hosts, publish the TLS port and give the controllers a user: see users.acl.
+# It needs no password. To serve other hosts, use the files in production/ instead.
 # Redis syncs each begin and end to disk before it replies. `appendfsync everysec` is faster, but a
 # crash can then lose the jobs and holds of the last two seconds. The policy is noeviction, because
 # Redis must never evict the keys of held jobs.

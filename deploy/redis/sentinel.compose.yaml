@@ -5,7 +5,7 @@
 #
 # On Linux, where the host can reach container addresses, the Sentinels are at 198.18.235.21, .22
 # and .23, port 26379, and the primary's name is "distjob". That range is reserved for tests; set
-# DISTJOB_REDIS_NET to three octets to use another. In production, run each process on its own host.
+# DISTJOB_REDIS_NET to three octets to use another. For production, use the files in production/.
 # Sentinel records the current primary in the configuration files, so they are created once and
 # kept on the volumes.
 x-redis: &redis

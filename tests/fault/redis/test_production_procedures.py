@@ -1,0 +1,98 @@
+"""The production files keep the data when a disk or the primary is lost, or passwords change."""
+
+import secrets
+
+import pytest
+import redis
+
+from support.production import deployed
+from support.production_redis import SENTINEL, SERVER, ask, leader, login
+from support.wait import until
+
+REDISCTL = "docker compose run --rm -T redisctl"
+
+pytestmark = [pytest.mark.third_tier, pytest.mark.timeout(900)]
+
+
+@pytest.fixture
+def site(tmp_path):
+    with deployed("redis", tmp_path) as site:
+        site.on_controller("distjob hold held --reason disk --config distjob.yaml")
+        yield site
+
+
+def assert_has_hold(site):
+    assert "held" in site.on_controller("distjob ls --config distjob.yaml").stdout
+
+
+def refusal(site, server, script):
+    done = site.on_server(server, script, check=False)
+    assert done.returncode
+    return done.stderr
+
+
+def await_log(site, server, text):
+    until(lambda: text in site.on_server(server, "docker compose logs redis").stdout, 120)
+
+
+def test_primary_that_lost_its_disk_does_not_empty_the_others(site):
+    assert leader(site) == 0
+    assert "has data already" in refusal(site, 0, f"{REDISCTL} init")
+    site.on_server(0, "docker compose down -v -t 0")
+    assert "would lose its data" in refusal(site, 0, f"{REDISCTL} init")
+    site.follow("Replace a server")
+    assert leader(site) != 0
+    assert_has_hold(site)
+    for address in site.addresses:  # the peers had every permission that a fail-over needs
+        for port in (SERVER, SENTINEL):
+            denied = ask(site, address, port, "ACL LOG", **login(site, "default", "admin"))
+            assert [entry for entry in denied if b"distjob" not in entry] == []
+
+
+def test_servers_wait_for_the_operator_if_a_power_cut_destroys_the_primary(site):
+    assert leader(site) == 0
+    for server in (2, 1):
+        site.on_server(server, "docker compose down -t 0")
+    site.on_server(0, "docker compose down -v -t 0")
+    site.on_each_server("docker compose up -d")
+    await_log(site, 0, "this primary has no data")
+    for server in (1, 2):
+        await_log(site, server, "see redisctl promote")
+    assert "has no data" in refusal(site, 0, "docker compose exec -T redis redisctl promote")
+    assert "held" in site.follow("Start without the last primary")
+    assert leader(site) == 1
+
+
+def test_incomplete_backup_is_refused(site):
+    site.follow("Back up")
+    backup = site.servers[0] / "backup.rdb"
+    for content in (backup.read_bytes()[:-20], b""):
+        backup.write_bytes(content)
+        with pytest.raises(AssertionError, match="incomplete or of a newer"):
+            site.follow("Restore")
+    assert_has_hold(site)
+    site.on_each_server("docker compose down -v -t 0")
+    assert "incomplete or of a newer" in refusal(site, 0, f"{REDISCTL} restore <backup.rdb")
+    assert "run this on server 1" in refusal(site, 1, f"{REDISCTL} init")
+
+
+def test_changed_passwords_replace_the_old_ones(site):
+    users = {"admin": "default", "distjob": "distjob", "peer": "sentinel"}
+    old = {name: login(site, secret=name)["password"] for name in users}
+    new = {name: secrets.token_hex(32) for name in users}
+    for lines in ((old, new), (new, old), (new,)):
+        for folder in site.servers:
+            for name in users:
+                text = "".join(f"{line[name]}\n" for line in lines)
+                (folder / f"secrets/{name}.password").write_text(text)
+        (site.controller / "secrets/distjob.password").write_text(lines[0]["distjob"])
+        site.follow("Change a password")
+    assert_has_hold(site)
+    for name, user in users.items():
+        for port in (SERVER, SENTINEL):
+            with pytest.raises(redis.AuthenticationError):
+                ask(site, site.addresses[0], port, "PING", username=user, password=old[name])
+
+    for text in ("", "\n", "short\n"):
+        (site.servers[0] / "secrets/peer.password").write_text(text)
+        assert "needs 16 or more" in refusal(site, 0, f"{REDISCTL} run-server")
