@@ -262,6 +262,8 @@ class BaseLease:
         )
 
     def __repr__(self) -> str:
+        if not self._granted:  # in the frames of a begin that has failed
+            return f"<{type(self).__name__} not granted>"
         status = "ended" if self.ended else "lost" if self.lost else f"{self.remaining:.1f} s left"
         name = f"{type(self).__name__} {self.job} of {self._held.key}"
         return f"<{name}, token {self.token}, {status}>"

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from distjob._util.redact import Secret
 from distjob._util.text import suggestion
 from distjob.backend.sections import InvalidSetting, host_and_port
 
@@ -89,6 +90,9 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
     def __repr__(self) -> str:
         return f"Url of {self.path or self.host}"  # never show the password
 
+    def __rich_repr__(self) -> list[str]:
+        return [self.path or self.host]
+
 
 def parse_url(url: str) -> Url:
     """Parse a Redis URL. Raises `InvalidSetting` if it is invalid."""
@@ -146,7 +150,7 @@ def _parse_tls(scheme: str, options: Mapping[str, str]) -> dict[str, Any]:
     files = {key: options.get(name, "") for name, key in _TLS_FILES.items()}
     if any("\0" in path for path in files.values()):
         raise _invalid_url("the path of a TLS file must not contain NUL")
-    passed_on = {name: options[name] for name in _TLS_OPTIONS if options.get(name)}
+    passed_on = {name: Secret(options[name]) for name in _TLS_OPTIONS if options.get(name)}
     return {"tls": True, "tls_options": passed_on, **files}
 
 

@@ -8,7 +8,9 @@ doubt, these functions hide too much rather than too little.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+import traceback
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Annotated, Any, get_origin
 
 import msgspec
@@ -21,6 +23,30 @@ _USERINFO = re.compile(r"(\A[^:]*?:).*(@)", re.DOTALL)
 _QUERY = re.compile(r"([?&;][^=&;]*(?:pass|pwd|secret|token|key)[^=&;]*=)[^&#]*", re.IGNORECASE)
 _SECRET_NAME = re.compile(r"(pass|secret|token|credential|private|pwd)", re.IGNORECASE)
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_.-]{1,40}")
+
+
+class Secret(str):
+    """Text whose repr is hidden, because error trackers record the variables of each frame."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return repr(HIDDEN if self else "")
+
+
+@contextmanager
+def parsing_secrets() -> Iterator[None]:
+    """Delete the variables of the calls that fail in the block, which hold unparsed secrets.
+
+    The block must not resume a generator or a coroutine, because clearing its frame closes it.
+    """
+    try:
+        yield
+    except Exception as error:
+        traceback.clear_frames(error.__traceback__)
+        if error.__suppress_context__:
+            error.__context__ = None  # a parser's error quotes its input
+        raise
 
 
 def redacted(text: str) -> str:

@@ -508,7 +508,10 @@ async def connect(
     if unknown:
         refuse_keywords(unknown)
     with naming_limits():
-        settings = load(source)
+        try:
+            settings = load(source)
+        finally:
+            del source  # error trackers record variables, and this one may have a password
         options = blocking.client_options(settings, hooks)
         identities = identities_of(settings)
         if len(identities) > 1:

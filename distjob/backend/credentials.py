@@ -12,11 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
 
+from distjob._util.redact import Secret
+
 log = logging.getLogger("distjob")
 MAX_BYTES = 1 << 16
 
 
-class FileText(str):
+class FileText(Secret):
     """The text that a file had when the settings were loaded.
 
     Attributes:

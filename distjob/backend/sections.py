@@ -129,6 +129,9 @@ class UrlParts(NamedTuple):
     hosts: tuple[str, ...]
     path: str
 
+    def __repr__(self) -> str:
+        return f"UrlParts(user={self.user!r}, hosts={self.hosts!r}, path={self.path!r})"
+
     @property
     def login(self) -> dict[str, str]:
         """The settings ``user`` and ``password``, each only if the URL contains it."""

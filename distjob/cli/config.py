@@ -36,7 +36,7 @@ def check(file: Path | None, connect: bool, source: Source) -> None:
     from distjob.config.dump import as_yaml
 
     settings = load(source if file is None else file)
-    click.echo(printable(f"# checked: {file or source or 'the defaults'}"))
+    click.echo(printable(f"# checked: {redacted(str(file or source or 'the defaults'))}"))
     for line in as_yaml(settings).splitlines():
         click.echo(printable(line))
     if connect:

@@ -20,6 +20,7 @@ from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
+from distjob._util.redact import Secret
 from distjob._util.text import suggestion
 from distjob._validation import check_not_months, parse_duration
 from distjob.cli.output import log_to_stderr
@@ -52,7 +53,7 @@ def _remember_store(context: click.Context, param: click.Parameter, url: str | N
                 context,
                 param,
             )
-        context.meta[_STORE] = url
+        context.meta[_STORE] = Secret(url)
 
 
 def _resolve_source(context: click.Context, param: click.Parameter, file: Path | None) -> Source:

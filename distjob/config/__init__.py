@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import socket
-import traceback
 import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,7 +19,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob._util.redact import redacted_repr
+from distjob._util.redact import parsing_secrets, redacted_repr
 from distjob._validation import (
     MAX_LABEL,
     MAX_TTL,
@@ -255,15 +254,10 @@ def load_and_check(source: object) -> tuple[Settings, Unnamed | None]:
     if source is None and (file := os.environ.get("DISTJOB_CONFIG")):
         source = Path(file)  # never a URL, because the command takes the variable as a path
     try:
-        return _load(source)
-    except ConfigError as error:
-        # Error trackers record the variables of each frame. Here they hold the settings' text,
-        # and so does the error of a parser.
-        del source
-        traceback.clear_frames(error.__traceback__)
-        if error.__suppress_context__:
-            error.__context__ = None
-        raise
+        with parsing_secrets():
+            return _load(source)
+    finally:
+        del source  # error trackers record variables, and this one may have a password
 
 
 def _load(source: object) -> tuple[Settings, Unnamed | None]:

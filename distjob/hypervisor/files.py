@@ -110,6 +110,9 @@ class File(NamedTuple):
     content: bytes | Path | None
     mode: int = 0o644
 
+    def __repr__(self) -> str:
+        return f"File(mode={self.mode:#o})"  # the hook's settings may have a password
+
 
 FOLDER = File(None, 0o755)
 

@@ -15,6 +15,7 @@ from starlette.responses import JSONResponse, Response
 
 from distjob._internal import run_on_shard_of_async
 from distjob._util import clock
+from distjob._util.redact import Secret
 from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
 from distjob.rules.status import JobStatus
@@ -163,7 +164,8 @@ class ActionHandlers:
         if self._tokens is None:
             raise HTTPException(403, "this server is read-only: it was started without --tokens")
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        user = self._tokens.user_for(token.strip()) if scheme.lower() == "bearer" else None
+        scheme, token = Secret(scheme), Secret(token.strip())  # a client may omit the scheme
+        user = self._tokens.user_for(token) if scheme.lower() == "bearer" else None
         if user is None:
             if token:
                 log.warning("invalid token in a request to %s", request.url.path)

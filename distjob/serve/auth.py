@@ -11,6 +11,7 @@ import re
 import stat
 from pathlib import Path
 
+from distjob._util.redact import parsing_secrets
 from distjob.errors import ConfigError
 
 log = logging.getLogger("distjob.serve")
@@ -36,13 +37,14 @@ class TokenFile:
 
         Raises ConfigError if the file has become unreadable or invalid.
         """
-        presented, user = token.encode(), None
+        user = None
         # No early exit, so that the response time does not depend on which token matches.
         for name, known in self._read():
-            if hmac.compare_digest(known.encode(), presented):
+            if hmac.compare_digest(known.encode(), token.encode()):
                 user = name
         return user
 
+    @parsing_secrets()
     def _read(self) -> list[tuple[str, str]]:
         try:
             lines = self._file.read_text(encoding="utf-8-sig").splitlines()

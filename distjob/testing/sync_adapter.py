@@ -198,7 +198,7 @@ class BlockingWrapper:
         return self._thread.run(self._target.__aexit__(*exc_info))
 
     def __repr__(self) -> str:
-        return repr(self._target)
+        return repr(vars(self).get("_target"))  # missing if the connect has failed
 
 
 class ProxyClient(BlockingWrapper):

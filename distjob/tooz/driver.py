@@ -15,6 +15,7 @@ import tooz
 from tooz import coordination, utils
 from tooz.coordination import Characteristics
 
+from distjob._util.redact import parsing_secrets
 from distjob.client import Client, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, OutcomeUnknown
@@ -69,7 +70,8 @@ class Driver(coordination.CoordinationDriver):
 
     def _start(self) -> None:
         with tooz_errors():
-            settings = settings_from_url(self._url, self._options, self._member_id)
+            with parsing_secrets():
+                settings = settings_from_url(self._url, self._options, self._member_id)
             self._clients[os.getpid()] = connect(settings, hooks=[LogHook()])
         self._settings = settings
 

@@ -2,19 +2,41 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import json
 import logging
+import socket
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from kazoo.client import KazooClient
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from tooz import coordination
 
-from distjob import BackendUnavailable, Client, DistjobError
-from distjob.config import load, open_backend, open_backend_async
+from distjob import BackendUnavailable, Client, DistjobError, aio, connect
+from distjob.backend.credentials import FileText
+from distjob.backend.sections import url_parts
+from distjob.cli.status import status
+from distjob.config import Settings, load, open_backend, open_backend_async
+from distjob.config.tree import Node
 from distjob.hooks import Event, Lost
 from distjob.hooks.logs import LogHook
+from distjob.hypervisor.files import File
+from distjob.serve.actions import ActionHandlers
+from distjob.serve.auth import TokenFile
+from distjob.testing.campaign.worker import WorkerConfig
 from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
+from distjob_redis import RedisRecipe
+from distjob_redis.url import parse_url
+from distjob_zookeeper import ZookeeperRecipe
+from support import leaks
+from support.backends.etcd import connection_of
+from support.cli import invoke
 from support.servers import free_port
 from support.wait import until
 
@@ -66,6 +88,7 @@ def test_password_is_not_in_logs_errors_events_or_reprs(
         jobs = client(proxy.port)
         texts.append(repr(jobs))
         lease = jobs.begin("vm", "modify")
+        assert list(leaks.in_objects(jobs, SECRET)) == []
         proxy.cut()
         texts.append(_begin_error_text(jobs))
         proxy.stall()  # stops all traffic until `flow`, so the session cannot be renewed
@@ -91,6 +114,115 @@ def test_password_is_not_in_logs_errors_events_or_reprs(
         assert SECRET not in text
 
 
+def leaks_of_connect(source: Any, patience: float | None = None) -> list[str]:
+    """Return the places that show `SECRET` after a failed connect, in both APIs."""
+
+    async def on_asyncio() -> list[str]:
+        with pytest.raises((DistjobError, TimeoutError)) as caught:
+            await asyncio.wait_for(aio.connect(source), patience)
+        return list(leaks.in_error(caught.value, SECRET))
+
+    with pytest.raises(DistjobError) as caught:
+        connect(source)
+    return [*leaks.in_error(caught.value, SECRET), *asyncio.run(on_asyncio())]
+
+
+@pytest.mark.parametrize("server", ["absent", "silent"])
+@pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
+def test_failed_or_cancelled_connect_has_no_password_in_its_frames(kind, server, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        port = free_port() if server == "absent" else silent.getsockname()[1]
+        section = section_with_password(kind, port, "folder")
+        assert leaks_of_connect({kind: section}, patience=0.2) == []
+        key = "url" if kind == "redis" else "password"
+        (tmp_path / "secret").write_text(section.pop(key))
+        (tmp_path / "a.yaml").write_text(json.dumps({kind: section | {f"{key}_file": "secret"}}))
+        assert leaks_of_connect(tmp_path / "a.yaml") == []
+
+
+def test_other_logins_of_redis_are_in_no_frame(redis_server, tmp_path):
+    absent, login = f"127.0.0.1:{free_port()}", {"password": SECRET}
+    for source in (
+        f"redis://nobody:{SECRET}@{redis_server.address}",
+        f"rediss://{absent}?ssl_password={SECRET}",
+        f"rediss://{absent}?ssl_password={SECRET}&ssl_certfile={tmp_path}/missing",
+        {"redis": {"sentinel": {"hosts": [absent], **login}, **login}},
+        {"redis": {"cluster": {"nodes": [absent]}, **login}},
+    ):
+        assert leaks_of_connect(source) == []
+
+
+def test_options_of_a_failed_recipe_show_no_password():
+    def in_another_chroot(**options):
+        assert SECRET not in repr(options)
+        return KazooClient(**options | {"hosts": f"{absent}/other"})
+
+    absent, login = f"127.0.0.1:{free_port()}", {"user": "me", "password": SECRET}
+    url = f"rediss://{absent}?ssl_password={SECRET}"
+    for kind, section in (
+        ("redis", RedisRecipe(url=url, make=lambda *_: None, **login)),
+        ("zookeeper", ZookeeperRecipe(hosts=absent, make=in_another_chroot, **login)),
+        ("zookeeper", ZookeeperRecipe(hosts=absent, make=in_another_chroot, auth="sasl", **login)),
+    ):
+        assert leaks_of_connect(Settings(backend=kind, section=section)) == []
+
+
+def test_refused_password_and_auth_token_of_etcd_are_in_no_frame(spawn_etcd):
+    node = spawn_etcd()
+    for line in "user add root:right", "role add root", "user grant-role root root", "auth enable":
+        node.cli(*line.split())
+    assert leaks_of_connect(f"etcd://root:{SECRET}@{node.address}") == []
+    with contextlib.closing(open_backend(load(f"etcd://root:right@{node.address}"))) as store:
+        token = connection_of(store).cluster._token
+        node.stop()
+        with pytest.raises(BackendUnavailable) as caught:
+            store.read("vm")
+        assert [*leaks.in_error(caught.value, token), *leaks.in_objects(store, token)] == []
+
+
+@pytest.mark.parametrize("query", ["", "?unknown=1", "?timeout=soon"])
+def test_failed_start_of_tooz_has_no_password_in_its_frames(query):
+    url = f"distjob+redis://:{SECRET}@127.0.0.1:{free_port()}{query}"
+    with pytest.raises(coordination.ToozConnectionError) as caught:
+        coordination.get_coordinator(url, b"me").start()
+    assert list(leaks.in_error(caught.value, SECRET)) == []
+
+
+@pytest.mark.parametrize("line", ["", "invalid"])
+@pytest.mark.parametrize("scheme", ["", "Bearer "])
+def test_refused_request_of_serve_has_no_token_in_its_frames(tmp_path, scheme, line):
+    (file := tmp_path / "tokens").write_text(text := f"anna {SECRET * 2}\n")
+    actions = SimpleNamespace(_tokens=TokenFile(file))
+    file.write_text(text + line)
+    headers = [(b"authorization", f"{scheme}{SECRET}".encode())]
+    with pytest.raises((HTTPException, DistjobError)) as caught:
+        ActionHandlers._authenticate(
+            actions, Request({"type": "http", "path": "/", "headers": headers})
+        )
+    assert list(leaks.in_error(caught.value, SECRET)) == []
+
+
+def test_command_shows_no_password_of_its_store_url():
+    url = f"redis://:{SECRET}@127.0.0.1:{free_port()}"
+    for command in "config check", "config path", "doctor", "status":
+        assert SECRET not in invoke(*command.split(), "--store", url).output
+    assert SECRET not in repr(status.make_context("status", ["--store", url]).params)
+
+
+def test_parsed_settings_show_no_password():
+    url = f"redis://me:{SECRET}@host"
+    fields = dict.fromkeys(WorkerConfig.__struct_fields__) | {"settings": {"url": url}}
+    for value in (
+        url_parts(url, ""),
+        parse_url(url),
+        Node(url),
+        FileText(url),
+        File(url.encode()),
+        WorkerConfig(**fields),
+    ):
+        assert not leaks.shows(value, SECRET), type(value)
+
+
 def _failing_hook(_event: Event) -> None:
     raise ValueError("so that a traceback is logged")
 
@@ -106,6 +238,7 @@ def _begin_error_text(jobs: Any) -> str:
 
 def _error_chain_text(error: BaseException | None) -> str:
     """Return the messages, reprs and attributes of an error and of all its causes."""
+    assert list(leaks.in_error(error, SECRET)) == []
     text = ""
     while error is not None:
         text += f"{error} {error!r} {vars(error)}"

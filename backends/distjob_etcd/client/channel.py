@@ -73,7 +73,8 @@ class Http2Channel:
     ) -> Any:
         """Send ``request`` once, and return the response or a `Failure`."""
         deadline = clock.monotonic() + timeout
-        headers, message = self._headers(method, metadata), request.SerializeToString()
+        # The bytes get no variable, which error trackers would record: they may have a password.
+        headers, encode = self._headers(method, metadata), request.SerializeToString
         result: bytes | Failure = REFUSED
         attempts, position, may_wait = 0, None, False
         while attempts < _ATTEMPTS:
@@ -81,7 +82,7 @@ class Http2Channel:
             if (connection := self._connection(separate=separate)) is None:
                 return _CLOSED
             results = self._new_results()
-            call = Call(headers, results.put, message, urgent=method != TXN, group_key=group_key)
+            call = Call(headers, results.put, encode(), urgent=method != TXN, group_key=group_key)
             call.stays_open, call.may_wait = method == KEEP_ALIVE, may_wait
             call.position = position = call.position if position is None else position
             outcome = None

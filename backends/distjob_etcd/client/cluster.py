@@ -16,6 +16,7 @@ from typing import Any
 
 from distjob._util.deadline import left
 from distjob._util.extras import missing_extra
+from distjob._util.redact import Secret
 from distjob.backend._names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
@@ -141,7 +142,7 @@ class Cluster:
         async with self._login_lock:
             if self._token != old_token:  # another caller has already replaced it
                 return
-            user, password = map(current, self._credentials)
+            user, password = (Secret(current(text)) for text in self._credentials)
             request = rpc.AuthenticateRequest(name=user, password=password)
             try:
                 response = await self.request(
@@ -152,7 +153,7 @@ class Cluster:
                     raise
                 log.warning("etcd at %s has authentication off; etcd.user is ignored", self.name)
                 return
-            self._token = response.token
+            self._token = Secret(response.token)
 
     async def request(
         self,

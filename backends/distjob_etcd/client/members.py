@@ -42,6 +42,9 @@ METHODS: dict[str, tuple[Any, Any]] = {
 }
 """The request and response types of each method."""
 
+for _message in METHODS[AUTHENTICATE]:  # protobuf's repr would show the password and the token
+    _message.__repr__ = object.__repr__
+
 
 class GroupKey(NamedTuple):
     """Marks a transaction that may share a request with others; see `distjob_etcd.client.group`.

@@ -15,6 +15,7 @@ from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from distjob._util.redact import Secret
 from distjob.backend._names import prefetch
 from distjob.backend._tls_setup import client_context
 from distjob.backend.credentials import current
@@ -130,6 +131,7 @@ class ServerFactory:
                 raise ConfigError(f"redis.url: {client} lacks the option {name!r}: remove it")
             try:
                 value = parse_options(f"rediss://?{name}={quote(text)}")[name]
+                value = text if name == "ssl_password" else value  # keep its repr hidden
                 options[name] = ssl.TLSVersion(int(text)) if name == "ssl_min_version" else value
             except ValueError:
                 raise ConfigError(f"redis.url: the option {name!r} has an invalid value") from None
@@ -175,5 +177,5 @@ def _login(section: RedisSettings | SentinelSettings, url: Url) -> dict[str, Any
     """Return redis-py's options for the credentials, after reading their files again."""
     return {
         "username": current(section.user) or url.user or None,
-        "password": current(section.password) or url.password or None,
+        "password": Secret(current(section.password) or url.password) or None,
     }

@@ -13,6 +13,7 @@ from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL
 
 from distjob._util.extras import missing_extra
+from distjob._util.redact import Secret
 from distjob.backend._names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
@@ -109,6 +110,6 @@ class _Login:
     def _read(self) -> tuple[str, str]:
         """Update the SASL options, and return the digest login."""
         user, password = current(self._settings.user), current(self._settings.password)
-        self._sasl.update(username=user, password=password)
-        self._seen.add(digest := ("digest", f"{user}:{password}"))
+        self._sasl.update(username=user, password=Secret(password))
+        self._seen.add(digest := ("digest", Secret(f"{user}:{password}")))
         return digest

@@ -55,6 +55,12 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     proxies: Mapping[str, str] = msgspec.field(name="ways")
     """The address of the fault proxy to use for each server address."""
 
+    def __repr__(self) -> str:
+        return f"WorkerConfig(name={self.name!r})"  # the settings may have a password
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        return [("name", self.name)]
+
 
 class Workload:
     """The random operations of one worker thread."""

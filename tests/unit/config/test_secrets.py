@@ -12,10 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from distjob import ConfigError, connect
 from distjob._util.redact import redacted
 from distjob.backend import Backend
 from distjob.backend.sections import InvalidSetting
 from distjob.config import backends, load
+from support import leaks
 from support.config import SECRET, Point, Section, Write, error_of, open_recording_connection
 
 
@@ -61,6 +63,17 @@ def test_no_error_shows_a_secret(section: Mapping[str, object]) -> None:
 )
 def test_no_syntax_error_shows_a_secret(write: Write, text: str) -> None:
     error_of(write(text))
+
+
+def test_invalid_settings_leave_no_secret_in_a_frame(write: Write) -> None:
+    for source in (
+        write(f"test: {{password: {SECRET}"),
+        {"test": {"password": SECRET, "unknown": 1}},
+        f"etcd://me:{SECRET}@host?query",
+    ):
+        with pytest.raises(ConfigError) as caught:
+            connect(source)
+        assert list(leaks.in_error(caught.value, SECRET)) == []
 
 
 def test_repr_shows_no_secret(tmp_path: Path) -> None:
