@@ -2,12 +2,13 @@
 #
 #   kubectl create namespace distjob
 #   kubectl -n distjob create secret generic distjob-serve --from-file=tokens
+#   kubectl -n distjob create secret generic distjob-store --from-literal=redis-url=rediss://user:password@host/0
 #   kubectl apply -f deploy/kubernetes/distjob-serve.yaml
 #   kubectl -n distjob port-forward service/distjob-serve 8642:8642
 #
 # Build the image from deploy/serve/Dockerfile, push it, and set its name below. Anyone who reaches
 # the Service can view all jobs, so the NetworkPolicy admits only this namespace. An ingress must add
-# authentication and TLS. Mount the store's secrets, and name them in settings such as url_file.
+# authentication and TLS. The secret distjob-store is the one that controller.yaml uses.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -20,7 +21,7 @@ data:
     backend: redis
     controller: serve
     redis:
-      url: redis://redis.distjob.svc:6379/0
+      url_file: /etc/distjob-store/redis-url
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -69,10 +70,13 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: settings, mountPath: /etc/distjob, readOnly: true}
+            - {name: store, mountPath: /etc/distjob-store, readOnly: true}
             - {name: tokens, mountPath: /etc/distjob-tokens, readOnly: true}
       volumes:
         - name: settings
           configMap: {name: distjob-serve}
+        - name: store
+          secret: {secretName: distjob-store, defaultMode: 0440}
         - name: tokens
           secret: {secretName: distjob-serve, defaultMode: 0440}
 ---

@@ -92,13 +92,17 @@ class Container(Host):
         self.power_on()
         self.await_boot()
 
+    def copy(self, source: Path, target: str) -> None:
+        """Copy a folder of this machine to the host."""
+        images.run("cp", "-rT", source, f"/proc/{self._init}/root{target}")
+
     def install(self, release: Release | None = None) -> None:
         """Replace the package in /opt/distjob with a release, or with the working tree."""
         folder = f"/opt/{release.version if release else 'packages'}"
         if release:
             release.check_out(source := self._network.new_folder())
             wheel = images.build_wheel(source, source / "dist")
-            images.run("cp", "-rT", wheel.parent, f"/proc/{self._init}/root{folder}")
+            self.copy(wheel.parent, folder)
         options = f"--no-index --no-deps --force-reinstall -f {folder}"
         self.run(f"/opt/distjob/bin/pip install distjob-vm {options}")
 

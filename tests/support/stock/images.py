@@ -45,7 +45,7 @@ systemctl mask apt-daily.timer apt-daily-upgrade.timer
 """
 _INSTALL = """
 python3 -m venv --system-site-packages /opt/distjob
-/opt/distjob/bin/pip install -q --no-index -f /opt/packages 'distjob-vm[cli,libvirt,redis]'
+/opt/distjob/bin/pip install -q --no-index -f /opt/packages 'distjob-vm[cli,libvirt,redis,web]'
 """
 
 
@@ -87,7 +87,7 @@ def product() -> Path:
         version = run("chroot", root, "/usr/bin/python3", "-V").split()[1]
         run(
             *(sys.executable, "-m", "pip", "download", "-q", "--only-binary=:all:"),
-            *("--python-version", version, "-d", opt / "packages", f"{wheel}[cli,redis]"),
+            *("--python-version", version, "-d", opt / "packages", f"{wheel}[cli,redis,web]"),
         )
         run(*in_system(root, opt, _INSTALL))
 

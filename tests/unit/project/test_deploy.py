@@ -52,11 +52,14 @@ def test_serve_manifests_agree_on_labels_ports_and_settings(tmp_path: Path) -> N
     assert service["spec"]["ports"][0]["port"] == PORT
     assert policy["spec"]["ingress"][0]["ports"] == [{"port": "http"}]
     file = tmp_path / "distjob.yaml"
-    file.write_text(config["data"]["distjob.yaml"])
+    (tmp_path / "redis-url").write_text("redis://user:password@host/0")
+    file.write_text(config["data"]["distjob.yaml"].replace("/etc/distjob-store", str(tmp_path)))
     assert load(file).backend == "redis"
-    assert (
-        load(file).namespace == yaml.safe_load(CONTROLLER[0]["data"]["distjob.yaml"])["namespace"]
-    )
+    own, shared = (yaml.safe_load(one["data"]["distjob.yaml"]) for one in (config, CONTROLLER[0]))
+    assert shared.items() <= own.items()
+    controller = CONTROLLER[1]["spec"]["template"]["spec"]
+    assert controller["volumes"][1] in deployment["spec"]["template"]["spec"]["volumes"]
+    assert controller["containers"][0]["volumeMounts"][1] in container["volumeMounts"]
     assert serve.make_context("serve", container["args"][1:])
 
 
