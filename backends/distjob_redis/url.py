@@ -90,8 +90,8 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
     def __repr__(self) -> str:
         return f"Url of {self.path or self.host}"  # never show the password
 
-    def __rich_repr__(self) -> list[str]:
-        return [self.path or self.host]
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        return [("server", self.path or self.host)]
 
 
 def parse_url(url: str) -> Url:

@@ -301,8 +301,8 @@ def _load(source: object) -> tuple[Settings, Unnamed | None]:
         for name, node in sections.items()
     }
     if common.backend not in built:
-        settings = backends.find(common.backend).settings
-        built[common.backend] = builder.build(Node({}, root.line), settings, common.backend)
+        struct = backends.find(common.backend).settings
+        built[common.backend] = builder.build(Node({}, root.line), struct, common.backend)
     section = built[common.backend]
     if common.store_id and not backends.find(common.backend).identifies:
         raise origin.error(
