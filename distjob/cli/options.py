@@ -20,7 +20,6 @@ from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
-from distjob._util.redact import Secret
 from distjob._util.text import suggestion
 from distjob._validation import check_not_months, parse_duration
 from distjob.cli.output import log_to_stderr
@@ -46,6 +45,8 @@ LITERAL = "distjob.literal"
 
 def _remember_store(context: click.Context, param: click.Parameter, url: str | None) -> None:
     if url is not None:
+        from distjob._util.redact import Secret  # imported late: --help needs no msgspec
+
         if "://" not in url:
             raise click.BadParameter(
                 "expected a URL such as redis://HOST or sqlite:///FILE; for a settings file, use"
