@@ -47,7 +47,7 @@ build_etcd() {
 }
 
 build_zookeeper() {  # the package "zookeeper" adds only scripts, and depends on a desktop JRE
-    unpack libzookeeper-java default-jre-headless
+    unpack libzookeeper-java default-jre-headless tar
     mkdir -p "$root/conf" "$root/data" "$root/datalog" "$root/usr/local/bin"
     cp "$here/debian/zkServer.sh" "$here/debian/zkCli.sh" "$root/usr/local/bin/"
     import --change 'WORKDIR /data' --change 'CMD ["zkServer.sh", "start-foreground"]' \
