@@ -12,16 +12,14 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kazoo.exceptions import NoNodeError
-
 from distjob.backend._elections import check_election
 from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
 from distjob_zookeeper import request_size
+from distjob_zookeeper._access import check_access
 from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.probes import Server, list_servers, query
-from distjob_zookeeper.client.requests import get_acls
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE
 
 if TYPE_CHECKING:
@@ -51,19 +49,9 @@ def examine(store: Any) -> Iterator[Finding]:
     remote = not store_connection.connection.is_local
     if remote and not store_connection.settings.tls:
         message = "no TLS: traffic can be read and changed on the network"
-        yield warning(message, "set zookeeper.tls")
-    if not store_connection.settings.user:
-        message = "open ACLs: any client that can connect may change jobs"
-        yield Finding("warning" if remote else "ok", message, "set zookeeper.user and password")
-        return
-    folder = store_connection.layout.vms
-    (result,) = run_sync(store_connection.connection.request(get_acls(folder)))
-    # Permission bit 1 is READ. Any other bit for "world" lets every client change something.
-    if not isinstance(result, NoNodeError) and any(
-        acl.id.scheme == "world" and acl.perms & ~1 for acl in result[0]
-    ):
-        message = f"{folder} was created before zookeeper.user was set: any client may change it"
-        yield warning(message, "set the ACL of this node and all its descendants")
+        advice = "set zookeeper.tls, and use the servers' secureClientPort in zookeeper.hosts"
+        yield warning(message, advice)
+    yield from check_access(store_connection, list(modes))
 
 
 def _check_server(
@@ -80,6 +68,8 @@ def _check_server(
     mode = re.search(r"Mode: (\S+)", response)
     if not response:
         yield warning(f"{where} closed the connection without a response", CLOSED_BY_SERVER_ADVICE)
+    elif "not currently serving" in response:
+        yield warning(f"{where} is not serving", "check its log, and that it can reach the others")
     elif version is None:
         message = f"{where} does not report its status: {response.strip()[:80]!r}"
         yield warning(message, "allow the command: 4lw.commands.whitelist=srvr,conf")
@@ -119,9 +109,12 @@ def _check_election(
     remedy = "shorten it: tickTime=500, syncLimit=4, initLimit=20 and maxSessionTimeout=60000"
     if not reported:
         basis = f"assuming {basis}, because no server answers the command conf"
-        remedy += "; add conf to 4lw.commands.whitelist, so that doctor can read these settings"
     seconds = tick_ms * ticks / 1000 + _VOTING_TIME
-    return check_election(seconds, basis, remedy, timeout, store_connection.ttl)
+    finding = check_election(seconds, basis, remedy, timeout, store_connection.ttl)
+    if reported:
+        return finding
+    advice = "add conf to 4lw.commands.whitelist, so that doctor can read these settings"
+    return ok(f"not checked, only estimated: {finding.what}", advice)
 
 
 def _read_limits(client: KazooClient, server: Server, timeout: float) -> tuple[int, int] | None:
@@ -155,7 +148,8 @@ def _check_topology(modes: dict[Server, str], configured: int, addresses: int) -
     elif "standalone" in modes.values():
         yield warning(
             "only one server: while it is down no job can begin, and its disk holds the only copy",
-            "use an ensemble of three",
+            "use an ensemble of three; stop this server and copy its version-2 folders to the new "
+            "ones first, or they can elect a leader without the data",
         )
     elif modes and addresses == 1:
         yield warning(

@@ -60,9 +60,11 @@ LOGIN_REFUSED = Cause(
     "-Dzookeeper.fips-mode=false",
     permanent=True,
 )
+_SASL_PROVIDER = "authProvider.sasl=org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
 NO_SASL = Cause(
     "the server is not configured for SASL",
-    "give it a JAAS configuration with this user, or set zookeeper.auth to digest",
+    f"give it a JAAS configuration with this user and {_SASL_PROVIDER}, or set zookeeper.auth to "
+    "digest",
     permanent=True,
 )
 
@@ -91,11 +93,14 @@ def to_fault(
     elif isinstance(error, SessionClosedRequireSaslError):
         message = f"{where}: the server requires a login"
         advice = "set zookeeper.user, zookeeper.password and the zookeeper.auth that it enforces"
+    elif isinstance(error, InvalidACLError):
+        message = f"{where}: permission denied ({type(error).__name__})"
+        advice = f"the server cannot put this login in an ACL; for SASL, it needs {_SASL_PROVIDER}"
     elif isinstance(error, _DENIED):
         message = f"{where}: permission denied ({type(error).__name__})"
         advice = (
             "use the same user and password as the other controllers of this namespace, or "
-            "correct the nodes' ACL"
+            'follow "Set or change the password" in docs/reference/stores/zookeeper.md'
         )
     elif isinstance(error, QuotaExceededError):
         message = f"{where}: a quota is exceeded"

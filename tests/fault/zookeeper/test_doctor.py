@@ -99,4 +99,4 @@ def test_ttl_is_compared_with_the_election_of_an_ensemble(
         return probes.query(client, server, timeout, command)
 
     monkeypatch.setattr("distjob_zookeeper.doctor.query", refuse_conf)
-    assert level_of(run_doctor(store), "assuming tickTime=2000, syncLimit=5") == "warning"
+    assert level_of(run_doctor(store), "assuming tickTime=2000, syncLimit=5") == "ok"
