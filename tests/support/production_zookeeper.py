@@ -20,7 +20,8 @@ NAMESPACE = "/distjob/prod"
 def tls_connection(site, server, port, user):
     """Connect with the certificate of ``user``, or with none."""
     context = ssl.create_default_context(cafile=site.secrets / "ca.pem")
-    context.maximum_version = ssl.TLSVersion.TLSv1_2  # 1.3 refuses a client after the handshake
+    if port != CLIENT_PORT:  # a peer sends nothing, and TLS 1.3 refuses only after the handshake
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
     if user:
         context.load_cert_chain(site.secrets / f"{user}.pem", site.secrets / f"{user}.key")
     with (
@@ -55,12 +56,17 @@ def password_of(site):
     return (site.controller / "secrets/distjob.password").read_text().strip()
 
 
+def status(site, server, user):
+    """Return the response to ``srvr``, which is empty if the server is down or refuses."""
+    with suppress(OSError), tls_connection(site, server, CLIENT_PORT, user) as connection:
+        connection.sendall(b"srvr")
+        return b"".join(iter(partial(connection.recv, 4096), b""))
+    return b""
+
+
 def leader(site):
     def leads(server):
-        with suppress(OSError), tls_connection(site, server, CLIENT_PORT, "root") as connection:
-            connection.sendall(b"srvr")
-            return b"Mode: leader" in b"".join(iter(partial(connection.recv, 4096), b""))
-        return False
+        return b"Mode: leader" in status(site, server, "root")
 
     found = []
     until(lambda: found.extend(filter(leads, range(3))) or found, 120)
@@ -93,10 +99,11 @@ def assert_cannot_change(client, path):
 def assert_refuses_strangers(site):
     server, ports = leader(site), (CLIENT_PORT, QUORUM_PORT, ELECTION_PORT)
     assert listening(site, server) == {(site.addresses[server], port) for port in ports}
-    for port in ports:
+    assert not status(site, server, None)
+    for port in (QUORUM_PORT, ELECTION_PORT):
         with tls_connection(site, server, port, "server"):
             pass
-        for user in [None] if port == CLIENT_PORT else [None, "distjob"]:
+        for user in (None, "distjob"):
             with (
                 pytest.raises((ssl.SSLError, ConnectionError)),
                 tls_connection(site, server, port, user),
