@@ -72,6 +72,8 @@ def test_check_output_loads_to_the_same_settings(
     for name in re.findall(r"\$\{(\w+)\}", file.read_text()):
         monkeypatch.setenv(name, "10")
     text = re.sub(r"^(\s*)\w+_file: .*\n", "", file.read_text(), flags=re.MULTILINE)
+    if file.match("redis/production/*"):  # Redis refuses a user whose password was just removed
+        text = re.sub(r"(?m)^ +user: .*\n", "", text)
     plain = tmp_path / "plain.yaml"
     plain.write_text(text)
     result = invoke("config", "check", plain)
