@@ -110,7 +110,9 @@ class HostSettings:
             raise ConfigError(
                 f"{error}; check DISTJOB_CONFIG in the hook's distjob.conf"
             ) from error
-        if unnamed:
+        if unnamed and unnamed.missing == "section":
+            unnamed.warn()  # a single host may use this file, and must start guests after upgrades
+        elif unnamed:
             name = redacted(str(source))
             raise ConfigError(f"no store is configured: {name} names none. {unnamed.remedy}")
         self._check_names(" ".join(settings.templates.values()))

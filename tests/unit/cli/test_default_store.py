@@ -124,7 +124,7 @@ def test_connect_works_and_warns_unless_sqlite_is_named(source, remedy, caplog):
 @pytest.mark.parametrize(
     ("text", "remedy"),
     [
-        ("backend: sqlite\netcd:", "set 'backend: etcd'"),
+        ("namespace: prod", "add a section"),
         ("redis:", "Add redis.url"),
         ("etcd:", "Add etcd.endpoints"),
         ("zookeeper:", "Add zookeeper.hosts"),
@@ -135,7 +135,14 @@ def test_host_refuses_every_default(text, remedy, tmp_path, caplog):
     with pytest.raises(ConfigError, match=remedy):
         HostSettings({}).store(file)
     distjob.config.load(file)
-    assert (WARNING in caplog.text) == ("sqlite" in text)
+    assert (WARNING in caplog.text) == ("namespace" in text)
+
+
+@pytest.mark.usefixtures("default_store")
+def test_host_that_names_sqlite_warns_of_an_ignored_section(tmp_path, caplog):
+    (file := tmp_path / "distjob.yaml").write_text("backend: sqlite\netcd:")
+    assert HostSettings({}).store(file).backend == "sqlite"
+    assert "set 'backend: etcd'" in caplog.text
 
 
 @pytest.mark.parametrize(
