@@ -186,7 +186,7 @@ def _check_compaction(
     """Infer from the revisions that etcd keeps whether it compacts. Raises `StoreError`.
 
     etcd reports neither its settings nor the time of a revision. But the version base is the time
-    at which the namespace was created, so the cluster is at least that old.
+    at which a client wrote it, so the cluster is at least that old.
     """
     shares = [
         status.dbSizeInUse / (status.dbSizeQuota or _DEFAULT_QUOTA)

@@ -361,6 +361,7 @@ class EtcdStoreConnection:
         layout = self.layout.of_range(range_)
         page = await self._read_page(layout, layout.vms + cursor.encode("latin-1") + b"\0", limit)
         last = page.kvs[-1].key.removeprefix(layout.vms) if page.more else b""
+        layout.base = self.layout.base  # the read may have raised it
         return Page(layout.decode_entries(page.kvs), last.decode("latin-1"))
 
     async def read_stage(self) -> Stage:
@@ -617,9 +618,13 @@ async def check_same_cluster(cluster: Cluster, layout: Layout, deadline: float) 
     Clients that used different clusters would all be granted the same job. The check compares
     version bases, because independent servers with equal configuration even have equal cluster ids.
     """
-    name = cluster.name
+    name, base = cluster.name, layout.base
     for other, response in await cluster.request_others(RANGE, layout.format_request(), deadline):
         if not layout.same_namespace(response):
+            await ensure_namespace(cluster, layout, cluster.deadline())
+            if layout.base != base:  # ``distjob init`` has just raised it
+                await check_same_cluster(cluster, layout, cluster.deadline())
+                return
             msg = f"etcd at {name} and at {other} are not members of the same cluster"
             advice = "list the members of one cluster in etcd.endpoints, or join these servers"
             raise StoreError(msg, advice, permanent=True)

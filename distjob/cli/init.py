@@ -37,7 +37,8 @@ def init(source: Source, force: bool) -> None:
     identity into two stores that are both in use.
 
     If no client is connected, this also raises the fencing tokens of etcd and ZooKeeper to this
-    machine's clock. Guards need that after a restore or a change of the store.
+    machine's clock. Guards need that after a change of the store, or a restore of etcd. A restored
+    ZooKeeper ensemble can need more: follow the manual's steps for its restore.
 
     Exit codes: 0 on success; 75 if the store is unreachable; 78 if the settings are invalid, or if
     the namespace has a different identity and --force is not given.
@@ -91,7 +92,7 @@ def _raise_tokens(store: Store) -> None:
         print_note(f"the fencing tokens were not raised: {error}")
         return
     if is_raised:
-        print_note("the fencing tokens are up to date")
+        print_note("the fencing tokens are not behind this machine's clock")
     else:
         print_note(
             "the fencing tokens were not raised, because clients have sessions; after a restore or"

@@ -9,10 +9,12 @@ import pytest
 import distjob
 from distjob import worker
 from distjob._util import clock
+from distjob.backend.runtime import run_sync
 from distjob.config import load, open_backend
 from distjob.fencing import Guard
 from distjob.placement.host import Host
 from distjob.store import ABSENT, Gone
+from distjob_etcd.store_connection import check_same_cluster
 from support.cli import invoke
 from support.fixtures.stores import settings_of
 from support.production import blocks_of, shell
@@ -100,7 +102,7 @@ def test_remedy_in_the_error_works_and_keeps_all_data(configure, guard):
     with pytest.raises(distjob.StaleToken, match=r"store was changed.*'distjob init'"):
         change(new, guard)
 
-    assert "up to date" in init(new)
+    assert "not behind" in init(new)
 
     change(new, guard)
     with distjob.connect(new) as jobs, Worker("blocking", new, {"backup": nothing}):
@@ -134,13 +136,35 @@ def test_client_that_returns_uses_the_raised_tokens(kind, reads_first, configure
     with closing(open_backend(load(config))) as store:
         expired = store.open_session(10, "returning")
         store.close_session(expired)
-        assert "up to date" in init(config)
+        assert "not behind" in init(config)
         with distjob.connect(config) as jobs, jobs.begin(VM, "modify") as lease:
             assert isinstance(store.commit("other", ABSENT, b"x", expired, ()), Gone)
             if reads_first:
                 assert store.read(VM).version == lease.token
             session = store.open_session(10, "returning")
             assert store.commit("other", ABSENT, b"x", session, ()).version > lease.token
+
+
+@counting_stores
+def test_first_listing_after_init_has_the_raised_versions(kind, configure):
+    config = configure(kind)
+    with closing(open_backend(load(config))) as reader:
+        init(config)
+        with closing(open_backend(load(config))) as writer:
+            written = writer.commit_range("tests", VM, ABSENT, b"x", writer.open_session(10, "a"))
+        [(_, stored)] = reader.list_range("tests", "", 10).entries
+        assert stored.version == written.version
+
+
+def test_init_during_a_connect_is_not_taken_for_a_second_cluster(etcd_cluster, configure):
+    config = configure("etcd-cluster")
+    with closing(open_backend(load(config))) as store:
+        connection = store.operations.connection
+        cluster, layout = connection.cluster, connection.layout
+        base = layout.base
+        init(config)
+        run_sync(check_same_cluster(cluster, layout, cluster.deadline()))
+        assert layout.base > base
 
 
 def test_sqlite_backup_restores_the_jobs_and_keeps_tokens_rising(tmp_path, guard):
