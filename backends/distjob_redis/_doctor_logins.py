@@ -7,6 +7,7 @@ level "ok" that says how to make it.
 from __future__ import annotations
 
 import hashlib
+import shlex
 from collections.abc import Iterator, Mapping
 
 from distjob.backend.connection import StoreError
@@ -21,7 +22,7 @@ from distjob_redis.safety import credentials_of, exposure_problem, is_local
 _PUBLISHED_PASSWORD = "change-this-password"  # noqa: S105  in the ACL files of 0.6.0 and earlier
 _SAVE = "`ACL SAVE` (without an ACL file, change the configuration file too)"
 _REQUIRE_PASSWORD = (
-    f"`ACL SETUSER default resetpass >PASSWORD`, {_SAVE} and `CLIENT KILL USER default`"
+    f"`ACL SETUSER default resetpass '>PASSWORD'`, {_SAVE} and `CLIENT KILL USER default`"
 )
 _CLOSE_SERVER = (
     f"on each server, run {_REQUIRE_PASSWORD}; requirepass has no effect beside an ACL file. Give "
@@ -98,10 +99,11 @@ def _check_access(name: str, server: Server, read: Command, remedy: str) -> Iter
     elif not is_local(client):
         yield warning(f"{name} is used without a password: {consequence}", remedy)
     for user in sorted(_users_with_published_password(server)):
+        word = shlex.quote(user)
         yield warning(
             f"{name} accepts the example password of earlier releases for {user!r}: {consequence}",
-            f"wherever this user exists, run `ACL SETUSER {user} resetpass >PASSWORD` and {_SAVE}. "
-            f"Give its clients the new password, and run `CLIENT KILL USER {user}`",
+            f"wherever this user exists, run `ACL SETUSER {word} resetpass '>PASSWORD'` and "
+            f"{_SAVE}. Give its clients the new password, and run `CLIENT KILL USER {word}`",
         )
     if found := exposure_problem(client):
         problem, advice = found
@@ -163,6 +165,7 @@ def _check_default_user(name: str, server: Server, key: bytes) -> Iterator[Findi
         yield danger(
             f"the default user of {name} may not write distjob's keys: some releases of the server "
             "then drop holds, claims and accepted jobs at a restart",
-            f"before any restart, run `ACL SETUSER default off ~* &* +@all` and {_SAVE} on each "
-            "server. If clients log in as default, first give them users of their own",
+            f"before any restart, run `ACL SETUSER default off '~*' '&*' +@all` and {_SAVE} on "
+            "each server. If clients, replicas or sentinels log in as default, first give them "
+            "users of their own",
         )

@@ -48,14 +48,21 @@ def blocks_of(page, heading):
 
 
 def shell(script, folder, *, check=True, **variables):
-    """Run ``script`` in an environment that has only the programs and Docker's own settings."""
+    """Paste ``script`` into a shell whose environment has only the programs and Docker's settings.
+
+    A command that reads standard input would swallow the lines after it, so that is an error.
+    """
     env = {name: text for name, text in os.environ.items() if name.startswith(("DOCKER_", "HOME"))}
     env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    lines = script.rstrip() + "\n"
     done = subprocess.run(
-        ["sh", "-ec", script], cwd=folder, env=env | variables, stdin=subprocess.DEVNULL,
+        ["bash", "-ev"], cwd=folder, env=env | variables, input=lines,
         capture_output=True, text=True, errors="replace", timeout=240, check=False,
     )  # fmt: skip
-    assert not (check and done.returncode), f"{script}\n{done.stdout}{done.stderr}"
+    assert not (check and done.returncode), f"{done.stdout}{done.stderr}"
+    for line in lines.splitlines(keepends=True):  # -v echoes each line that the shell has read
+        assert done.returncode or line in done.stderr, f"a command swallowed {line!r}"
+        done.stderr = done.stderr.replace(line, "", 1)
     return done
 
 

@@ -5,8 +5,10 @@ import re
 import pytest
 
 import distjob
-from support.production import deployed
+from support.production import blocks_of, deployed
 from support.production_etcd import ETCDCTL, assert_refuses_strangers
+
+PAGE = "reference/stores/etcd.md"
 
 
 @pytest.mark.timeout(600)
@@ -20,6 +22,7 @@ def test_data_survives_a_damaged_backup_and_a_replaced_server(tmp_path):
             site.follow("Restore")
 
         site.on_server(2, "docker compose down -v -t 0")
+        site.on_server(0, blocks_of(PAGE, "Replace a server")[0])  # the step can be repeated
         site.follow("Replace a server")
         site.on_server(0, "docker compose kill")
 
@@ -39,3 +42,5 @@ def test_doctor_reports_a_missing_auth_enable_and_its_remedy_keeps_leases(tmp_pa
             site.on_server(0, f"{ETCDCTL} {remedy}")
         site.on_controller(doctor)
         assert_refuses_strangers(site)
+        as_root = site.on_controller(*blocks_of(PAGE, "Check as the administrator"))
+        assert "only root" not in as_root.stdout

@@ -11,7 +11,7 @@ import redis
 import distjob
 from support.backends.redis import shipped_acl, shipped_rules
 from support.cli import invoke
-from support.production import blocks_of
+from support.production import blocks_of, shell
 from support.servers import DEPLOY
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -76,10 +76,12 @@ def run(server, *command):
 
 
 def follow(finding, *servers, password=ADMIN):
-    """Run the commands that the advice quotes."""
+    """Run the commands that the advice quotes, with the words that a shell would pass on."""
     for server in servers:
         for command in re.findall(r"`([^`]+)`", finding["advice"]):
-            run(server, *command.replace("PASSWORD", password).split())
+            with tempfile.TemporaryDirectory() as folder:
+                words = shell("printf '%s\\n' " + command.replace("PASSWORD", password), folder)
+            run(server, *words.stdout.splitlines())
             until(lambda server=server: not is_rewriting(server), WAIT)
 
 
