@@ -287,7 +287,7 @@ class Sessions:
             raise StoreError(
                 f"{self.connection.where}: a renewal after {sent_at - own.renewed_at:.1f} s is too "
                 f"late for the session timeout of {granted:g} s",
-                f"raise the servers' maxSessionTimeout to {full_timeout(self.ttl):g} s",
+                f"raise the servers' maxSessionTimeout to {1000 * full_timeout(self.ttl):.0f} (ms)",
             )
         own.renewed_at = max(own.renewed_at, sent_at)
         own.heartbeat_version = max(own.heartbeat_version, results[1].version)
