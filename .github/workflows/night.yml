@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [gate, stores, clusters, libvirt, hosts, other, versions]
+        part: [gate, stores, clusters, production, libvirt, hosts, other, versions]
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits

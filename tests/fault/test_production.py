@@ -1,8 +1,6 @@
 """The production files and the manual's procedures give a safe store that keeps its data."""
 
 import importlib
-import json
-import re
 
 import msgspec
 import pytest
@@ -11,12 +9,11 @@ import distjob
 from distjob import worker
 from distjob.fencing import Guard
 from distjob.placement.host import Host
-from support.production import GUIDE, ROOT, blocks_of, deployed
+from support.production import GUIDE, ROOT, deployed
 from support.wait import until
 from support.workers import Worker, nothing
 
 WAIT = 120
-OLD_RELEASE = re.compile(r"is version \d|ZOOKEEPER-4537")
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -35,14 +32,6 @@ def assert_files_are_unchanged(site):
     for file in (ROOT / "deploy" / site.store / "production").iterdir():
         if file.name != "distjob.yaml":
             assert all((copy / file.name).read_text() == file.read_text() for copy in site.servers)
-
-
-def assert_doctor_passes(site):
-    [command] = blocks_of(GUIDE, "Check the store")
-    done = site.on_controller(f"{command.rstrip()} --json", check=False)
-    problems = [found for found in json.loads(done.stdout)["findings"] if found["level"] != "ok"]
-    assert [found for found in problems if not OLD_RELEASE.search(found["what"])] == []
-    assert done.returncode == bool(problems)
 
 
 def await_store(site):
@@ -104,7 +93,7 @@ def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
         assert_files_are_unchanged(site)
         site.follow("Create the namespace", GUIDE)
         assert distjob.config.load(site.config).store_id
-        assert_doctor_passes(site)
+        site.follow("Check the store", GUIDE)
         tickets = use_all_features(site, guard, "new")
         checks.assert_refuses_strangers(site)
 
@@ -139,4 +128,4 @@ def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
         assert_has_data(site, tickets)
         use_all_features(site, guard, "rebuilt")
         checks.assert_refuses_strangers(site)
-        assert_doctor_passes(site)
+        site.follow("Check the store", GUIDE)

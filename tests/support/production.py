@@ -30,6 +30,8 @@ SERVERS = {
     "# On servers 2 and 3": (1, 2),
 }
 """The first lines of the manual's blocks, with the servers that run them."""
+RECOMMENDED = {"etcd": (NEWER_ETCD, "testing"), "zookeeper": ((3, 8, 1), "trixie")}
+"""The oldest release that doctor accepts, and a Debian release that has a newer one."""
 NO_NAT = "--opt=com.docker.network.bridge.enable_ip_masquerade=false"
 """Servers compare the source address of a peer with its certificate."""
 COMPOSE_1 = """docker() {
@@ -118,9 +120,10 @@ def image_of(store):
     if plan.origin != "docker":
         skip_missing(f"the production files need Docker, and here it would be {plan}")
     version = tuple(map(int, re.findall(r"\d+", plan.version)))
-    if store == "etcd" and version < NEWER_ETCD:  # an old release cannot run the manual's restore
-        debian.script("build-images.sh", "etcd", SUITE="testing", TAG="testing")
-        return "distjob-etcd:testing"
+    oldest, suite = RECOMMENDED.get(store, ((), ""))
+    if version < oldest:
+        debian.script("build-images.sh", store, SUITE=suite, TAG=suite)
+        return f"distjob-{store}:{suite}"
     return plan.target
 
 

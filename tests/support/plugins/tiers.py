@@ -26,7 +26,7 @@ from support.servers import FIXTURES
 
 TESTS = Path(__file__).parents[2]
 TIER = pytest.StashKey[int]()
-PARTS = ("stores", "clusters", "libvirt", "hosts", "other")
+PARTS = ("stores", "clusters", "production", "libvirt", "hosts", "other")
 CLUSTERS = frozenset({"redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"})
 FAILOVER_FILES = (
     "fault/etcd/test_cluster.py",
@@ -145,9 +145,11 @@ def part_of(item: pytest.Item) -> str:
     file, names = file_of(item.path), names_used_by(item)
     if file.startswith("fault/hosts/") or file == "fault/test_hook_burst.py":
         return "hosts"
+    if "test_production" in file:
+        return "production"
     if "libvirt/" in file:
         return "libvirt"
-    if CLUSTERS & names or file == "fault/test_leader_campaign.py" or "test_production" in file:
+    if CLUSTERS & names or file == "fault/test_leader_campaign.py":
         return "clusters"
     return "stores" if FIXTURES & names and "browser" not in names else "other"
 
