@@ -40,16 +40,13 @@ def auth_server(spawn_newer_etcd: Callable[..., EtcdNode]) -> EtcdNode:
     node = spawn_newer_etcd()
     assert tuple(map(int, node.version.split("."))) >= NEWER_ETCD
     text = (DOCS / "reference" / "stores" / "etcd.md").read_text()
-    commands = re.findall(r"etcdctl ((?:role|user) [^&\n]+)", text)
-    assert len(commands) == 4
+    commands = re.findall(r"etcdctl ((?:role|user|auth) .+)", text)
+    assert commands[-1] == "auth enable"
     for command in commands:
-        args = command.split()
+        args = command.removesuffix("--no-password").split()  # as the page says for passwords
         if args[:2] == ["user", "add"]:
-            args[2] += f":{SECRET}"
+            args[2] += f":{ROOT if args[2] == 'root' else SECRET}"
         node.cli(*args)
-    node.cli("user", "add", f"root:{ROOT}")
-    node.cli("user", "grant-role", "root", "root")
-    node.cli("auth", "enable")
     return node
 
 

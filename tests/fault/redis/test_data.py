@@ -177,4 +177,5 @@ def test_unsuitable_server_is_refused(info: dict[str, object], message: str) -> 
 def test_missing_append_only_file_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "distjob.redis"):
         check_server({"redis_version": "7.2.4", "role": "master", "aof_enabled": 0}, "here")
-    assert "appendonly" in caplog.text
+    assert "has no append-only file" in caplog.text
+    assert "run 'distjob doctor'" in caplog.text  # a bare "set appendonly yes" loses the data
