@@ -60,6 +60,9 @@ ENTRY_SCRIPTS = [
 @pytest.mark.parametrize("script", ["import distjob", *ENTRY_SCRIPTS])
 def test_clean_installation_does_not_warn(python: Python, script: str, tmp_path: Path) -> None:
     _, stderr = python(script, "-W", "error", "-OO")
+    if script == COMMAND:  # it runs without settings
+        first_line, _, stderr = stderr.partition("\n")
+        assert first_line.startswith("distjob: no store is named")
     assert stderr == ""
     location = python(f"{script}; import distjob; print(distjob.__file__)")
     assert script == COMMAND or location == (f"{tmp_path}/distjob/__init__.py\n", "")
