@@ -125,6 +125,7 @@ def test_answer_of_a_handler_that_must_not_wait_is_ignored(jobs, start, answer):
         accept(jobs, "a1", "a2")
         start({"backup": handler}, concurrency=1)
         until(lambda: waiting(jobs) == (1, 1))
+        until(lambda: jobs.resource("a/out").waiters)  # until then, a2 can overtake a1
     finish(jobs, "a1")
     finish(jobs, "a2")
 
