@@ -125,9 +125,10 @@ def test_answer_of_a_handler_that_must_not_wait_is_ignored(jobs, start, answer):
         accept(jobs, "a1", "a2")
         start({"backup": handler}, concurrency=1)
         until(lambda: waiting(jobs) == (1, 1))
-        until(lambda: jobs.resource("a/out").waiters)  # until then, a2 can overtake a1
-    finish(jobs, "a1")
-    finish(jobs, "a2")
+    until(lambda: running(jobs))
+    [first] = running(jobs)  # both get a permit, so either can reach the pool first
+    finish(jobs, first)
+    finish(jobs, "a2" if first == "a1" else "a1")
 
 
 def test_abort_ends_a_waiting_job_while_other_handlers_fill_the_pool(jobs, start):
