@@ -48,6 +48,7 @@ from distjob_zookeeper.connecting import check_same_data, is_ensemble
 from distjob_zookeeper.expiry import BATCH_SIZE, SessionExpirer, chunks
 from distjob_zookeeper.group import Author, Groups
 from distjob_zookeeper.layout import (
+    ELECTION_ZXID_STEP,
     NO_RECORD,
     SESSION_MARK,
     UNMATCHED_VERSION,
@@ -94,6 +95,10 @@ async def connected(
             store_connection.guarantees = PROMISES["ensemble"]
         else:
             await check_same_data(connection, store_connection.layout)
+            # An ensemble that has loaded a single server's data can list no members. Its election
+            # has raised the upper half of the zxid.
+            if connection.client.last_zxid >= ELECTION_ZXID_STEP:
+                store_connection.guarantees = PROMISES["ensemble"]
     except BaseException:
         await connection.stop(end_session=True)
         raise

@@ -216,3 +216,5 @@ def test_ensemble_keeps_the_data_of_a_single_server_if_its_folders_are_copied(
             node.machine.start()
         zookeeper_cluster.heal()
     assert log_in("secret", zookeeper_cluster.hosts).read("vm").value == b"kept"
+    for node in zookeeper_cluster.nodes:
+        assert log_in("secret", node.hosts).guarantees.failover == "quorum"
