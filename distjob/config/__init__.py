@@ -217,7 +217,7 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     environment variable. A text key ``K`` can be written as ``K_file``, with the path of a file
     that contains the value. Both also work in a mapping. Relative paths in ``K_file``, the TLS
     files and ``sqlite.path`` start at the directory of the settings file, or at the current
-    directory for a mapping.
+    directory for a mapping. A TLS file that exists in the current directory comes first.
 
     Settings that name no store select an SQLite file of this user, and a warning is logged. With
     ``backend: sqlite`` they select the same file without the warning.
