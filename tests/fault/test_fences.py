@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import distjob
+from distjob.cli.demo.processes import freeze
 from support.wait import until
 
 pytestmark = [
@@ -81,6 +82,7 @@ class Writer:
 
     def stop(self) -> None:
         """Stop the process and all its descendants. The last descendant is the writing command."""
+        freeze(self.process)
         self.stopped = [self.process.pid]
         for pid in self.stopped:  # the loop appends each process's children
             os.kill(pid, signal.SIGSTOP)

@@ -27,6 +27,7 @@ from distjob.cli.demo.processes import (
     Event,
     StepFailed,
     controller_group,
+    freeze,
 )
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import exit_on_signals, print_message
@@ -167,7 +168,7 @@ class _Demo:
         old = group.call(frozen, "begin", "begun", job=Job.MODIFY, wait=30)
         group.call(waiter, "begin", "waits", job=Job.MODIFY, wait=30)
         after = len(group.events)
-        frozen.send_signal(signal.SIGSTOP)
+        freeze(frozen.process)
         group.print_message(f"{frozen.name} was frozen just before a write")
         frozen.send_command("write", text="too late", slot=_SYNC)
         new = group.expect(waiter, "begun", after=after)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import selectors
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,6 +23,7 @@ from distjob.cli.output import printable
 
 STEP_TIMEOUT = 15.0
 """The timeout for each step of the demo, in seconds."""
+_FILE_LOCKS = Path("/proc/locks")
 _COLORS = {"ctl-a": "cyan", "ctl-b": "magenta", "ctl-c": "yellow", "demo": "bold"}
 
 
@@ -41,6 +44,31 @@ class Event(NamedTuple):
 
 class StepFailed(Exception):
     """A step of the demo did not happen in time, or a controller failed."""
+
+
+def freeze(process: subprocess.Popen[str]) -> None:
+    """Stop a child with SIGSTOP, at a moment when it has no file locked for writing.
+
+    A process that stops during a write to an SQLite file blocks all other users of the file.
+    """
+    deadline, pause = clock.monotonic() + STEP_TIMEOUT, threading.Event()
+    while clock.monotonic() < deadline:
+        process.send_signal(signal.SIGSTOP)
+        if not _stops_with_write_lock(process):
+            return
+        process.send_signal(signal.SIGCONT)
+        pause.wait(0.01)
+    raise StepFailed(f"process {process.pid} kept a file locked for {STEP_TIMEOUT:g} s")
+
+
+def _stops_with_write_lock(process: subprocess.Popen[str]) -> bool:
+    if process.returncode is not None:
+        raise StepFailed(f"process {process.pid} has exited")
+    if not _FILE_LOCKS.exists():  # Only Linux has this list, and only Linux has the SQLite store.
+        return False
+    # Until all threads have stopped, one of them can still take a lock.
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+    return re.search(rf"WRITE +{process.pid} ", _FILE_LOCKS.read_text()) is not None
 
 
 class ControllerProcess:

@@ -21,6 +21,7 @@ import pytest
 
 from distjob import Fence, Slot
 from distjob._util import clock
+from distjob.cli.demo.processes import freeze
 from support.run_command import TTL, RunHarness, wait_for_exit
 
 
@@ -369,6 +370,7 @@ def test_command_stops_before_the_next_grant_if_run_is_frozen(
     harness: RunHarness, modes: tuple[str, ...]
 ) -> None:
     run = harness.start_heartbeat(60, *modes)
+    freeze(run)
     os.killpg(run.pid, signal.SIGSTOP)  # its whole group, as a shell would
     harness.take_over_job()
     with harness.client() as other, other.begin("vm", "modify") as lease:
@@ -423,8 +425,8 @@ def test_frozen_watchdog_wakes_and_stops_the_command_if_run_is_killed(harness: R
 def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: RunHarness) -> None:
     run = harness.start_heartbeat(60)
     watchdog = child_of(run.pid)
-    for pid in (run.pid, watchdog):  # now no process can stop the command
-        os.kill(pid, signal.SIGSTOP)
+    freeze(run)
+    os.kill(watchdog, signal.SIGSTOP)  # now no process can stop the command
     with harness.client() as other, other.begin("vm", "modify", wait=20):
         for pid in (run.pid, watchdog):
             os.kill(pid, signal.SIGCONT)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from distjob._util import clock
+from distjob.cli.demo.processes import freeze
 from distjob.placement.host import Host
 from support.cli import invoke
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
@@ -145,14 +145,17 @@ def test_evicted_permit_stops_the_command(harness: RunHarness, job: tuple[str, .
         assert (client.list(), client.resources()) == ([], [])
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
 def test_command_is_gone_before_its_permit_is_granted_again(
-    harness: RunHarness, number: int
+    harness: RunHarness, fault: str
 ) -> None:
     command = harness.heartbeat_command(TIMEOUT, "ignore-sigterm")
     run = start(harness, "run", "--limit", "b=1", "--", *command)
     harness.until(lambda: len(harness.heartbeats()) > 2)
-    run.send_signal(number)
+    if fault == "frozen":
+        freeze(run)
+    else:
+        run.kill()
     with harness.client() as client, client.acquire("b", limit=1):
         granted = clock.monotonic()
     pid, last_beat = harness.heartbeats()[-1]
