@@ -14,7 +14,7 @@ from distjob.backend.connection import StoreError
 from distjob.errors import RecordError
 
 _ADVICE = {
-    FileFault.BUSY: "look for a backup tool or a shell with an open transaction",
+    FileFault.BUSY: "look for a backup tool, an open transaction or a frozen process; run lslocks",
     FileFault.DISK: "check the disk, its free space and the file's owner",
     FileFault.UNUSABLE: "check the disk, its free space and the file's owner",
     FileFault.DENIED: permissions.ADVICE,

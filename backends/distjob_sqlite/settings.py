@@ -48,8 +48,8 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             ge=0.01,
             le=60.0,
             description="Seconds to wait while another process writes, but never longer than the "
-            "session's TTL. A write takes well under a millisecond; only a backup tool or a "
-            "shell with an open transaction holds the file for longer.",
+            "session's TTL. A write takes well under a millisecond; only a backup tool, an open "
+            "transaction or a process that froze during a write holds the file for longer.",
         ),
     ] = 5.0
 
