@@ -124,8 +124,12 @@ class Site:
     def done(self, tickets):
         return {job[0] for job in tickets.items() if self.finish(job).state == "done"}
 
+    @contextmanager
     def powered_off(self, host):
-        return self.fleet.powered_off(host, self.observer)
+        with self.fleet.powered_off(host, self.observer):
+            yield
+        # The new daemon lists its former guests until it has failed to reconnect to them.
+        wait_for(lambda: not self.guests(host))
 
     @contextmanager
     def syncing(self):
