@@ -197,7 +197,9 @@ def test_drain_survives_deploys_crashes_syncs_and_a_frozen_store(fleet):
             lambda: all(job.left or not job.alive for job in fleet.migrations().values()), TIMEOUT
         )
         for _ in range(2 if how is signal.SIGKILL else 0):
-            assert [host.sync().returncode for host in (fleet.a, fleet.b)] == [0, 0]
+            for host in (fleet.a, fleet.b):
+                result = host.sync()
+                assert result.returncode == 0, result.stdout + result.stderr
         assert fleet.migrations().keys() == unfinished
         port, _ = fleet.add_replicas(2)
         fleet.wait_for_owners()
