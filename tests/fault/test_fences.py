@@ -82,7 +82,7 @@ class Writer:
 
     def stop(self) -> None:
         """Stop the process and all its descendants. The last descendant is the writing command."""
-        freeze(self.process)
+        freeze(self.process)  # only this process writes to the store
         self.stopped = [self.process.pid]
         for pid in self.stopped:  # the loop appends each process's children
             os.kill(pid, signal.SIGSTOP)

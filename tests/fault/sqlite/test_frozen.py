@@ -36,7 +36,7 @@ with distjob.connect({"sqlite": {"path": sys.argv[1]}, "session": {"ttl": 600}})
 
 @pytest.fixture
 def settings(tmp_path):
-    return load({"sqlite": {"path": str(tmp_path / "jobs.db"), "busy_timeout": 0.1}})
+    return load({"sqlite": {"path": str(tmp_path / "jobs.db")}, "session": {"ttl": 600}})
 
 
 @pytest.fixture
@@ -61,14 +61,15 @@ def is_stopped(process):
 
 
 def can_begin(settings):
-    with distjob.connect(settings) as jobs, jobs.begin("vm", "modify", wait=1) as lease:
+    with distjob.connect(settings) as jobs, jobs.begin("vm", "modify") as lease:
         return not lease.lost
 
 
 def test_manual_finds_the_frozen_writer_and_killing_it_unlocks_the_file(writer, settings):
     writer.send_signal(signal.SIGSTOP)
+    impatient = {"sqlite": {"path": settings.section.path, "busy_timeout": 0.1}, "job": {"wait": 1}}
     with pytest.raises(distjob.BackendUnavailable, match="a frozen process; run lslocks"):
-        can_begin(settings)
+        can_begin(impatient)
 
     command = command_with("lslocks", "reference/stores/sqlite.md")
     lines = subprocess.check_output(["sh", "-c", command], text=True).splitlines()
