@@ -1,19 +1,17 @@
 """A controller that freezes during a write keeps the file locked, until it resumes or dies."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import distjob
 from distjob.cli.demo.processes import freeze
 from distjob.config import load
+from support.production import blocks_of
 
-DOCS = Path(__file__).parents[3] / "docs"
 SLOW_WRITER = """
 import signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCONT])
@@ -49,12 +47,6 @@ def writer(start, settings):
     process.kill()
 
 
-def command_with(text, page):
-    blocks = re.findall(r"(?s)```sh\n(.*?)```", (DOCS / page).read_text())
-    [command] = [block for block in blocks if text in block]
-    return command
-
-
 def is_stopped(process):
     state = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
     return state.si_code == os.CLD_STOPPED
@@ -71,7 +63,7 @@ def test_manual_finds_the_frozen_writer_and_killing_it_unlocks_the_file(writer, 
     with pytest.raises(distjob.BackendUnavailable, match="a frozen process; run lslocks"):
         can_begin(impatient)
 
-    command = command_with("lslocks", "reference/stores/sqlite.md")
+    [command] = blocks_of("reference/stores/sqlite.md", "A locked file")
     lines = subprocess.check_output(["sh", "-c", command], text=True).splitlines()
     assert {int(line.split()[0]) for line in lines if settings.section.path in line} == {writer.pid}
 
@@ -87,7 +79,7 @@ def test_demo_freezes_a_controller_after_its_write(writer, settings):
 
 
 def test_tutorial_freezes_a_controller_after_its_write(writer, settings):
-    command = command_with("kill -STOP", "tutorial/two-controllers.md")
+    command = blocks_of("tutorial/two-controllers.md", "6. Freeze the holder")[0]
     subprocess.run(["sh", "-c", command.replace("$(holder)", str(writer.pid))], check=True)
     assert is_stopped(writer)
     assert can_begin(settings)
