@@ -27,9 +27,18 @@ from distjob.protocol.state import MARGIN
 
 TTL = 10_000.0
 TIMEOUT = 20.0
-SURVIVES_SIGTERM = """
-import signal
-signal.signal(signal.SIGTERM, lambda *_: print("SIGTERM", flush=True))
+# A thread waits for the signal. A Python handler could interrupt `print`, which is not reentrant,
+# and would not run if the signal arrived just before `input` blocks.
+SURVIVES_SIGTERM = r"""
+import os, signal, threading
+
+def report_signals():
+    while True:
+        signal.sigwait([signal.SIGTERM])
+        os.write(1, b"SIGTERM\n")
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+threading.Thread(target=report_signals, daemon=True).start()
 print("ready", flush=True)
 while True:
     print(input(), flush=True)
