@@ -20,7 +20,7 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import GRANT, MEMBERS, STATUS, TXN
 from distjob_etcd.commit import Append, Commit, settle_request
-from distjob_etcd.faults import EtcdError
+from distjob_etcd.faults import Code, EtcdError
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.migration import migrate
 from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings
@@ -49,8 +49,8 @@ async def connected(
     """Connect to the cluster, check it, and return its connection, which has the store operations.
 
     A namespace of distjob 0.1.0 is migrated first. After an error, all channels that distjob
-    created are closed. Each step has its own timeout, so a slow link or login that is good enough
-    for jobs is good enough for connecting.
+    created are closed. Each request has its own timeout, so a slow link or login that is good
+    enough for jobs is good enough for connecting.
 
     Raises:
         ConfigError: The settings are unusable, or etcd is too old.
@@ -101,14 +101,15 @@ async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> No
     Creates the namespace if it is missing. ``identity`` checks the namespace's UUID, to detect a
     wrong store. Raises `ConfigError` or `StoreError`.
     """
-    await cluster.log_in(cluster.deadline())
     try:
-        check_version(await cluster.request(STATUS, rpc.StatusRequest()), cluster.name)
+        await _greet(cluster)
     except EtcdError as fault:
-        if not fault.failure.forbidden:  # 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 require root
+        if fault.failure.code is not Code.DEADLINE_EXCEEDED or fault.failure.unsent:
             raise
-    await ensure_identity(cluster, layout, identity, cluster.deadline())
-    await ensure_namespace(cluster, layout, cluster.deadline())
+        # The first request has shared its timeout with opening the connection, which is now ready.
+        await _greet(cluster)
+    await ensure_identity(cluster, layout, identity)
+    await ensure_namespace(cluster, layout)
     # etcd checks the permissions of a whole transaction before it evaluates the comparisons. This
     # one belongs to a session that does not exist, so it tests the permissions and writes nothing.
     fake_session = session_id("0" * 16, new_lease(), ttl=1.0)
@@ -117,6 +118,16 @@ async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> No
     dry_run.MergeFrom(Append(layout, "", b"", fake_session).request())
     with _unless_full():
         await cluster.request(TXN, dry_run, change=True)
+
+
+async def _greet(cluster: Cluster) -> None:
+    """Log in, and check etcd's version if the user may read it."""
+    await cluster.log_in(cluster.deadline())
+    try:
+        check_version(await cluster.request(STATUS, rpc.StatusRequest()), cluster.name)
+    except EtcdError as fault:
+        if not fault.failure.forbidden:  # 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 require root
+            raise
 
 
 @contextmanager

@@ -291,6 +291,17 @@ class EtcdError(StoreError):
 CANCELLED = Failure(Code.CANCELLED, "the client cancelled the call or closed its channel")
 ENDED = Failure(Code.UNAVAILABLE, "the watch stream ended")
 NO_LEADER = Failure(Code.UNAVAILABLE, _NO_LEADER)
+EXPIRED = Failure(
+    Code.DEADLINE_EXCEEDED,
+    "timed out before the request was sent",
+    before_send=True,
+    advice="check the network and the load of etcd",
+)
+
+
+def no_reply(seconds: float) -> Failure:
+    """Return the failure of a request that was sent, and timed out after ``seconds``."""
+    return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {seconds:.2g} s")
 
 
 def channel_closed(where: str, error: Exception) -> StoreError:

@@ -45,6 +45,7 @@ from typing import cast
 
 from distjob._util.clock import wall
 from distjob._util.keys import describe_key
+from distjob._util.renewal import pending_renewal
 from distjob._util.unwatched import Unwatched
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.identity import Identity, WrongStore
@@ -163,7 +164,7 @@ class EtcdStoreConnection:
         try:
             if not created.succeeded:  # the namespace was deleted
                 await self._identify()
-                await ensure_namespace(self.cluster, self.layout, self.cluster.deadline())
+                await ensure_namespace(self.cluster, self.layout)
                 created = await self.cluster.request(TXN, request, change=True)
             if created.succeeded:
                 with self._wrong_store_cancels_rebase():
@@ -191,25 +192,17 @@ class EtcdStoreConnection:
         """
         if not (lease := lease_of(session)):  # the id contains no lease
             return False
-        # A leader that resumes after a pause can revoke live leases (etcd issue 15247). The next
-        # holder is then one commit away, so the end must be reported without another request.
-        if self._subscription.saw_end_of(session) and session not in self._lost_sessions:
+        if self._was_revoked(session):
             self._forget(session)
             return False
-        deadline = self.cluster.deadline()
+        keep_alive = rpc.LeaseKeepAliveRequest(ID=lease)
         for _ in range(_RENEW_ATTEMPTS):
             renewed = await self.cluster.request(
-                KEEP_ALIVE,
-                rpc.LeaseKeepAliveRequest(ID=lease),
-                change=True,
-                idempotent=True,
-                deadline=deadline,
+                KEEP_ALIVE, keep_alive, change=True, idempotent=True
             )
             # A TTL of 0 means a lagging leader or an expired lease. The read below tells which.
-            extended = renewed.TTL > 0 and await self._lasts_full_ttl(session, deadline)
-            response = await self.cluster.request(
-                RANGE, self.layout.session_request(session), deadline=deadline
-            )
+            extended = renewed.TTL > 0 and await self._lasts_full_ttl(session)
+            response = await self._read_session(session)
             if session in self._lost_sessions:
                 await self.end(session)
                 return Void("etcd's revision went back, as it does when a backup is restored")
@@ -411,7 +404,39 @@ class EtcdStoreConnection:
         """Close the connections. Sessions are not ended."""
         await self.cluster.close()
 
-    async def _lasts_full_ttl(self, session: str, deadline: float) -> bool:
+    def _was_revoked(self, session: str) -> bool:
+        """Return whether the watch has shown the end of ``session``.
+
+        A leader that resumes after a pause can revoke live leases (etcd issue 15247). The next
+        holder is then one commit away, so the end must be reported without waiting for a reply.
+        """
+        return self._subscription.saw_end_of(session) and session not in self._lost_sessions
+
+    async def _read_session(self, session: str) -> rpc.RangeResponse:
+        """Read the key of ``session`` with a quorum. The response is empty if it has ended.
+
+        A slow disk delays this read, but not the keep-alive before it. So in the keep-alive loop,
+        the read may last until the session's deadline.
+        """
+
+        def has_ended() -> bool:
+            return session in self._lost_sessions or self._was_revoked(session)
+
+        if (renewal := pending_renewal.get()) is not None:
+            is_needed = renewal.is_needed
+            renewal = renewal._replace(is_needed=lambda: is_needed() and not has_ended())
+        request = self.layout.session_request(session)
+        try:
+            response: rpc.RangeResponse = await self.cluster.request(
+                RANGE, request, renewal=renewal
+            )
+        except EtcdError:
+            if not has_ended():
+                raise
+        # A response that was delayed may still show the key.
+        return rpc.RangeResponse() if has_ended() else response
+
+    async def _lasts_full_ttl(self, session: str) -> bool:
         """Return whether the session's lease has a full TTL left after a successful keep-alive.
 
         Without a proxy it always has. A proxy may answer a keep-alive with etcd's delayed response
@@ -420,7 +445,7 @@ class EtcdStoreConnection:
         if not self.proxied:
             return True
         request = rpc.LeaseTimeToLiveRequest(ID=lease_of(session))
-        response = await self.cluster.request(TIME_TO_LIVE, request, deadline=deadline)
+        response = await self.cluster.request(TIME_TO_LIVE, request)
         return bool(ttl_of(session) <= response.TTL)
 
     async def _read(self, *ranges: rpc.RangeRequest) -> list[rpc.RangeResponse]:
@@ -457,13 +482,11 @@ class EtcdStoreConnection:
                 self.layout.stage = stored.stage
                 return response.kvs[0], stored
             # This raises if the layout is not supported.
-            await ensure_namespace(self.cluster, self.layout, self.cluster.deadline())
+            await ensure_namespace(self.cluster, self.layout)
 
     async def _identify(self) -> None:
         with self._wrong_store_cancels_rebase():
-            await ensure_identity(
-                self.cluster, self.layout, self._identity, self.cluster.deadline()
-            )
+            await ensure_identity(self.cluster, self.layout, self._identity)
 
     @contextmanager
     def _wrong_store_cancels_rebase(self) -> Iterator[None]:
@@ -566,20 +589,18 @@ async def revoke(cluster: Cluster, lease: int, deadline: float) -> None:
             raise
 
 
-async def ensure_identity(
-    cluster: Cluster, layout: Layout, identity: Identity, deadline: float
-) -> None:
+async def ensure_identity(cluster: Cluster, layout: Layout, identity: Identity) -> None:
     """Check the namespace's identity. Raises `StoreError`.
 
     If ``identity`` proposes a UUID, that is written first: where none is stored, or in any case if
     ``identity.overwrites``.
     """
-    response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
+    response = await cluster.request(TXN, layout.read_with_identity())
     missing = _value_of(layout.identity_key, response) is None
     if (proposal := identity.proposal()) and (missing or identity.overwrites):
         request = layout.write_identity_request(proposal, overwrite=identity.overwrites)
-        await cluster.request(TXN, request, change=True, idempotent=True, deadline=deadline)
-        response = await cluster.request(TXN, layout.read_with_identity(), deadline=deadline)
+        await cluster.request(TXN, request, change=True, idempotent=True)
+        response = await cluster.request(TXN, layout.read_with_identity())
     _check_identity(cluster, layout, identity, response)
 
 
@@ -596,16 +617,14 @@ def _value_of(key: bytes, response: rpc.TxnResponse) -> bytes | None:
     return next((kv.value for kv in kvs if kv.key == key), None)
 
 
-async def ensure_namespace(cluster: Cluster, layout: Layout, deadline: float) -> None:
+async def ensure_namespace(cluster: Cluster, layout: Layout) -> None:
     """Create the namespace if it is missing, and load its version base. Raises `StoreError`."""
     # Read first, because a full etcd rejects a transaction that contains a put, even an unused one.
     request = layout.read_with_identity(layout.format_request())
-    response = await cluster.request(TXN, request, deadline=deadline)
+    response = await cluster.request(TXN, request)
     if not response.responses[-1].response_range.kvs:
         request = layout.create_namespace_request(new_base())
-        response = await cluster.request(
-            TXN, request, change=True, idempotent=True, deadline=deadline
-        )
+        response = await cluster.request(TXN, request, change=True, idempotent=True)
     if not response.responses[-1].response_range.kvs:  # sessions or values, but no format key
         request = layout.create_format_request(await infer_format(cluster, layout))
         response = await cluster.request(TXN, request, change=True, idempotent=True)
@@ -621,7 +640,7 @@ async def check_same_cluster(cluster: Cluster, layout: Layout, deadline: float) 
     name, base = cluster.name, layout.base
     for other, response in await cluster.request_others(RANGE, layout.format_request(), deadline):
         if not layout.same_namespace(response):
-            await ensure_namespace(cluster, layout, cluster.deadline())
+            await ensure_namespace(cluster, layout)
             if layout.base != base:  # ``distjob init`` has just raised it
                 await check_same_cluster(cluster, layout, cluster.deadline())
                 return

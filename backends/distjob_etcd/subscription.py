@@ -101,10 +101,11 @@ class EtcdSubscription(Subscription):
             self._send(self._watches.begin(positions, own_sessions, own_keys))
             self._received = False
         stream.start()
-        deadline = self._cluster.deadline()
+        started_at, deadline = self._runtime.monotonic(), self._cluster.deadline()
         while stream.end_reason is None and not self._watches.confirmed:
             if (remaining := deadline - self._runtime.monotonic()) <= 0:
-                self._cluster.fail_over(member)
+                if self._cluster.is_full_timeout(deadline - started_at):
+                    self._cluster.fail_over(member)
                 raise StoreError(f"etcd at {member.name}: timed out waiting for the watch to start")
             # This may consume a signal meant for other callers. That is safe, because they check
             # for events before they wait.

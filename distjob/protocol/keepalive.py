@@ -8,16 +8,19 @@ shortly before the store can expire the session.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from math import inf
 
+from distjob._util.renewal import PendingRenewal, pending_renewal
 from distjob.errors import BackendUnavailable
 from distjob.hooks import RenewalFailed, Renewed
 from distjob.protocol.effects import KeepAlive, Op, OpenSession, Report, Wait, perform
+from distjob.protocol.flow import admit_renewal
 from distjob.protocol.recovery import verify
 from distjob.protocol.retry import ENDED_BY_STORE, lose_session, with_retries
 from distjob.protocol.state import ClientState, Session
-from distjob.store import Void
+from distjob.store import Renewal, Void
 
 
 def open_first_session(state: ClientState) -> Op[Session | None]:
@@ -26,12 +29,27 @@ def open_first_session(state: ClientState) -> Op[Session | None]:
     A full store can still be read, so the client then starts without a session.
     """
     try:
-        yield from with_retries(state, partial(open_session, state))
+        yield from with_retries(state, partial(_open_and_refresh, state))
     except BackendUnavailable as error:
         if not error.full:
             raise
         _note_failure(state, None, error)
     return state.session
+
+
+def _open_and_refresh(state: ClientState) -> Op[Session]:
+    """Like `open_session`, but renew the session before its first use if opening it was slow.
+
+    The store also subscribes to events when it opens the first session. On a slow link, the rest
+    of the TTL would be too short for a renewal.
+    """
+    sent_at = state.clock.monotonic()
+    session_id = yield from create_session(state)
+    if (now := state.clock.monotonic()) - sent_at > state.ttl / 2:
+        with suppress(BackendUnavailable):  # the keep-alive loop handles every other result
+            if (yield from perform(KeepAlive(session_id))) is True:
+                sent_at = now
+    return state.start_session(session_id, sent_at)
 
 
 def open_session(state: ClientState) -> Op[Session]:
@@ -91,18 +109,37 @@ def _note_failure(state: ClientState, session: Session | None, cause: Exception)
         state.sessions.note_open_failed(error, store_full=getattr(cause, "full", False))
         return
     session.note_renewal_failed(error)
-    if session.alive:
+    if session.alive and not state.closing:  # closing cancels a renewal
         seconds = session.deadline - state.clock.monotonic()
         state.outbox.emit(
             RenewalFailed(session=session.id, error=error, times=session.failures, seconds=seconds)
         )
 
 
+def _keep_alive(state: ClientState, session: Session) -> Op[Renewal]:
+    """Send a keep-alive that may outlast the store's timeout; see `distjob._util.renewal`."""
+
+    def is_needed() -> bool:
+        return session.alive and not state.closing
+
+    def on_timeout(error: Exception) -> None:
+        # This runs between two steps, without the driver's lock. Only this loop counts failures.
+        _note_failure(state, session, error)
+        state.outbox.callback_wakeup.set()  # the next step of any loop delivers the event
+
+    pending_renewal.set(PendingRenewal(session.deadline, is_needed, on_timeout))
+    try:
+        return (yield from perform(KeepAlive(session.id)))
+    finally:
+        pending_renewal.set(None)
+
+
 def _renew(state: ClientState, session: Session) -> Op[None]:
     """Send one keep-alive, and extend the deadline or give up the session."""
     sent_at, due_at = state.clock.monotonic(), session.next_renewal
     state.cache.prune_early_wakeups(keep=state.locks)
-    reply = yield from perform(KeepAlive(session.id))
+    yield from admit_renewal(state)
+    reply = yield from _keep_alive(state, session)
     delay = max(0.0, state.clock.monotonic() - due_at)
     # A false reply means that the session has ended. On a store that can lose writes (`pauses`), a
     # true reply differs from the last one (`epoch`) after a possible loss.

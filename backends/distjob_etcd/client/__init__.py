@@ -1,6 +1,7 @@
 """A small etcd client that never silently resends a write that may have been applied.
 
 - `cluster`: member selection, timeouts, authentication and failover.
+- `race`, `attempt`: asks several members at once, if a request is safe to repeat.
 - `members`: a member, the interface of its channel, and the methods that it serves.
 - `streams`: the reader thread or task of the watch stream.
 - `channel`: calls to one member, and the choice of their connection.

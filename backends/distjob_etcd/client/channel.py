@@ -8,7 +8,8 @@ etcd itself has rejected its group.
 
 After a request has timed out, all connections to the member are retired, so that the next request
 resolves the name, reads the TLS files and connects again. Other requests in flight keep their own
-timeouts.
+timeouts. A call that had only a part of ``etcd.timeout`` retires nothing, unless the connection has
+been silent for the rest too.
 
 Jobs use only transactions. All other requests, which include renewals, are urgent: they are sent
 first, and get a separate connection if the shared one has no free stream. If that connection cannot
@@ -18,8 +19,8 @@ be opened in half of their time, they take the next free stream of the shared on
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -32,10 +33,20 @@ from distjob_etcd.client.connection import Connection, LoopConnection, ThreadCon
 from distjob_etcd.client.dial import Dialer
 from distjob_etcd.client.group import SEND_ALONE, GroupingQueue
 from distjob_etcd.client.http2 import Headers
-from distjob_etcd.client.members import KEEP_ALIVE, METHODS, TXN, WATCH, GroupKey, Metadata, Watch
-from distjob_etcd.client.results import TaskResults, ThreadResults, Timeouts
+from distjob_etcd.client.members import (
+    FULL_TIMEOUT,
+    KEEP_ALIVE,
+    METHODS,
+    TXN,
+    WATCH,
+    GroupKey,
+    Metadata,
+    NewResults,
+    Watch,
+)
+from distjob_etcd.client.results import TaskResults, ThreadResults, results_factory
 from distjob_etcd.client.wire import BUSY, REFUSED, ROTATED
-from distjob_etcd.faults import CANCELLED, SILENT_ADVICE, Code, Failure
+from distjob_etcd.faults import CANCELLED, ENDED, SILENT_ADVICE, Code, Failure, no_reply
 from distjob_etcd.settings import EtcdSettings
 
 _ATTEMPTS = 4
@@ -50,11 +61,9 @@ class Http2Channel:
     """A `Channel` to the endpoint ``name`` that connects on first use, and again when necessary."""
 
     def __init__(self, name: str, settings: EtcdSettings, runtime: Runtime) -> None:
-        on_loop = runtime.kind == "tasks"
-        self._new_results: Callable[[], ThreadResults | TaskResults] = (
-            partial(TaskResults, Timeouts()) if on_loop else ThreadResults
-        )
-        self._connection_class = LoopConnection if on_loop else ThreadConnection
+        self._new_results = results_factory(runtime)
+        self._connection_class = LoopConnection if runtime.kind == "tasks" else ThreadConnection
+        self.timeout = settings.timeout
         self._dialer = Dialer(name, settings)
         self._scheme = "https" if settings.secure else "http"
         self._lock = threading.RLock()  # reentrant, because a signal handler may use the store
@@ -70,6 +79,8 @@ class Http2Channel:
         timeout: float,
         metadata: Metadata,
         group_key: GroupKey | None = None,
+        *,
+        new_results: NewResults | None = None,
     ) -> Any:
         """Send ``request`` once, and return the response or a `Failure`."""
         deadline = clock.monotonic() + timeout
@@ -81,7 +92,7 @@ class Http2Channel:
             separate = result is BUSY  # a renewal must not wait for a stream
             if (connection := self._connection(separate=separate)) is None:
                 return _CLOSED
-            results = self._new_results()
+            results = (new_results or self._new_results)()
             call = Call(headers, results.put, encode(), urgent=method != TXN, group_key=group_key)
             call.stays_open, call.may_wait = method == KEEP_ALIVE, may_wait
             call.position = position = call.position if position is None else position
@@ -116,6 +127,13 @@ class Http2Channel:
         results = self._new_results()
         call = Call(self._headers(WATCH, metadata), results.put, None, urgent=True)
         return _Http2Watch(self._connection(separate=False), call, results)
+
+    def retire(self, silent_since: float = inf) -> None:
+        """Close the connection after its calls, unless data has arrived since ``silent_since``."""
+        shared = self._shared
+        # An attempt to connect has its own timeout.
+        if shared and shared.usable and shared.established and shared.received_at < silent_since:
+            shared.retire()
 
     async def close(self) -> None:
         """Close all connections, which cancels the calls in flight."""
@@ -182,7 +200,8 @@ class Http2Channel:
         request in flight have their own.
         """
         stalled = sent or (connection.established and connection.wire.idle)
-        if stalled and not connection.retired:  # otherwise the newer connections are not suspect
+        # A connection that is already retired says nothing about the newer ones.
+        if stalled and not connection.retired and self._seems_dead(connection, timeout):
             for suspect in self._connections:
                 suspect.retire()
         if not sent:
@@ -190,7 +209,17 @@ class Http2Channel:
             text = f"timed out after {timeout:.2g} s while {step}"
             advice = SILENT_ADVICE if connection.established else self._dialer.advice(SILENT_ADVICE)
             return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=advice)
-        return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {timeout:.2g} s")
+        return no_reply(timeout)
+
+    def _seems_dead(self, connection: Connection, waited: float) -> bool:
+        """Note that a call has ``waited`` in vain, and return whether to replace ``connection``."""
+        now, limit = clock.monotonic(), FULL_TIMEOUT * self.timeout
+        # Connecting does not count, or no new connection would survive on a slow link.
+        started_at = max(now - waited, connection.established_at)
+        if connection.unanswered_at < connection.received_at:
+            connection.unanswered_at = started_at
+        # The waits of several short calls add up, as long as nothing at all arrives.
+        return now - min(started_at, connection.unanswered_at) >= limit
 
 
 class _Http2Watch:
@@ -212,7 +241,10 @@ class _Http2Watch:
             connection.post(partial(connection.wire.send, self._call, request.SerializeToString()))
 
     async def receive(self) -> Any:
-        return _decode(rpc.WatchResponse, await self._results.get(None))
+        result, connection = await self._results.get(None), self._connection
+        if result is ENDED and connection is not None and connection.retired:
+            return CANCELLED  # this client has ended the stream, so the member has not failed
+        return _decode(rpc.WatchResponse, result)
 
     def cancel(self) -> None:
         connection, self._connection = self._connection, None

@@ -1,8 +1,12 @@
 """Requests to an etcd cluster: member selection, timeouts, authentication and failover.
 
-A write that may have been applied is never resent, unless the caller marks it as idempotent. If
-there are several members, one that has not responded yet gets a status request before it gets a
-write: a lost status request is harmless, but a lost write has an unknown outcome.
+There are two kinds of request:
+
+- A read, or a write that the caller marks as idempotent, may go to several members at once; see
+  `distjob_etcd.client.race`.
+- Any other write goes to one member at a time, and is never resent if it may have been applied. If
+  there are several members, one that has not responded yet gets a status request first: a lost
+  status request is harmless, but a lost write has an unknown outcome.
 
 This module knows nothing about keys or values. It can be used from many threads or tasks at once.
 """
@@ -12,11 +16,14 @@ from __future__ import annotations
 import importlib.util
 import logging
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any
 
+from distjob._util import clock
 from distjob._util.deadline import left
 from distjob._util.extras import missing_extra
 from distjob._util.redact import Secret
+from distjob._util.renewal import PendingRenewal
 from distjob.backend._names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
@@ -28,23 +35,28 @@ from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import (
     AUTHENTICATE,
+    FULL_TIMEOUT,
+    MIN_TIMEOUT,
     RANGE,
     STATUS,
     TXN,
     GroupKey,
     Member,
     Metadata,
+    NewResults,
     shuffled,
 )
-from distjob_etcd.faults import NO_LEADER, PREFIX, EtcdError, Failure
+from distjob_etcd.client.race import Outcome, Race
+from distjob_etcd.client.results import results_factory
+from distjob_etcd.faults import EXPIRED, NO_LEADER, PREFIX, Applied, EtcdError, Failure
 from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 
 log = logging.getLogger("distjob.etcd")
 
 _REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
 """With this metadata, a member that has no leader rejects requests at once and ends its streams."""
-_MIN_TIMEOUT = 0.005
-"""Seconds. With less time left than this, trying another member is pointless."""
+_SPARE_TIMEOUTS = 5
+"""Timeouts after the last race for which the connections to the other members are reused."""
 
 
 class Cluster:
@@ -65,7 +77,10 @@ class Cluster:
         self.on_revision_drop: Callable[[], None] = lambda: None
         """Called when a quorum reports an earlier revision, as after a restore from backup."""
         self.runtime = runtime
-        self._index = 0
+        self.new_results = results_factory(runtime)
+        self.member = members[0]
+        """The current member, which gets every request first."""
+        self._spares_expire_at = inf
         self._credentials = (settings.user, settings.password) if settings.user else None
         self._user_metadata: Callable[[], Metadata] = tuple
         self._token = ""
@@ -114,7 +129,7 @@ class Cluster:
     @property
     def name(self) -> str:
         """The address of the current member, for messages."""
-        return self.members[self._index].name
+        return self.member.name
 
     async def resolve_names(self) -> None:
         """Wait for the first name lookups, and select a member that has an address.
@@ -130,7 +145,7 @@ class Cluster:
         )
         if not isinstance(found, int):
             raise found.fault(f"etcd at {','.join(sorted(m.name for m in self.members))}")
-        self._index = found
+        self.member = self.members[found]
 
     async def log_in(self, deadline: float, old_token: str = "") -> None:
         """Get a new auth token to replace ``old_token``, if a user is configured.
@@ -165,6 +180,7 @@ class Cluster:
         deadline: float = 0.0,
         with_token: bool = True,
         group_key: GroupKey | None = None,
+        renewal: PendingRenewal | None = None,
     ) -> Any:
         """Send a request, with failover to other members where that is safe, and return the
         response.
@@ -177,71 +193,140 @@ class Cluster:
             deadline: Monotonic time at which to give up. Default: `timeout` from now.
             with_token: Whether to send the auth token.
             group_key: Lets a transaction share a request with concurrent ones.
+            renewal: Lets a read outlast ``deadline``.
 
         Raises:
             EtcdError: The request failed. ``applied`` says whether a write may have been applied.
         """
-        idempotent = idempotent or not change
         deadline = deadline or self.deadline()
-        untried, token_renewed, retried = len(self.members), False, False
-        failures: list[tuple[Member, Failure]] = []
-        in_doubt = False  # whether any attempt may have been applied
+        # Any attempt may supply the response, so compare with the revision before the first one.
+        known = self.revision
+        may_log_in = with_token and self._credentials is not None
+        applied: Applied = "no"
         while True:
-            member, token, known = self.members[self._index], self._token, self.revision
-            remaining = max(deadline - self.runtime.monotonic(), _MIN_TIMEOUT)
-            per_member = remaining / untried
-            # False means: only probe this member now, and send the write in the next iteration.
-            sent = idempotent or member.responsive or untried == 1
-            response: Any
-            if not sent:
-                response = await self._probe(member, per_member)
+            token = self._token
+            metadata = (*_REQUIRE_LEADER, *self._auth_metadata()) if with_token else _REQUIRE_LEADER
+            if not change:
+                outcome = await self._read(method, request, metadata, deadline, renewal)
+            elif idempotent:
+                outcome = await self._race(method, request, metadata, deadline)
             else:
-                metadata = self._request_metadata() if with_token else _REQUIRE_LEADER
-                timeout = per_member if idempotent else remaining
-                response = await member.channel.call(method, request, timeout, metadata, group_key)
-            if not isinstance(response, Failure):
-                member.responsive = True
-                if sent and method in (RANGE, TXN):  # other methods do not involve a quorum
-                    self._check_revision(known, response.header.revision)
-                if sent:
-                    return response
-                continue
-            failure = response
-            in_doubt |= change and sent and not failure.unchanged
-            if (
-                sent
-                and failure.stale_token
-                and with_token
-                and self._credentials
-                and not token_renewed
-            ):
-                await self.log_in(deadline, token)
-                token_renewed = True
-                continue
-            if failure.try_next_member:
-                self.fail_over(member)
-                failures.append((member, failure))
-                untried -= 1
-                safe_to_resend = idempotent or not in_doubt
-                if (
-                    safe_to_resend
-                    and untried > 0
-                    and deadline - self.runtime.monotonic() > _MIN_TIMEOUT
-                ):
-                    continue
-                if not change and failure.disconnected and not retried:
-                    # The connection was closing. Retry the read once on a new connection.
-                    retried, untried = True, 1
-                    continue
-            if failure.before_send or failure.permanent:
-                member, failure = _most_specific(failures)
-            fault = failure.fault(member.name, change=change, prefix=self.prefix)
-            fault.applied = "unknown" if in_doubt else "no"
-            raise fault
+                outcome = await self._send_once(method, request, metadata, deadline, group_key)
+            member, result, in_doubt = outcome
+
+            if not isinstance(result, Failure):
+                if method in (RANGE, TXN):  # other methods do not involve a quorum
+                    self._check_revision(known, result.header.revision)
+                return result
+            if change and in_doubt:
+                applied = "unknown"
+            try:
+                if not (result.stale_token and may_log_in):
+                    raise result.fault(member.name, change=change, prefix=self.prefix)
+                # The refusal may have used up the time, so the login and the repeat get their own.
+                await self.log_in(self.deadline(), token)
+            except EtcdError as fault:
+                fault.applied = applied
+                raise
+            deadline, may_log_in = max(deadline, self.deadline()), False
+
+    async def _read(
+        self,
+        method: str,
+        request: Any,
+        metadata: Metadata,
+        deadline: float,
+        renewal: PendingRenewal | None,
+    ) -> Outcome:
+        """Send a read. If its connection was closing, repeat it once on a new connection."""
+        outcome = await self._race(method, request, metadata, deadline, renewal)
+        disconnected = isinstance(outcome.result, Failure) and outcome.result.disconnected
+        if disconnected and deadline - clock.monotonic() > MIN_TIMEOUT:
+            return await self._race(method, request, metadata, deadline, renewal)
+        return outcome
+
+    async def _race(
+        self,
+        method: str,
+        request: Any,
+        metadata: Metadata,
+        deadline: float,
+        renewal: PendingRenewal | None = None,
+    ) -> Outcome:
+        """Send a request that is safe to repeat to as many members as it takes."""
+        if len(self.members) == 1 and renewal is None:  # there is no second attempt to wait for
+            return await self._send_once(method, request, metadata, deadline)
+        self._close_spare_connections()
+
+        async def send(member: Member, timeout: float, new_results: NewResults) -> Any:
+            return await member.channel.call(
+                method, request, timeout, metadata, new_results=new_results
+            )
+
+        return await Race(self, send, deadline, rate_limited=method == TXN, renewal=renewal).run()
+
+    async def _send_once(
+        self,
+        method: str,
+        request: Any,
+        metadata: Metadata,
+        deadline: float,
+        group_key: GroupKey | None = None,
+    ) -> Outcome:
+        """Send a request to one member at a time, so that it is executed at most once."""
+        result: Any = EXPIRED
+        member = self.member
+        for _ in self.members:
+            member = self.member
+            if not member.responsive and len(self.members) > 1:
+                self._close_spare_connections()
+                member, status, _doubt = await Race(
+                    self, self._probe, deadline, rate_limited=True
+                ).run()
+                if isinstance(status, Failure):
+                    return Outcome(member, status)
+            if (timeout := deadline - clock.monotonic()) <= MIN_TIMEOUT:
+                return Outcome(member, EXPIRED)
+            result = await member.channel.call(method, request, timeout, metadata, group_key)
+            if not isinstance(result, Failure):
+                return Outcome(member, result)
+            if not result.try_next_member:  # every member would reject it
+                break
+            timed_out = deadline - clock.monotonic() <= MIN_TIMEOUT
+            if timed_out and not self.is_full_timeout(timeout):  # the member may be healthy
+                break
+            self.fail_over(member)
+            if timed_out or not result.unchanged:
+                break
+        return Outcome(member, result, in_doubt=not result.unchanged)
+
+    def in_order(self) -> list[Member]:
+        """Return the members in the order in which they are asked, from the current one on."""
+        index = self.members.index(self.member)
+        return [*self.members[index:], *self.members[:index]]
+
+    def is_full_timeout(self, seconds: float) -> bool:
+        """Return whether a healthy member must answer within ``seconds``."""
+        return seconds >= FULL_TIMEOUT * self.timeout
+
+    def keep_spare_connections(self) -> None:
+        """Note that another member than the current one was in use, and may soon be again."""
+        self._spares_expire_at = clock.monotonic() + _SPARE_TIMEOUTS * self.timeout
+
+    def _close_spare_connections(self) -> None:
+        """Close the connections that earlier races have left idle.
+
+        No renewal keeps them alive, so a firewall could drop them before a failover needs them.
+        """
+        if clock.monotonic() >= self._spares_expire_at:
+            self._spares_expire_at = inf
+            for member in self.in_order()[1:]:
+                member.responsive = False
+                member.channel.retire()
 
     def current(self) -> tuple[Member, Metadata]:
         """Return the current member and the metadata for opening a stream to it."""
-        return self.members[self._index], self._request_metadata()
+        return self.member, self._request_metadata()
 
     async def request_others(
         self, method: str, request: Any, deadline: float
@@ -251,10 +336,11 @@ class Cluster:
         Returns:
             (address, response) for each member that responded before ``deadline``.
         """
-        current_index, responses = self._index, []
-        for index, member in enumerate(self.members):
-            per_member = max(deadline - self.runtime.monotonic(), _MIN_TIMEOUT) / len(self.members)
-            if index != current_index:
+        current_member, responses = self.member, []
+        self.keep_spare_connections()
+        for member in self.members:
+            per_member = max(deadline - self.runtime.monotonic(), MIN_TIMEOUT) / len(self.members)
+            if member is not current_member:
                 response = await member.channel.call(
                     method, request, per_member, self._request_metadata()
                 )
@@ -262,21 +348,24 @@ class Cluster:
                     responses.append((member.name, response))
         return responses
 
-    async def status(self, member: Member, timeout: float) -> Any:
+    async def status(
+        self, member: Member, timeout: float, new_results: NewResults | None = None
+    ) -> Any:
         """Return the status response of ``member``, or a `Failure`.
 
         The auth token is sent, because etcd 3.5.28 and later require a user for this call. Releases
         3.5.28 to 3.5.31 require root.
         """
         return await member.channel.call(
-            STATUS, rpc.StatusRequest(), timeout, self._auth_metadata()
+            STATUS, rpc.StatusRequest(), timeout, self._auth_metadata(), new_results=new_results
         )
 
-    def fail_over(self, member: Member) -> None:
-        """Mark ``member`` as unresponsive. If it is the current member, switch to the next."""
+    def fail_over(self, member: Member, to: Member | None = None) -> None:
+        """Mark ``member`` as unresponsive. If it is current, switch ``to`` another, or the next."""
         member.responsive = False
-        if self.members[self._index] is member and len(self.members) > 1:
-            self._index = (self._index + 1) % len(self.members)
+        if self.member is member and len(self.members) > 1:
+            self.member = to or self.members[(self.members.index(member) + 1) % len(self.members)]
+            self.keep_spare_connections()
             log.info("etcd at %s does not answer; switching to %s", member.name, self.name)
             self.on_failover(member)
 
@@ -304,16 +393,18 @@ class Cluster:
         self.revision = revision
         self.on_revision_drop()
 
-    async def _probe(self, member: Member, timeout: float) -> Failure | None:
-        """Check whether ``member`` can take a write. Return None if so, otherwise the `Failure`.
+    async def _probe(
+        self, member: Member, timeout: float, new_results: NewResults
+    ) -> Failure | bool:
+        """Check whether ``member`` can take a write. Return True if so, otherwise the `Failure`.
 
         A member that denies permission to read its status is reachable, which is enough: if it has
         no leader, it rejects the write.
         """
-        response = await self.status(member, timeout)
+        response = await self.status(member, timeout, new_results)
         if isinstance(response, Failure):
-            return response if response.try_next_member else None
-        return None if response.leader else NO_LEADER
+            return response if response.try_next_member else True
+        return True if response.leader else NO_LEADER
 
     def _request_metadata(self) -> Metadata:
         """Return the metadata of a normal request: the leader requirement and the auth token."""
@@ -321,14 +412,3 @@ class Cluster:
 
     def _auth_metadata(self) -> Metadata:
         return (("token", self._token),) if self._token else self._user_metadata()
-
-
-def _most_specific(failures: Sequence[tuple[Member, Failure]]) -> tuple[Member, Failure]:
-    """Choose the failure to report after the last member was unreachable or refused the client.
-
-    A wrong setting is reported in preference to an outage. It is permanent only if all members
-    show one: otherwise the request can succeed as soon as another member is back.
-    """
-    wrong = [(member, failure) for member, failure in failures if failure.permanent]
-    member, failure = (wrong or failures)[-1]
-    return member, failure._replace(permanent=len(wrong) == len(failures))

@@ -20,7 +20,9 @@ import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
+from math import inf
 
+from distjob._util import clock
 from distjob.backend.interrupts import start_thread
 from distjob_etcd.client.dial import READ_SIZE, Dialer, DialError
 from distjob_etcd.client.wire import REFUSED, Wire
@@ -69,6 +71,11 @@ class Connection(ABC):
         self.wire = Wire()
         """Change it only in a command that is passed to `post`."""
         self.established = False
+        self.established_at = inf
+        self.received_at = -inf
+        """When the server last sent any data."""
+        self.unanswered_at = -inf
+        """The start of the first call that timed out since then. The channel sets it."""
         self.retired = False
         self.ended = False
         self._dialer = dialer
@@ -122,6 +129,7 @@ class Connection(ABC):
             return error.failure
         except (TimeoutError, _Closed):  # callers that have time left start another attempt
             return REFUSED
+        self.established_at = self.received_at = clock.monotonic()
         return reply
 
     def _wait(self, sock: socket.socket, events: int, seconds: float | None) -> bool:
@@ -150,6 +158,7 @@ class Connection(ABC):
             self._lose(str(error.strerror))
             return
         if data:
+            self.received_at = clock.monotonic()
             self.wire.receive_data(data)
         else:
             self._lose("closed by the server")

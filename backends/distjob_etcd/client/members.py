@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from distjob.backend.connection import StoreError
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.attempt import AttemptResults
 from distjob_etcd.faults import Failure
 
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
+NewResults: TypeAlias = Callable[[], AttemptResults]
+
+MIN_TIMEOUT = 0.005
+"""Seconds. With less time left than this, sending a request is pointless."""
+FULL_TIMEOUT = 0.9
+"""The share of ``etcd.timeout`` for which a call must wait before its timeout counts as a fault.
+
+A call that had less time says nothing about the member or the connection, which others share.
+"""
 
 RANGE = "/etcdserverpb.KV/Range"
 TXN = "/etcdserverpb.KV/Txn"
@@ -72,7 +83,7 @@ class Watch(Protocol):
 
 
 class Channel(Protocol):
-    """The transport to one member. On a blocking store, its coroutines never suspend."""
+    """The transport to one member. On a blocking store, only a call in an attempt suspends."""
 
     async def call(
         self,
@@ -81,11 +92,18 @@ class Channel(Protocol):
         timeout: float,
         metadata: Metadata,
         group_key: GroupKey | None = None,
+        *,
+        new_results: NewResults | None = None,
     ) -> Any:
         """Send ``request`` once, and return the response or a `Failure`.
 
-        With a ``group_key``, the channel may send it in one request with other transactions.
+        With a ``group_key``, the channel may send it in one request with other transactions. With
+        ``new_results``, the call runs in a `distjob_etcd.client.attempt.Attempt`, and waits only
+        through the queues that this function creates.
         """
+
+    def retire(self, silent_since: float = inf) -> None:
+        """Close the connection after its calls, unless data has arrived since ``silent_since``."""
 
     def watch(self, metadata: Metadata) -> Watch:
         """Create a watch stream, without blocking."""
@@ -102,6 +120,8 @@ class Member:
         self.channel = channel
         self.responsive = False
         """Whether the member has responded and has not failed since."""
+        self.raced_at = -inf
+        """When the member last got a request of a job that another member was working on."""
 
 
 def shuffled(names: Sequence[str]) -> list[str]:

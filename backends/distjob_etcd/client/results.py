@@ -8,9 +8,17 @@ from __future__ import annotations
 import asyncio
 import queue
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from math import inf
 
+from distjob.backend.runtime import Runtime
 from distjob_etcd.faults import Failure
+
+
+def results_factory(runtime: Runtime) -> Callable[[], ThreadResults | TaskResults]:
+    """Return a function that creates queues for the callers of ``runtime``."""
+    return partial(TaskResults, Timeouts()) if runtime.kind == "tasks" else ThreadResults
 
 
 class ThreadResults:

@@ -14,8 +14,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from math import inf
 from queue import SimpleQueue
 from typing import Any, Self
 
@@ -23,9 +25,11 @@ import grpc
 import grpc.aio
 
 from distjob.backend.connection import StoreError
+from distjob.backend.interrupts import start_thread
 from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.attempt import AttemptResults
 from distjob_etcd.client.members import (
     KEEP_ALIVE,
     METHODS,
@@ -34,6 +38,7 @@ from distjob_etcd.client.members import (
     GroupKey,
     Member,
     Metadata,
+    NewResults,
     Watch,
 )
 from distjob_etcd.faults import CANCELLED, ENDED, Code, Failure, channel_closed
@@ -43,6 +48,8 @@ _AIO_PIDS: set[int] = set()
 _NO_RESPONSE = Failure(Code.UNAVAILABLE, "the stream ended without a response")
 _CANCEL_TIMEOUT = 1.0
 """Seconds to wait for gRPC to finish cancelled calls."""
+_END_TIMEOUT = 0.1
+"""Seconds to wait for the end of a keep-alive's stream, which takes a second round trip."""
 
 
 def make_member(make: Callable[[Any, str], Any], name: str, runtime: Runtime) -> Member:
@@ -142,6 +149,8 @@ class BlockingChannel:
         timeout: float,
         metadata: Metadata,
         group_key: GroupKey | None = None,  # noqa: ARG002  grpcio sends each call at once
+        *,
+        new_results: NewResults | None = None,
     ) -> Any:
         """Send ``request`` and return the response or a `Failure`.
 
@@ -150,11 +159,19 @@ class BlockingChannel:
         """
         send = partial(self._stubs[method], timeout=timeout, metadata=metadata)
         try:
-            return _exchange(send, request) if method == KEEP_ALIVE else send(request)
+            if method == KEEP_ALIVE:
+                return await _exchange(send, request, new_results)
+            if new_results is None:
+                return send(request)
+            future = self._stubs[method].future(request, timeout=timeout, metadata=metadata)
+            return await _result_of(future, new_results())
         except grpc.RpcError as error:
             return _failure(error)
         except ValueError as error:
             raise channel_closed(self._name, error) from error
+
+    def retire(self, silent_since: float = inf) -> None:
+        """Do nothing, because grpcio manages the connections."""
 
     def watch(self, metadata: Metadata) -> Watch:
         return _BlockingWatch(self._name, partial(self._stubs[WATCH], metadata=metadata))
@@ -164,19 +181,57 @@ class BlockingChannel:
             self._channel.close()
 
 
-def _exchange(start: Callable[..., Any], request: Any) -> Any:
+async def _result_of(future: Any, results: AttemptResults) -> Any:
+    """Wait in an attempt for a future of grpcio or asyncio. Cancel it if the attempt ends first."""
+    try:
+        future.add_done_callback(lambda _: results.put(None))
+        await results.get(None)
+        return CANCELLED if future.cancelled() else future.result()
+    finally:
+        future.cancel()
+
+
+async def _exchange(start: Callable[..., Any], request: Any, new_results: NewResults | None) -> Any:
     """Send ``request`` on a new stream, and end the stream after its first response."""
     requests: SimpleQueue[Any] = SimpleQueue()
     requests.put(request)
     call = start(iter(requests.get, None))
-    try:
-        response = next(call, _NO_RESPONSE)
+
+    def read() -> Any:
+        try:
+            response = next(call, _NO_RESPONSE)
+        except grpc.RpcError as error:
+            return _failure(error)
         requests.put(None)
-        call.code()  # waits for the end: etcd would count a cancelled call as a failure
+        # etcd would count a cancelled call as a failure, so wait briefly for the end.
+        ended = threading.Event()
+        if call.add_callback(ended.set):
+            ended.wait(_END_TIMEOUT)
         return response
+
+    try:
+        return read() if new_results is None else await _in_thread(read, new_results())
     finally:
         requests.put(None)
         call.cancel()
+
+
+async def _in_thread(read: Callable[[], Any], results: AttemptResults) -> Any:
+    """Wait in an attempt for ``read``. grpcio cannot read a stream without blocking."""
+
+    def run() -> None:
+        try:
+            results.put(read())
+        except Exception as error:  # noqa: BLE001  raised in the caller's thread
+            results.put(error)
+
+    try:
+        start_thread(threading.Thread(target=run, name="distjob-etcd-renewal", daemon=True))
+    except RuntimeError:  # without a thread, the other members have to wait
+        run()
+    if isinstance(result := await results.get(None), Exception):
+        raise result
+    return result
 
 
 class _GrpcWatch:
@@ -241,12 +296,17 @@ class AioChannel:
         timeout: float,
         metadata: Metadata,
         group_key: GroupKey | None = None,  # noqa: ARG002  grpcio sends each call at once
+        *,
+        new_results: NewResults | None = None,
     ) -> Any:
         """Send ``request`` and return the response or a `Failure`.
 
         Raises:
             StoreError: The channel is closed.
         """
+        if new_results is not None:  # an attempt cannot await gRPC's futures itself
+            task = asyncio.create_task(self.call(method, request, timeout, metadata))
+            return await _result_of(task, new_results())
         send = partial(self._stubs[method], timeout=timeout, metadata=metadata)
         try:
             if method == KEEP_ALIVE:
@@ -254,6 +314,9 @@ class AioChannel:
             return await self._await_call(send(request))
         except grpc.aio.UsageError as error:
             raise channel_closed(self._name, error) from error
+
+    def retire(self, silent_since: float = inf) -> None:
+        """Do nothing, because grpcio manages the connections."""
 
     def watch(self, metadata: Metadata) -> Watch:
         return _AioWatch(self._name, partial(self._stubs[WATCH], metadata=metadata), self._drain)
@@ -315,7 +378,12 @@ async def _exchange_async(start: Callable[..., Any], request: Any) -> Any:
             await call.write(request)
         response = await call.read()
         await call.done_writing()
-        await call.code()
+        ended = asyncio.Event()
+        if not call.done():
+            call.add_done_callback(lambda _: ended.set())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_END_TIMEOUT):
+                    await ended.wait()
         return _NO_RESPONSE if response is grpc.aio.EOF else response
     finally:
         call.cancel()

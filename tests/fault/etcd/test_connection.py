@@ -37,11 +37,10 @@ LONG = 60.0
 def short_timeout(store: Store) -> Iterator[None]:
     """Shorten the timeout of the requests in the block, which are meant to time out."""
     cluster = connection_of(store).cluster
-    usual, cluster.timeout = cluster.timeout, 1.0
-    try:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster, "timeout", 1.0)
+        patch.setattr(cluster.member.channel, "timeout", 1.0)
         yield
-    finally:
-        cluster.timeout = usual
 
 
 def test_request_after_a_timeout_uses_a_new_connection(connect: Connect, proxy: Proxy) -> None:

@@ -138,11 +138,12 @@ def test_store_opens_if_only_root_may_list_the_members(
         method: str,
         request: Any,
         *args: Any,
+        **keys: Any,
     ) -> Any:
         called_methods.add(method)
         if method in (STATUS, MEMBERS, ALARM):
             return Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
-        return await call(channel, method, request, *args)
+        return await call(channel, method, request, *args, **keys)
 
     monkeypatch.setattr(Http2Channel, "call", denying_call)
     settings = EtcdSettings(endpoints=tuple(etcd_cluster.endpoints), timeout=5.0)

@@ -71,6 +71,7 @@ def test_silent_connection_that_can_send_no_request_is_replaced(
 ) -> None:
     async def steps(address: str, accepted: list[socket.socket]) -> None:
         channel = Http2Channel(address, SETTINGS, runtime())
+        channel.timeout = 0.2  # the waits of ten calls add up to it
         try:
             async with asyncio.timeout(LONG):
                 while len(accepted) < 2:
@@ -139,6 +140,7 @@ def test_asyncio_call_that_moved_after_a_goaway_times_out_as_sent() -> None:
             async with asyncio.timeout(LONG):
                 while "behind other requests" not in await time_out(channel):
                     pass
+                channel.timeout = 0.01
                 moved = asyncio.create_task(channel.call(TXN, rpc.TxnRequest(), 1.0, ()))
                 await asyncio.sleep(0)
                 accepted[0].sendall(goaway_after_stream_1)
