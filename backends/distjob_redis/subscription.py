@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("distjob.redis")
 
 SUBSCRIBE_TIMEOUT = 2.0
-"""Seconds to wait for the server to confirm a subscription, after connecting."""
+"""The least seconds to wait for the server to confirm a subscription, after connecting."""
 
 
 class Subscriber:
@@ -84,7 +84,8 @@ class Channel(Subscription):
         self._reset_count = self._server.reset_count
         try:
             await self._connect()
-            deadline = self._runtime.monotonic() + left(SUBSCRIBE_TIMEOUT)
+            timeout = max(SUBSCRIBE_TIMEOUT, self._server.timeout)
+            deadline = self._runtime.monotonic() + left(timeout)
             while not any(
                 _reply_type(reply) in (b"subscribe", b"ssubscribe") for reply in self._receive()
             ):

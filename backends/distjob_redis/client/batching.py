@@ -128,6 +128,16 @@ class Batcher:
             if not run_in_thread(partial(self._probe, slot)):
                 self._pool.remove(slot)
 
+    def discard_replies(self, slot: Slot, count: int, seconds: float) -> None:
+        """Take over ``slot`` from a caller that has stopped waiting for ``count`` replies.
+
+        The connection is used again if they come within ``seconds``. On a slow server a new one
+        takes several round trips, during which calls would borrow the connection for renewals.
+        """
+        if not run_in_thread(partial(self._discard_replies, slot, count, seconds)):
+            self._pool.remove(slot)
+            self.notify()
+
     def work_or_delegate(self) -> None:
         """Start a worker, or else do its next step in this thread."""
         if not self.start_worker():
@@ -211,6 +221,19 @@ class Batcher:
 
     def _probe(self, slot: Slot) -> None:
         self._exchange(slot, deque([_Request(pack_command(("PING",)), 1)]))
+        self.notify()
+
+    def _discard_replies(self, slot: Slot, count: int, seconds: float) -> None:
+        try:
+            if not slot.connection.can_read(timeout=seconds):
+                raise TimeoutError
+            for _ in range(count):
+                _read_reply(slot.connection)
+        except Exception as error:  # noqa: BLE001  `close` can cause any error in redis-py
+            self._pool.remove(slot)
+            self._server.connection_lost(timed_out=isinstance(error, TimeoutError))
+        else:
+            self._pool.give_back(slot)
         self.notify()
 
     def _exchange(self, slot: Slot, batch: deque[_Request]) -> None:

@@ -36,8 +36,6 @@ from distjob_redis.subscription import Channel
 FULL_WAIT_FRACTION = 0.9
 """If at least this fraction of the timeout remains, rely on the socket timeout instead of polling.
 """
-SHORT_WAIT_FRACTION = 0.5
-"""A timeout after less than this fraction of the timeout says nothing about other connections."""
 POLL_INTERVAL = 0.01
 """Seconds between polls of a subscription whose socket redis-py does not expose."""
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
@@ -166,15 +164,14 @@ class BlockingServer(Server):
                 replies = batcher.send(data, len(commands), is_write=is_write)
                 return self.convert_errors(replies, is_write=is_write)
             connection, seconds = slot.connection, self.timeout
-            replies, has_error = [], False
+            replies, has_error, in_time = [], False, True
             try:
                 connection.send_packed_command([data])
                 # `left` caps the timeout at the caller's deadline, of which redis-py knows nothing.
                 if (seconds := left(seconds)) < self.timeout * FULL_WAIT_FRACTION:
                     seconds = max(0.0, seconds)
-                    if not connection.can_read(timeout=seconds):
-                        raise TimeoutError(f"no reply within {seconds:.1f} s")
-                for _ in commands:
+                    in_time = connection.can_read(timeout=seconds)
+                for _ in commands if in_time else ():
                     try:
                         replies.append(connection.read_response(disable_decoding=True))
                     except ResponseError as error:
@@ -184,12 +181,14 @@ class BlockingServer(Server):
                 self.slots.remove(slot)
                 batcher.notify()
                 if isinstance(error, RedisError | OSError):
-                    timed_out = isinstance(error, TimeoutError)
-                    was_cut_short = timed_out and seconds < self.timeout * SHORT_WAIT_FRACTION
-                    if not was_cut_short:
-                        self.connection_lost(timed_out=timed_out)
+                    self.connection_lost(timed_out=isinstance(error, TimeoutError))
                     raise self.to_fault(error, is_write=is_write) from error
                 raise
+            if not in_time:
+                # Only the caller's time is over. The server keeps the rest of its timeout.
+                batcher.discard_replies(slot, len(commands), self.timeout - seconds)
+                late = TimeoutError(f"no reply within {seconds:.1f} s")
+                raise self.to_fault(late, is_write=is_write) from late
             self.slots.give_back(slot)
             if batcher.queue and not batcher.start_worker():
                 batcher.notify()

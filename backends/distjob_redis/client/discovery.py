@@ -45,7 +45,10 @@ class DiscoveringRouter(Router):
         try:
             replies = await server.exchange(commands, is_write=is_write)
         except StoreError as fault:
-            if fault.why is FaultKind.LOST:
+            # The end of a caller's time says nothing about the server, and a renewal would have to
+            # wait for the needless discovery. Renewals notice a silent primary for such callers.
+            was_cut_short = left(server.timeout) <= 0
+            if fault.why is FaultKind.LOST and not was_cut_short:
                 self.invalidate(server)
             raise
         if primary_lost(replies):

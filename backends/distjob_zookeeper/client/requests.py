@@ -4,8 +4,10 @@ kazoo's own result callbacks are not used. They run in a separate thread, which 
 run twice if the connection breaks while a request is queued; and they never run if the client is
 stopped at that moment. `RequestResult` calls back exactly once, in the thread that sets the result.
 
-If a request times out and nothing else has arrived from the server since it was sent, the socket is
-aborted so that kazoo tries another server. kazoo alone would wait longer than a session's TTL.
+If a server owes a reply and sends nothing for a whole timeout, the socket is aborted so that kazoo
+tries another server. kazoo alone would wait longer than a session's TTL. A caller that gives up
+earlier leaves the socket open, because the server may only be slow, and the abort would fail all
+other requests. Later requests continue to measure the silence, so short calls add up to a timeout.
 
 No request is ever sent twice.
 """
@@ -17,6 +19,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 from kazoo.client import KazooClient
@@ -29,8 +32,8 @@ from distjob.backend.runtime import Runtime
 from distjob_zookeeper import faults
 from distjob_zookeeper.layout import ELECTION_ZXID_STEP
 
-MIN_SILENCE = 0.5
-"""Seconds without any reply after which a request that times out also aborts the connection."""
+_SILENT_FRACTION = 0.95
+"""The part of the timeout that counts as all of it. A request's time starts before it is sent."""
 MAX_IN_FLIGHT = 200
 """The limit on requests in flight. Urgent requests are exempt, and a single batch may be larger.
 
@@ -168,6 +171,20 @@ def create(path: str, data: bytes = b"") -> Request:
     return multi(lambda txn: txn.create(path, data))
 
 
+class _Unanswered(NamedTuple):
+    """A request whose caller has stopped waiting for it."""
+
+    result: RequestResult
+    transport: Any
+    sent_at: float
+
+    def silent_since(self) -> float:
+        """Return since when the server has owed the reply and sent nothing; else infinity."""
+        if self.result.ready() or self.transport.aborted:
+            return inf
+        return float(max(self.sent_at, self.transport.last_read_at))
+
+
 class Requester:
     """Sends requests through one kazoo client and waits for their results."""
 
@@ -178,6 +195,8 @@ class Requester:
         self.where = "ZooKeeper at " + ",".join(f"{host}:{port}" for host, port in client.hosts)
         self.limiter = InflightLimiter(runtime)
         self.runtime = runtime
+        self._unanswered: _Unanswered | None = None
+        """The request from which the server's silence is measured."""
 
     async def request(
         self, *requests: Request, change: bool = False, urgent: bool = False, weight: int = 1
@@ -201,6 +220,7 @@ class Requester:
         """
         seconds = left(self.timeout)  # the timeout, shortened to the caller's deadline
         deadline = self.runtime.monotonic() + seconds
+        self._leave_silent_server()  # before sending, so that a write does not become in doubt
         self._check_connected()
         limiter, batch = self.limiter, object()
         results: list[RequestResult] = []
@@ -217,15 +237,10 @@ class Requester:
         except BaseException:  # a signal handler can raise anywhere, also in `acquire`
             _when_all_ready(results, release)
             raise
-        await self.runtime.answered(
-            partial(_when_all_ready, results), deadline - self.runtime.monotonic()
-        )
-        # A request that spent its time in this client's queue says nothing about the server, and
-        # the abort would fail all other requests.
-        waited = self.runtime.monotonic() - sent_at
-        had_time = urgent or waited >= min(self.timeout / 2, MIN_SILENCE)
-        if had_time and transport.last_read_at < sent_at and not all(r.ready() for r in results):
-            transport.abort()
+        if not await self._wait_for_results(results, deadline):
+            if self._silent_since() > sent_at:  # otherwise an earlier request has waited longer
+                self._unanswered = _Unanswered(results[-1], transport, sent_at)
+            self._leave_silent_server()
         try:
             return [_value_of(result) for result in results]
         except faults.ERRORS as error:
@@ -235,6 +250,25 @@ class Requester:
             if change and len(results) > 1:  # the other requests may have been applied
                 fault.applied = "unknown"
             raise fault from error
+
+    async def _wait_for_results(self, results: Sequence[RequestResult], deadline: float) -> bool:
+        """Return whether all ``results`` are ready by ``deadline``."""
+        runtime, when_ready = self.runtime, partial(_when_all_ready, results)
+        # A renewal must not spend another whole timeout on a server that is already silent.
+        if (check_at := self._silent_since() + self.timeout) < deadline:
+            await runtime.answered(when_ready, check_at - runtime.monotonic())
+            self._leave_silent_server()  # kazoo then fails the results
+        return await runtime.answered(when_ready, deadline - runtime.monotonic())
+
+    def _silent_since(self) -> float:
+        return inf if self._unanswered is None else self._unanswered.silent_since()
+
+    def _leave_silent_server(self) -> None:
+        """Abort the socket if its server has owed a reply, and sent nothing, for a timeout."""
+        if (request := self._unanswered) is None:
+            return
+        if self.runtime.monotonic() - request.silent_since() >= _SILENT_FRACTION * self.timeout:
+            request.transport.abort()
 
     def send(self, request: Request, on_ready: Callable[[RequestResult], object]) -> RequestResult:
         """Send a request without waiting. ``on_ready`` gets its result, in kazoo's thread."""
