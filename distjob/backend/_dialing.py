@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import selectors
 import socket
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import TypeAlias
 
@@ -20,6 +20,27 @@ Dialed: TypeAlias = tuple[socket.socket, Address]
 
 STAGGER = 0.25
 """Seconds after which the next address is tried as well."""
+KEEPALIVE_OPTIONS: dict[int, int] = {
+    getattr(socket, name): value
+    for name, value in (
+        ("TCP_KEEPIDLE", 30),
+        ("TCP_KEEPALIVE", 30),  # the same option on macOS
+        ("TCP_KEEPINTVL", 5),
+        ("TCP_KEEPCNT", 3),
+    )
+    if hasattr(socket, name)
+}
+"""TCP options that probe a connection after 30 idle seconds, and close it 15 silent seconds later.
+
+A NAT or a load balancer forgets an idle connection within minutes. Linux would wait for two hours.
+"""
+
+
+def enable_keepalive(sock: socket.socket, options: Mapping[int, int | bytes]) -> None:
+    """Turn on TCP keep-alive with ``options``. Raises `OSError`."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in options.items():
+        sock.setsockopt(socket.IPPROTO_TCP, name, value)
 
 
 def _wait_writable(sockets: Sequence[socket.socket], seconds: float) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 from redis.credentials import StreamingCredentialProvider
 
+from distjob.backend._dialing import KEEPALIVE_OPTIONS
 from distjob_redis.client.dialing import Destination, Route, with_dialer
 from distjob_redis.client.wire import avoid_hiredis_packer
 
@@ -59,6 +60,10 @@ class _Connector:
     def _create(self, route: Route) -> Any:
         # After a failed health check, redis-py would reconnect without our checks of the server.
         options = {**self._pool.connection_kwargs, **self._login(), "health_check_interval": 0}
+        # Older versions of redis-py have no default for the times. They are not among a recipe's
+        # options, because a recipe that passes its own would then repeat the keyword.
+        if options.get("socket_keepalive") and not options.get("socket_keepalive_options"):
+            options["socket_keepalive_options"] = KEEPALIVE_OPTIONS
         connection = with_dialer(self._pool.connection_class)(**options)
         connection.route = route
         avoid_hiredis_packer(connection)

@@ -23,7 +23,7 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
-from distjob.backend._dialing import dial, dial_async
+from distjob.backend._dialing import dial, dial_async, enable_keepalive
 from distjob.backend._names import Address, ClientResolver, Host, addresses_of
 from distjob.backend._tls_setup import server_name
 from distjob_redis.client.server import FALLBACK_TIMEOUT
@@ -105,9 +105,7 @@ class _BlockingDialer(redis.Connection):
         route.arrive(peer)
         try:
             if self.socket_keepalive:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                for name, value in self.socket_keepalive_options.items():
-                    sock.setsockopt(socket.IPPROTO_TCP, name, value)
+                enable_keepalive(sock, self.socket_keepalive_options)
             sock.settimeout(self.socket_timeout)
         except BaseException:
             sock.close()

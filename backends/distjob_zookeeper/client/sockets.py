@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
 from distjob._util.clock import monotonic
+from distjob.backend._dialing import KEEPALIVE_OPTIONS, enable_keepalive
 from distjob.backend._names import Answer, ClientResolver, addresses_of, as_host
 from distjob.backend._tls_setup import server_name
 from distjob.backend.tls import Cause
@@ -236,6 +237,9 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             sock = self.connect(self.only_address or address, **kwargs)
         except TimeoutError as error:  # kazoo would log its `strerror`, which is None
             raise KazooTimeoutError("no answer") from error
+        # Renewals and kazoo's pings follow the TTL, so a long TTL leaves the connection idle.
+        with contextlib.suppress(OSError):  # kazoo notices a broken socket at its first write
+            enable_keepalive(sock, KEEPALIVE_OPTIONS)
         transport = self.transport = Transport(sock, started_at, self)
         if self._aborted:  # aborted while connecting
             transport.abort()
