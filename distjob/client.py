@@ -39,7 +39,7 @@ from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
-from distjob.protocol.requests import JobRequest
+from distjob.protocol.requests import JobRequest, Request
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
@@ -178,11 +178,11 @@ class Client(BaseClient):
             RecordError: The VM's record cannot be read.
             ClientClosed: The client is closed.
         """
-        lease = Lease(self._router.route(vm).runner, self)
         request = arguments.sync_request(vm, job, agent, api, labels=labels)
         if limits is not None:
             return self._begin_items([Item(check_vm(vm), request)], wait, hold, cancel, limits)[vm]
-        return lease._begin(vm, request, wait, hold, cancel)
+        connection, wait = self._route_request(vm, request, wait, cancel)
+        return Lease(connection.runner, self)._begin(vm, request, wait, hold, cancel)
 
     def try_begin(
         self,
@@ -252,10 +252,9 @@ class Client(BaseClient):
         Raises:
             DistjobError: Any error of `begin`. The job is not held.
         """
-        lease = Lease(self._router.route(vm).runner, self)
-        return lease._begin(
-            vm, arguments.agent_request(vm, job, api, labels=labels), wait, hold, cancel
-        )
+        request = arguments.agent_request(vm, job, api, labels=labels)
+        connection, wait = self._route_request(vm, request, wait, cancel)
+        return Lease(connection.runner, self)._begin(vm, request, wait, hold, cancel)
 
     def begin_async(
         self,
@@ -304,14 +303,14 @@ class Client(BaseClient):
         Raises:
             DistjobError: Any error of `begin`. The job is not held.
         """
-        lease = AsyncJobLease(self._router.route(vm).runner, self)
         request = arguments.async_request(
             vm, kind, mask, on_owner_loss, api, labels=labels, on_error=on_error
         )
         if limits is not None:
             leases = self._begin_items([Item(check_vm(vm), request)], wait, hold, cancel, limits)
             return cast("AsyncJobLease", leases[vm])
-        return lease._begin(vm, request, wait, hold, cancel)
+        connection, wait = self._route_request(vm, request, wait, cancel)
+        return AsyncJobLease(connection.runner, self)._begin(vm, request, wait, hold, cancel)
 
     def begin_many(
         self,
@@ -375,18 +374,19 @@ class Client(BaseClient):
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
-        permits = self._route_permits(limits, items[0].request.api)
+        cancellation = None if cancel is None else Cancellation.for_many(cancel, items)
+        if cancel is not None and limits and len(items) == 1:
+            cancellation = Cancellation.for_job(cancel, *items[0])
+        deadline = started + timeout
+        permits = self._route_permits(limits, items[0].request.api, deadline, cancellation)
         leases: dict[str, Lease] = {}
         requests = []
         for item in items:
-            runner = self._router.route(item.name).runner
+            runner = self._route_item(item, deadline, cancellation)
             is_async = isinstance(item.request, JobRequest) and item.request.kind
             lease_class = AsyncJobLease if is_async else Lease
             lease = leases[item.name] = lease_class(runner, self)
             requests.append((runner, item.with_on_granted(lease._attach)))
-        cancellation = None if cancel is None else Cancellation.for_many(cancel, items)
-        if cancel is not None and permits and len(items) == 1:
-            cancellation = Cancellation.for_job(cancel, *items[0])
         try:
             run_plan(
                 limits_ops.begin_limited(permits, requests, started, timeout, hold_limit),
@@ -397,10 +397,25 @@ class Client(BaseClient):
             raise
         return leases
 
-    def _route_permits(self, limits: Limits | None, api: str) -> Sequence[tuple[Runner, Item]]:
+    def _route_permits(
+        self, limits: Limits | None, api: str, deadline: float, cancellation: Cancellation | None
+    ) -> Sequence[tuple[Runner, Item]]:
         """Return the request for each permit in ``limits``, with the runner of its shard."""
         wanted = resource_args.permit_items(limits, self._limits, api)
-        return [(self._router.route(item.name).runner, item) for item in wanted]
+        return [(self._route_item(item, deadline, cancellation), item) for item in wanted]
+
+    def _route_item(self, item: Item, deadline: float, cancellation: Cancellation | None) -> Runner:
+        """Return the runner of the item's shard, and wait for the shard until ``deadline``."""
+        wait = max(0.0, deadline - clock.monotonic())
+        connection, _ = self._router.route_waiting(item.name, wait, cancellation)
+        return connection.runner
+
+    def _route_request(
+        self, name: str, request: Request, wait: Seconds | None, cancel: threading.Event | None
+    ) -> tuple[Connection, Seconds | None]:
+        """Wait for the shard of ``name``. Return its connection and the rest of ``wait``."""
+        cancellation = None if cancel is None else Cancellation.for_job(cancel, name, request)
+        return self._router.route_waiting(name, wait, cancellation)
 
     # -- jobs of other controllers -----------------------------------------------------------------
 
@@ -574,7 +589,7 @@ class Client(BaseClient):
             DistjobError: Any error of `status`. The call retries an unreachable store until the
                 timeout.
         """
-        connection = self._router.route(vm)
+        connection, wait = self._router.route_waiting(vm, wait)
         connection.runner.run(arguments.wait_idle(connection.state, vm, wait))
 
     def history(
@@ -707,7 +722,7 @@ class Client(BaseClient):
         request = resource_args.permit_request(
             name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
         )
-        connection = self._router.route(name)
+        connection, wait = self._route_request(name, request, wait, cancel)
         lease = ResourceLease(connection.runner, self)
         request = request.with_on_granted(lease._attach)
         return lease._acquire(

@@ -214,12 +214,15 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """
         started, runner, held = clock.monotonic(), self._runner, self._held
         timeout = runner.state.wait if wait is None else check_wait(wait)
-        permits = cast("Any", self._parent)._route_permits(limits, held.ticket.api)
-        text = f"{held.key}: adding limits was cancelled by its caller; the job is still held"
-        run_plan(
-            limits_ops.add_limits(runner, held, permits, started, timeout),
-            None if cancel is None else Cancellation(cancel, text, job=self.job, **held.key.fields),
-        )
+        cancellation = None if cancel is None else self._limits_cancellation(cancel)
+        client = cast("Any", self._parent)
+        permits = client._route_permits(limits, held.ticket.api, started + timeout, cancellation)
+        run_plan(limits_ops.add_limits(runner, held, permits, started, timeout), cancellation)
+
+    def _limits_cancellation(self, cancel: threading.Event) -> Cancellation:
+        key = self._held.key
+        text = f"{key}: adding limits was cancelled by its caller; the job is still held"
+        return Cancellation(cancel, text, job=self.job, **key.fields)
 
     def allow(self, *jobs: JobLike) -> None:
         """Replace the mask, which lists the sync jobs that others can begin during this job.

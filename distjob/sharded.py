@@ -14,11 +14,12 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from distjob._util import clock, deadline
-from distjob._validation import check_vm
-from distjob.drivers.blocking import Connection
+from distjob._validation import Seconds, check_vm, check_wait
+from distjob.drivers.blocking import Cancellation, Connection
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.protocol.effects import Op
+from distjob.protocol.shards import ShardWait
 from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.store import Guarantees, Store
@@ -51,6 +52,11 @@ class SingleRouter:
 
     def route(self, _vm: str) -> Connection:
         return self.first
+
+    def route_waiting(
+        self, _vm: str, wait: Seconds | None, _cancellation: Cancellation | None = None
+    ) -> tuple[Connection, Seconds | None]:
+        return self.first, wait
 
     def open_all(self) -> list[Connection]:
         return [self.first]
@@ -97,11 +103,23 @@ class ShardRouter:
 
     def route(self, vm: str) -> Connection:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
-        # The sharding is the hash function that assigns VMs to shards.
-        sharding = self.first.store.guarantees.placement
-        connection = self._connection(shard_of(check_vm(vm), len(self._openers), sharding))
-        check_sharding(connection.store.guarantees, sharding)
-        return connection
+        return self._checked(self._connection(self._shard_of(vm)))
+
+    def route_waiting(
+        self, vm: str, wait: Seconds | None, cancellation: Cancellation | None = None
+    ) -> tuple[Connection, Seconds | None]:
+        """Like `route`, but retry during a call's ``wait``. Also return the rest of that time."""
+        shard, first = self._shard_of(vm), self.first
+        if shard in self._connections:
+            return self._checked(self._connection(shard)), wait
+        retries = ShardWait(first.state, first.state.wait if wait is None else check_wait(wait))
+        while True:
+            try:
+                connection = self._connection(shard, retries.tried_at)
+            except BackendUnavailable as error:
+                first.runner.run(retries.back_off(error), cancellation)
+            else:
+                return self._checked(connection), retries.remaining
 
     def open_all(self) -> list[Connection]:
         """Return the connections of all shards, opening them if necessary."""
@@ -153,6 +171,15 @@ class ShardRouter:
         in_use = f"{len(self._connections)} of {len(self._openers)} shards in use"
         return f"{self.first.describe()}, {in_use}"
 
+    def _shard_of(self, vm: str) -> int:
+        # The sharding is the hash function that assigns VMs to shards.
+        sharding = self.first.store.guarantees.placement
+        return shard_of(check_vm(vm), len(self._openers), sharding)
+
+    def _checked(self, connection: Connection) -> Connection:
+        check_sharding(connection.store.guarantees, self.first.store.guarantees.placement)
+        return connection
+
     def _run_on_shard(self, name: str, operation: Callable[[ClientState], Op[Any]]) -> Any:
         """Run an operation on the shard of ``name``, on behalf of an operation of any shard."""
         with deadline.suspended():
@@ -168,20 +195,21 @@ class ShardRouter:
                 continue  # the VMs of the other shards are still usable
         return self._connection(last)
 
-    def _connection(self, shard: int) -> Connection:
+    def _connection(self, shard: int, since: float | None = None) -> Connection:
         """Return the connection of ``shard``, opening it on first use.
 
         Callers that arrive during an attempt to connect wait for it and share its failure.
-        Otherwise each would retry in turn, and their timeouts would add up.
+        Otherwise each would retry in turn, and their timeouts would add up. A caller that retries
+        shares any failure after the time ``since``, so more callers make no more attempts.
         """
         check_fork(self._pid)
-        arrived_at = clock.monotonic()
+        arrived_at = clock.monotonic() if since is None else since
         with self._locks[shard]:
             if self._closed:
                 raise ClientClosed(CLOSED)
             if shard not in self._connections:
                 failed_at, message = self._last_failure[shard]
-                # An attempt failed while this caller waited for the lock.
+                # An attempt failed while this caller waited.
                 if failed_at > arrived_at:
                     raise BackendUnavailable(message)
                 self._connect(shard)

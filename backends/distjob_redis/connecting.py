@@ -27,7 +27,7 @@ from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Command, Router, Server
-from distjob_redis.faults import FaultKind
+from distjob_redis.faults import Address, FaultKind
 from distjob_redis.layout import APPEND, COMMIT, OVERDUE, SETTLE, Layout, session_value
 from distjob_redis.migration import find_pending, format_at, migrate, older_controllers, stage_of
 from distjob_redis.safety import (
@@ -102,7 +102,7 @@ async def open_connection(
     agreement = Agreement(settings, namespace, shard, identity)
     layout, factory = agreement.layout, ServerFactory(settings, runtime, agreement.check_connection)
     down: dict[Server, StoreError] = {}
-    router = _create_router(settings, factory, layout)
+    router = _create_router(settings, factory, layout, identity._servers)  # noqa: SLF001
     try:
         with factory.starting():
             infos = await _check_servers(router, down)
@@ -136,7 +136,7 @@ async def pending_migration(
 ) -> PendingMigration | None:
     """Return what has to be migrated, without changing anything. Raises `StoreError`."""
     factory = ServerFactory(settings, runtime)
-    router = _create_router(settings, factory, Layout(namespace))
+    router = _create_router(settings, factory, Layout(namespace), [])
     try:
         shards = settings.cluster.shards if settings.cluster else 1
         with factory.starting():
@@ -150,12 +150,14 @@ def _syncs_every_write(info: Mapping[str, Any]) -> bool:
     return bool(info.get("aof_enabled")) and fsync == ("always", "no")
 
 
-def _create_router(settings: RedisSettings, factory: ServerFactory, layout: Layout) -> Router:
+def _create_router(
+    settings: RedisSettings, factory: ServerFactory, layout: Layout, last_primaries: list[Address]
+) -> Router:
     """Return the server, Sentinel primary or cluster slot that has the keys of ``layout``."""
     if settings.sentinel is not None:
         return SentinelRouter(factory, settings.sentinel)
     if settings.cluster is not None:
-        return ClusterRouter(factory, settings.cluster, layout.prefix)
+        return ClusterRouter(factory, settings.cluster, layout.prefix, last_primaries)
     return factory.single()
 
 
@@ -167,7 +169,9 @@ async def _check_servers(router: Router, down: dict[Server, StoreError]) -> list
     for server in (*servers, *router.sentinels) if isinstance(router, SentinelRouter) else servers:
         if credentials_of(server.client) and (exposure := exposure_problem(server.client)):
             log.warning("Redis at %s %s: %s", server.name, *exposure)
-    for server in servers:
+    # The shard's own server comes first. While it is down, a waiting call repeats this function,
+    # which must not query all other nodes and log their warnings each time.
+    for server in sorted(servers, key=router.is_current, reverse=True):
         try:
             info = await server.info("*append*")
             if router.kind != "single" and info.get("role") != "master":  # a fail-over has begun
@@ -175,6 +179,8 @@ async def _check_servers(router: Router, down: dict[Server, StoreError]) -> list
             check_server(info, server.name, cluster=router.kind == "cluster")
             infos.append(info)
         except StoreError as fault:
+            if fault.why is FaultKind.LOST and router.is_current(server):
+                raise
             failure = down[server] = fault
             if router.kind == "cluster":
                 log.warning("%s: any shards on this node are unavailable until it is back", fault)

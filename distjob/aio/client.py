@@ -142,10 +142,10 @@ class AsyncClient(BaseClient):
         hold: Seconds | None = None,
     ) -> Lease:
         """Begin a sync job, waiting until it is granted."""
-        connection = await self._router.route(vm)
         request = arguments.sync_request(vm, job, agent, api, labels=labels)
         if limits is not None:
             return (await self._begin_items([Item(check_vm(vm), request)], wait, hold, limits))[vm]
+        connection, wait = await self._router.route_waiting(vm, wait)
         return await Lease(connection.runner, self)._begin(vm, request, wait, hold)
 
     @copy_doc(blocking.Client.try_begin)
@@ -181,8 +181,8 @@ class AsyncClient(BaseClient):
         hold: Seconds | None = None,
     ) -> Lease:
         """Begin a guest agent job, waiting until it is granted."""
-        connection = await self._router.route(vm)
         request = arguments.agent_request(vm, job, api, labels=labels)
+        connection, wait = await self._router.route_waiting(vm, wait)
         return await Lease(connection.runner, self)._begin(vm, request, wait, hold)
 
     @returns_opening
@@ -202,13 +202,13 @@ class AsyncClient(BaseClient):
         hold: Seconds | None = None,
     ) -> AsyncJobLease:
         """Begin an async job, such as a migration, waiting until it is granted."""
-        connection = await self._router.route(vm)
         request = arguments.async_request(
             vm, kind, mask, on_owner_loss, api, labels=labels, on_error=on_error
         )
         if limits is not None:
             leases = await self._begin_items([Item(check_vm(vm), request)], wait, hold, limits)
             return cast("AsyncJobLease", leases[vm])
+        connection, wait = await self._router.route_waiting(vm, wait)
         return await AsyncJobLease(connection.runner, self)._begin(vm, request, wait, hold)
 
     @returns_opening
@@ -240,11 +240,12 @@ class AsyncClient(BaseClient):
         started = clock.monotonic()
         timeout = self._state.wait if wait is None else check_wait(wait)
         hold_limit = math.inf if hold is None else check_hold(hold)
-        permits = await self._route_permits(limits, items[0].request.api)
+        deadline = started + timeout
+        permits = await self._route_permits(limits, items[0].request.api, deadline)
         leases: dict[str, Lease] = {}
         requests = []
         for item in items:
-            runner = (await self._router.route(item.name)).runner
+            runner = await self._route_item(item, deadline)
             is_async = isinstance(item.request, JobRequest) and item.request.kind
             lease_class = AsyncJobLease if is_async else Lease
             lease = leases[item.name] = lease_class(runner, self)
@@ -259,11 +260,17 @@ class AsyncClient(BaseClient):
         return leases
 
     async def _route_permits(
-        self, limits: Limits | None, api: str
+        self, limits: Limits | None, api: str, deadline: float
     ) -> Sequence[tuple[AsyncRunner, Item]]:
         """Return the request for each permit in ``limits``, with the runner of its shard."""
         wanted = resource_args.permit_items(limits, self._limits, api)
-        return [((await self._router.route(item.name)).runner, item) for item in wanted]
+        return [(await self._route_item(item, deadline), item) for item in wanted]
+
+    async def _route_item(self, item: Item, deadline: float) -> AsyncRunner:
+        """Return the runner of the item's shard, and wait for the shard until ``deadline``."""
+        wait = max(0.0, deadline - clock.monotonic())
+        connection, _ = await self._router.route_waiting(item.name, wait)
+        return connection.runner
 
     # -- jobs of other controllers -----------------------------------------------------------------
 
@@ -333,7 +340,7 @@ class AsyncClient(BaseClient):
     @copy_doc(blocking.Client.wait_idle)
     async def wait_idle(self, vm: str, wait: Seconds | None = None) -> None:
         """Wait until the VM has no live holder and no async job without an owner."""
-        connection = await self._router.route(vm)
+        connection, wait = await self._router.route_waiting(vm, wait)
         await connection.runner.run(arguments.wait_idle(connection.state, vm, wait))
 
     @copy_doc(blocking.Client.history)
@@ -388,7 +395,7 @@ class AsyncClient(BaseClient):
         request = resource_args.permit_request(
             name, self._limits, limit=limit, shared=shared, api=api, labels=labels, hold=hold
         )
-        connection = await self._router.route(name)
+        connection, wait = await self._router.route_waiting(name, wait)
         lease = ResourceLease(connection.runner, self)
         request = request.with_on_granted(lease._attach)
         return await lease._acquire(resource_args.acquire(connection.state, name, request, wait))

@@ -169,7 +169,8 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """Take permits for this job, waiting until all are granted."""
         started, runner, held = clock.monotonic(), self._runner, self._held
         timeout = runner.state.wait if wait is None else check_wait(wait)
-        permits = await cast("Any", self._parent)._route_permits(limits, held.ticket.api)
+        client = cast("Any", self._parent)
+        permits = await client._route_permits(limits, held.ticket.api, started + timeout)
         await run_plan(limits_ops.add_limits(runner, held, permits, started, timeout))
 
     @copy_doc(blocking.AsyncJobLease.allow)

@@ -14,11 +14,12 @@ from math import inf
 from typing import Any
 
 from distjob._util import clock, deadline
-from distjob._validation import check_vm
+from distjob._validation import Seconds, check_vm, check_wait
 from distjob.drivers.aio import NOT_OPEN, AsyncConnection
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.protocol.effects import Op
+from distjob.protocol.shards import ShardWait
 from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
 from distjob.sharded import check_sharding
@@ -36,6 +37,11 @@ class AsyncSingleRouter:
 
     async def route(self, _vm: str) -> AsyncConnection:
         return self.first
+
+    async def route_waiting(
+        self, _vm: str, wait: Seconds | None
+    ) -> tuple[AsyncConnection, Seconds | None]:
+        return self.first, wait
 
     async def open_all(self) -> list[AsyncConnection]:
         return [self.first]
@@ -98,13 +104,23 @@ class AsyncShardRouter:
 
     async def route(self, vm: str) -> AsyncConnection:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
-        if self._closed:
-            raise ClientClosed(CLOSED)
-        # The sharding is the hash function that assigns VMs to shards.
-        sharding = self.first.store.guarantees.placement
-        connection = await self._connection(shard_of(check_vm(vm), len(self._openers), sharding))
-        check_sharding(connection.store.guarantees, sharding)
-        return connection
+        return self._checked(await self._connection(self._shard_of(vm)))
+
+    async def route_waiting(
+        self, vm: str, wait: Seconds | None
+    ) -> tuple[AsyncConnection, Seconds | None]:
+        """Like `route`, but retry during a call's ``wait``. Also return the rest of that time."""
+        shard, first = self._shard_of(vm), self.first
+        if shard in self._connections:
+            return self._checked(await self._connection(shard)), wait
+        retries = ShardWait(first.state, first.state.wait if wait is None else check_wait(wait))
+        while True:
+            try:
+                connection = await self._connection(shard, retries.tried_at)
+            except BackendUnavailable as error:
+                await first.runner.run(retries.back_off(error))
+            else:
+                return self._checked(connection), retries.remaining
 
     async def open_all(self) -> list[AsyncConnection]:
         """Return the connections of all shards, opening them if necessary."""
@@ -136,29 +152,41 @@ class AsyncShardRouter:
         status = "closed" if self._closed else "open" if self._connections else "not open yet"
         return f"{len(self._connections)} of {len(self._openers)} shards in use, {status}"
 
+    def _shard_of(self, vm: str) -> int:
+        if self._closed:
+            raise ClientClosed(CLOSED)
+        # The sharding is the hash function that assigns VMs to shards.
+        sharding = self.first.store.guarantees.placement
+        return shard_of(check_vm(vm), len(self._openers), sharding)
+
+    def _checked(self, connection: AsyncConnection) -> AsyncConnection:
+        check_sharding(connection.store.guarantees, self.first.store.guarantees.placement)
+        return connection
+
     async def _run_on_shard(self, name: str, operation: Callable[[ClientState], Op[Any]]) -> Any:
         """Run an operation on the shard of ``name``, on behalf of an operation of any shard."""
         with deadline.suspended():
             connection = await self.route(name)
             return await connection.runner.run(operation(connection.state))
 
-    async def _connection(self, shard: int) -> AsyncConnection:
+    async def _connection(self, shard: int, since: float | None = None) -> AsyncConnection:
         """Return the connection of ``shard``, opening it on first use.
 
         Callers that arrive during an attempt to connect wait for it and share its failure.
-        Otherwise each would retry in turn, and their timeouts would add up.
+        Otherwise each would retry in turn, and their timeouts would add up. A caller that retries
+        shares any failure after the time ``since``, so more callers make no more attempts.
         """
         check_fork(self._pid)
         # Avoid the lock, which stays taken if a signal handler raises just before its release.
         if shard in self._connections and not self._closed:
             return self._connections[shard]
-        arrived_at = clock.monotonic()
+        arrived_at = clock.monotonic() if since is None else since
         async with self._locks[shard]:
             if self._closed:
                 raise ClientClosed(CLOSED)
             if shard not in self._connections:
                 failed_at, message = self._last_failure[shard]
-                # An attempt failed while this caller waited for the lock.
+                # An attempt failed while this caller waited.
                 if failed_at > arrived_at:
                     raise BackendUnavailable(message)
                 try:

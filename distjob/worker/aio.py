@@ -48,7 +48,8 @@ async def accept(
 ) -> str:
     """Reserve a VM for a long job that a worker will carry out, and return the job's ticket."""
     request = protocol.request_for(vm, kind, labels, blocking.key_or_random(key), api, name=name)
-    shard = await _checked(jobs)._router.route(vm)  # noqa: SLF001
+    router = _checked(jobs)._router  # noqa: SLF001
+    shard, wait = await router.route_waiting(vm, wait)
     operation = protocol.accept(shard.state, vm, request, wait, has_key=key is not None)
     return await shard.runner.run(operation)
 
@@ -73,8 +74,9 @@ async def run(
 @copy_doc(blocking.outcome)
 async def outcome(jobs: AsyncClient, vm: str, ticket: str, *, wait: Seconds = 0) -> JobOutcome:
     """Look up how an accepted job has ended, or how far it has got."""
-    shard = await _checked(jobs)._router.route(vm)  # noqa: SLF001
-    return await shard.runner.run(protocol.outcome(shard.state, vm, ticket, wait))
+    router = _checked(jobs)._router  # noqa: SLF001
+    shard, rest = await router.route_waiting(vm, check_wait(wait))
+    return await shard.runner.run(protocol.outcome(shard.state, vm, ticket, rest or 0))
 
 
 @copy_doc(blocking.delegate)
@@ -126,11 +128,14 @@ class _HandlerLease(AsyncJobLease):
 
     async def add_limits(self, limits: Limits, wait: Seconds | None = None) -> None:
         limits, wait = blocking.reusable(limits), None if wait is None else check_wait(wait)
-        take = partial(super().add_limits, limits, wait)
+        take = partial(super().add_limits, limits, wait=wait)
         if wait == 0:
             await take()
             return
-        permits = await self._parent._route_permits(limits, self._held.ticket.api)  # noqa: SLF001
+        state, api = self._runner.state, self._held.ticket.api
+        deadline = state.clock.monotonic() + (state.wait if wait is None else wait)
+        permits = await self._parent._route_permits(limits, api, deadline)  # noqa: SLF001
+        take = partial(take, wait=max(0.0, deadline - state.clock.monotonic()))
         missing = await run_plan(add_free_limits(self._runner, self._held, permits))
         if not missing:
             await self._attempt.after_free_permits(item.name for _, item in permits)

@@ -78,7 +78,8 @@ def accept(
         DistjobError: Any other error of `~distjob.Client.begin`. The job was not accepted.
     """
     request = protocol.request_for(vm, kind, labels, key_or_random(key), api, name=name)
-    shard = _checked(jobs)._router.route(vm)  # noqa: SLF001
+    router = _checked(jobs)._router  # noqa: SLF001
+    shard, wait = router.route_waiting(vm, wait, _cancellation())
     operation = protocol.accept(shard.state, vm, request, wait, has_key=key is not None)
     return _run(shard.runner, operation)
 
@@ -165,8 +166,9 @@ def outcome(jobs: Client, vm: str, ticket: str, *, wait: Seconds = 0) -> JobOutc
         DistjobError: Any error of `~distjob.Client.status`. The call retries an unreachable store
             until ``wait`` has passed.
     """
-    shard = _checked(jobs)._router.route(vm)  # noqa: SLF001
-    return _run(shard.runner, protocol.outcome(shard.state, vm, ticket, wait))
+    router = _checked(jobs)._router  # noqa: SLF001
+    shard, rest = router.route_waiting(vm, check_wait(wait), _cancellation())
+    return _run(shard.runner, protocol.outcome(shard.state, vm, ticket, rest or 0))
 
 
 def delegate(
@@ -230,8 +232,13 @@ def _checked(jobs: object) -> Client:
 
 def _run(runner: Runner, operation: Op[T]) -> T:
     """Run ``operation``. In a handler, the stop of its worker interrupts it."""
+    return runner.run(operation, _cancellation())
+
+
+def _cancellation() -> Cancellation | None:
+    """Return what interrupts a handler's calls when its worker stops; None outside a handler."""
     lease = _handled.get()
-    return runner.run(operation, None if lease is None else lease.cancellation())
+    return None if lease is None else lease.cancellation()
 
 
 class _AnyEvent:
@@ -304,11 +311,17 @@ class _HandlerLease(AsyncJobLease):
         self, limits: Limits, wait: Seconds | None = None, *, cancel: threading.Event | None = None
     ) -> None:
         limits, wait = reusable(limits), None if wait is None else check_wait(wait)
-        take = partial(super().add_limits, limits, wait, cancel=(stop := self._or_stop(cancel)))
+        take = partial(
+            super().add_limits, limits, wait=wait, cancel=(stop := self._or_stop(cancel))
+        )
         if wait == 0 or stop.is_set():
             take()
             return
-        permits = self._parent._route_permits(limits, self._held.ticket.api)  # noqa: SLF001
+        state, api = self._runner.state, self._held.ticket.api
+        deadline = state.clock.monotonic() + (state.wait if wait is None else wait)
+        cancellation = self._limits_cancellation(stop)
+        permits = self._parent._route_permits(limits, api, deadline, cancellation)  # noqa: SLF001
+        take = partial(take, wait=max(0.0, deadline - state.clock.monotonic()))
         missing = run_plan(add_free_limits(self._runner, self._held, permits))
         if not missing:
             run_sync(self._attempt.after_free_permits(item.name for _, item in permits))

@@ -75,7 +75,7 @@ class Process:
     def connectors(self):
         return [lambda: self]
 
-    async def _route_permits(self, limits, api):
+    async def _route_permits(self, limits, api, _deadline):
         return [(self, item) for item in permit_items(limits, {}, api)]
 
     def run(self, operation):

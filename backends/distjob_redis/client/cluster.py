@@ -24,15 +24,26 @@ MAX_REDIRECTIONS = 5
 
 
 class ClusterRouter(DiscoveringRouter):
-    """Routes commands to the primary that owns the hash slot of the key prefix ``prefix``."""
+    """Routes commands to the primary that owns the hash slot of the key prefix ``prefix``.
+
+    The routers of one client share the list ``last_primaries``, and update it from each slot map.
+    So the client can open another shard even if the configured hosts are down.
+    """
 
     kind = "cluster"
 
-    def __init__(self, factory: ServerFactory, settings: ClusterSettings, prefix: bytes) -> None:
+    def __init__(
+        self,
+        factory: ServerFactory,
+        settings: ClusterSettings,
+        prefix: bytes,
+        last_primaries: list[Address] | None = None,
+    ) -> None:
         super().__init__(factory.runtime, factory.data)
         self._ranges: list[tuple[range, Server]] = []
         """The slot ranges and their primaries."""
         self._seeds = [parse_address(host, 6379) for host in settings.hosts]
+        self._last_primaries = [] if last_primaries is None else last_primaries
         self._primaries: list[Server] = []
         self._nodes: dict[Address, bytes] = {}
         """The id of each node in the slot map."""
@@ -196,7 +207,8 @@ class ClusterRouter(DiscoveringRouter):
 
     async def _discover(self) -> Server:
         """Return the slot's owner according to the first node to reply. Raises `StoreError`."""
-        candidates = dict.fromkeys([*self._primaries, *map(self._server_at, self._seeds)])
+        addresses = self._seeds if self._primaries else self._seeds + self._last_primaries
+        candidates = dict.fromkeys([*self._primaries, *map(self._server_at, addresses)])
         failures: list[StoreError] = []
         for server in sorted(candidates, key=lambda node: node in self._suspects):
             try:
@@ -223,6 +235,7 @@ class ClusterRouter(DiscoveringRouter):
                 owner = primary
         self._ranges = ranges
         self._primaries = list(dict.fromkeys(primary for _, primary in ranges))
+        self._last_primaries[:] = [primary.address for primary in self._primaries]
         if owner is None:
             msg = f"Redis {self.name}: slot {self.slot} is not assigned to any node"
             raise StoreError(msg, "run redis-cli --cluster check")

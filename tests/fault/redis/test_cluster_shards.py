@@ -16,12 +16,14 @@ import pytest
 import redis
 
 import distjob
+import distjob.aio
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.rules.jobs import Job
 from distjob.rules.shards import shard_of
 from distjob.store import ABSENT, Committed, Gone, Missed, Stale, Woken
 from distjob.testing.contract import committed, try_until
+from distjob.testing.sync_adapter import BlockingWrapper, LoopThread
 from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.layout import Layout
 from distjob_redis.settings import SHARDS
@@ -290,7 +292,30 @@ def test_connected_client_refuses_an_unused_shard_that_lost_its_data(
     with distjob.connect(settings) as jobs:
         erase(redis_cluster, fresh_namespace, 3)
         with pytest.raises(BackendUnavailable, match="has no identity"):
-            jobs.begin(vm, Job.MODIFY)
+            jobs.begin(vm, Job.MODIFY, wait=0.2)
+
+
+@pytest.mark.parametrize("seeds", ["all nodes", "the dead node"])
+def test_begin_waits_through_the_failover_of_an_unused_shard(
+    seeds, connect, redis_cluster, fresh_namespace, api
+):
+    _, shard = shards_on_different_nodes(connect, redis_cluster, timeout=5.0)
+    dead = redis_cluster.owner(slot_of(connect(shard, timeout=5.0)))
+    with raw_client(dead) as admin:  # the replica must have the namespace
+        admin.set(Layout(fresh_namespace, shard).prefix + b"marker", "", px=1000)
+        assert admin.wait(1, 0) == 1
+    nodes = redis_cluster.nodes if seeds == "all nodes" else [dead]
+    section = {"cluster": {"hosts": [node.address for node in nodes]}, "timeout": 5}
+    settings = {"namespace": fresh_namespace, "redis": section, "session": {"ttl": TTL}}
+    with contextlib.closing(LoopThread()) as thread:
+        if api == "asyncio":
+            jobs = BlockingWrapper(thread, thread.run(distjob.aio.connect(settings)))
+        else:
+            jobs = distjob.connect(settings)
+        with jobs:
+            dead.kill()
+            vm = next(vm for vm in VMS if shard_of(vm, SHARDS) == shard)
+            jobs.begin(vm, Job.MODIFY, wait=90).end()
 
 
 def test_nodes_of_two_clusters_are_refused(

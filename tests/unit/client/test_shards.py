@@ -187,7 +187,7 @@ def test_begin_many_begins_nothing_if_a_shard_cannot_be_opened(shards: Shards) -
     with sharded_client(shards.opens) as jobs:
         shards.dead.add(2)
         with pytest.raises(BackendUnavailable, match="shard 2"):
-            jobs.begin_many(vms)
+            jobs.begin_many(vms, wait=0)
         assert [len(server.scan()) for server in shards.servers] == [0, 0, 0]
 
 

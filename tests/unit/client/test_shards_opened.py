@@ -51,7 +51,7 @@ def test_shard_unavailable_at_connect_affects_only_its_own_vms(shards: Shards) -
     shards.dead.add(0)
     with sharded_client(shards.opens) as jobs:
         with pytest.raises(BackendUnavailable, match="shard 0"):
-            jobs.begin(shards.vm(0), Job.MODIFY)
+            jobs.begin(shards.vm(0), Job.MODIFY, wait=0)
         jobs.begin(shards.vm(1), Job.MODIFY).end()
         shards.dead.clear()
         jobs.begin(shards.vm(0), Job.MODIFY).end()
