@@ -34,6 +34,7 @@ from distjob.hooks import Hook
 from distjob.protocol import shutdown
 from distjob.protocol.begin_many import Plan
 from distjob.protocol.effects import Op
+from distjob.protocol.flow import with_flow_control
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.state import ClientState, Extension, HeldJob
@@ -152,6 +153,7 @@ class AsyncRunner:
 
     async def run(self, op: Op[T]) -> T:
         """Run ``op`` to completion and return its result."""
+        op = with_flow_control(self.state, op)
         outbox = self.state.outbox
         reply: Any = None
         error: BaseException | None = None

@@ -78,6 +78,7 @@ def client_state(
         reports_ends=guarantees.ends == "told",  # the store notifies clients of ended sessions
         max_record_size=guarantees.largest_value or math.inf,
         set_deadline=deadline.wait_until,
+        time_left=lambda: deadline.left(math.inf),
     )
 
 

@@ -43,6 +43,7 @@ from distjob.hooks import Event, Hook
 from distjob.protocol import shutdown
 from distjob.protocol.begin_many import Item, Plan
 from distjob.protocol.effects import Call, DriverIO, Effect, Interrupt, Op, Receive, Wait
+from distjob.protocol.flow import with_flow_control
 from distjob.protocol.housekeeping import run_callbacks
 from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.requests import Request
@@ -177,12 +178,7 @@ class Runner:
 
     def is_running_in_this_thread(self) -> bool:
         """Return whether the caller interrupted an operation, as a signal handler or hook does."""
-        frame: FrameType | None = sys._getframe()  # noqa: SLF001  documented despite its name
-        while frame is not None:
-            if frame.f_code is Runner._run.__code__ and frame.f_locals.get("self") is self:
-                return True
-            frame = frame.f_back
-        return False
+        return any(frame.f_locals.get("self") is self for frame in _running_operations())
 
     def _check_reentry(self) -> None:
         """Raise BadRequest if called by a signal handler that interrupted a step.
@@ -199,6 +195,7 @@ class Runner:
     def run(self, op: Op[T], cancellation: Cancellation | None = None) -> T:
         """Run ``op`` to completion and return its result. ``cancellation`` can interrupt waits."""
         self.check_process()  # first: in a forked child, the lock may be held by a vanished thread
+        op = with_flow_control(self.state, op, _is_nested)
         events: list[Event] = []
         try:
             self._check_reentry()
@@ -489,6 +486,22 @@ class Connection:
             self.store.interrupt()
         except BackendUnavailable as error:
             log.info("distjob: could not wake the background threads while closing: %s", error)
+
+
+def _running_operations() -> list[FrameType]:
+    """Return the frame of `Runner._run` for each operation in progress in this thread."""
+    found = []
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001  documented despite its name
+    while frame is not None:
+        if frame.f_code is Runner._run.__code__:  # noqa: SLF001
+            found.append(frame)
+        frame = frame.f_back
+    return found
+
+
+def _is_nested() -> bool:
+    """Return whether the calling operation has interrupted another one, of any connection."""
+    return len(_running_operations()) > 1
 
 
 def _in_event_loop() -> bool:

@@ -29,6 +29,7 @@ from distjob.hooks.events import (
     SessionOpened,
     Stalled,
     StoreFailed,
+    StoreSlow,
     TimedOut,
     Waiting,
 )
@@ -55,6 +56,7 @@ __all__ = [
     "SessionOpened",
     "Stalled",
     "StoreFailed",
+    "StoreSlow",
     "TimedOut",
     "Waiting",
 ]

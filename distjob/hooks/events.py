@@ -246,10 +246,29 @@ class StoreFailed(Event, frozen=True, kw_only=True):
     """A store operation failed. Later events report the consequences for jobs and sessions."""
 
     verb: str
-    """The operation, such as ``commit``, ``read`` or ``keep_alive``. See `distjob.store.Store`."""
+    """The operation, such as ``commit``, ``read`` or ``keep_alive``. See `distjob.store.Store`.
+
+    It is ``wait`` if the time ran out in the client; see `StoreSlow`.
+    """
     error: str
     unanswered: bool
     """True if the outcome is unknown: the store may have applied the operation."""
+
+
+class StoreSlow(Event, frozen=True, kw_only=True):
+    """A request waited in the client for a second or more, because the store is slow."""
+
+    waited: float
+    """Seconds until the request was sent, or its call failed."""
+    waiting: int
+    """The number of this client's calls that are waiting now."""
+    first: bool
+    """True if the client had no such event in the last minute."""
+
+    @property
+    def grave(self) -> bool:
+        """True only for the first event of a series, so that an overload does not flood the log."""
+        return self.first
 
 
 class HistoryDropped(Event, frozen=True, kw_only=True):

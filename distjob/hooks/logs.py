@@ -1,9 +1,9 @@
 """Log events to the standard logger ``distjob``.
 
 Every client logs severe events as warnings, with or without hooks: a lost lease, the eviction of
-another client's job, a late keep-alive, the first of a series of failed keep-alives, dropped
-history entries, an abort request, and stalled progress. `LogHook` logs all other events. Each log
-record also has the event's fields as attributes, for structured logging.
+another client's job, a late keep-alive, the first of a series of failed keep-alives or of waits for
+a slow store, dropped history entries, an abort request, and stalled progress. `LogHook` logs all
+other events. Each log record also has the event's fields as attributes, for structured logging.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from distjob.hooks import (
     SessionOpened,
     Stalled,
     StoreFailed,
+    StoreSlow,
     TimedOut,
     Waiting,
 )
@@ -67,7 +68,7 @@ class LogHook:
         match event:
             case Begun(waited=waited) if waited < self._long_wait:
                 return logging.DEBUG
-            case Waiting() | Ended() | Renewed() | StoreFailed():
+            case Waiting() | Ended() | Renewed() | StoreFailed() | StoreSlow():
                 return logging.DEBUG
             case _:
                 return logging.INFO
@@ -157,6 +158,9 @@ def _session_message(event: Event) -> tuple[Any, ...]:
         case StoreFailed():
             outcome = "outcome unknown" if event.unanswered else "not applied"
             return "store operation %s failed (%s): %s", event.verb, outcome, shown(event.error)
+        case StoreSlow():
+            text = "the store is slow or overloaded: a call waited %.1f s, and %d are waiting"
+            return text, event.waited, event.waiting
         case HistoryDropped():
             return "history entries were dropped: %s", shown(event.why)
         case _:

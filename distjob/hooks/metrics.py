@@ -45,6 +45,7 @@ from distjob.hooks import (
     SessionLost,
     SessionOpened,
     StoreFailed,
+    StoreSlow,
     TimedOut,
     Waiting,
 )
@@ -152,6 +153,9 @@ class Metrics:
         self._failed = counter("renewals_failed", "Failed keep-alives.")
         self._dropped = counter("history_dropped", "Times that history entries were dropped.")
         self._errors = counter("store_errors", "Failed store operations.", "verb", "outcome")
+        self._delayed = counter(
+            "store_delayed", "Requests that waited in the client for 1 s or more for a slow store."
+        )
         for how in get_args(How):
             self._sessions_lost.labels(how)
         self._refused = counter("refused", "Requests refused because of max_queued.", "type")
@@ -215,6 +219,8 @@ class Metrics:
                 self._failed.inc()
             case HistoryDropped():
                 self._dropped.inc()
+            case StoreSlow():
+                self._delayed.inc()
             case StoreFailed():
                 outcome = "unanswered" if event.unanswered else "not done"
                 self._errors.labels(event.verb, outcome).inc()

@@ -305,7 +305,13 @@ class _Call(Generic[R]):
         vms = tuple(item.name for _, item in self.items[:MAX_NAMED_VMS])
         caller = Caller(vms, self.holds(), adding=self.job is not None)
         more = encode_terms(decode_terms(request.more), {}, caller)
-        return runner, replace(request, more=more, on_granted=partial(self.on_granted, runner))
+        on_granted = partial(self.on_granted, runner)
+        return runner, replace(request, more=more, on_granted=on_granted, continues=self.continues)
+
+    @property
+    def continues(self) -> bool:
+        """See `Request.continues`."""
+        return bool(self.permits or self.had_turn or self.job)
 
     def on_granted(self, runner: R, permit: HeldJob) -> None:
         self.permits[permit.key.name] = runner, permit
@@ -394,9 +400,8 @@ class _BeginCall(_Call[R]):
             if self.order:
                 request = replace(request, asked=self.asked, supervisor=_JobWait(self, Key(VM, vm)))  # noqa: PLW2901
             # A job must not outlive its owner before its permits do, so `bind` confirms it.
-            items.append(
-                (runner, Item(vm, replace(request, confirms=False, will_retry=will_retry)))
-            )
+            part = replace(request, confirms=False, will_retry=will_retry, continues=self.continues)
+            items.append((runner, Item(vm, part)))
         self.jobs = yield from begin_many(items, self.clock.monotonic(), wait)
 
     def give_back(self) -> Plan[R, None]:

@@ -32,6 +32,7 @@ An ordinary begin and end:
     lease.py          check, end and expire a held job
     update.py         the compare-and-set loop, and its handling of commits in doubt
     commit.py         build the request for each attempt of that loop
+    flow.py           limit the requests in flight to what the store answers promptly
     retry.py          settle a session, retry after an outage, wait for a new session
     wait.py           wait in the queue and dispatch wake-ups
     withdraw.py       remove timed-out and abandoned tickets

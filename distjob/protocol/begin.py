@@ -34,11 +34,13 @@ from distjob.errors import (
 from distjob.hooks import Begun, Blocker, GaveUp, Refused, TimedOut, Waiting
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Op
+from distjob.protocol.flow import Admit
 from distjob.protocol.requests import Request
 from distjob.protocol.retry import GRACE, SessionEnded, live_session, lose_session
 from distjob.protocol.state import ClientState, HeldJob, Session, Snapshot
 from distjob.protocol.state.extension import Failure
 from distjob.protocol.state.locks import LockTimeout
+from distjob.protocol.state.window import Priority
 from distjob.protocol.status import holder_statuses
 from distjob.protocol.update import NO_SESSIONS, no_edit, update_record
 from distjob.protocol.wait import probe, wait_in_queue
@@ -75,12 +77,16 @@ def begin(state: ClientState, name: str, request: Request, wait: float | None) -
     key = Key(request.record_kind, name)
     started_at = state.clock.monotonic()
     deadline = started_at + (GRACE if wait is None else wait)
+    last_send_at = started_at + (wait or 0.0)
+    if state.window.is_full():
+        yield from _wait_for_window(key, request, wait)
+        last_send_at = max(last_send_at, state.clock.monotonic())
     previous_id, request = "", request.with_abort_check()
     while True:
         if request.abort_check is not None:
             yield from request.abort_check.run(state, deadline)
         # The deadline for all store requests. `GRACE` is the time for retries during an outage.
-        state.set_deadline(started_at + (wait or 0.0) + 2 * GRACE)
+        state.set_deadline(last_send_at + 2 * GRACE)
         session = yield from live_session(state, deadline)
         attempt = _Attempt(
             state, session, key, request, wait=wait, started_at=started_at, previous_id=previous_id
@@ -95,6 +101,20 @@ def begin(state: ClientState, name: str, request: Request, wait: float | None) -
         if attempt.ticket.parent:
             msg = f"{key}: the session that owns the async {attempt.ticket.kind} has ended"
             raise LeaseLost(msg, **key.fields)
+
+
+def _wait_for_window(key: Key, request: Request, wait: float | None) -> Op[None]:
+    """Wait until the client may send the request; see flow.py. Raises `BackendUnavailable`."""
+    if request.for_job is not None:
+        priority = Priority.HELD
+    elif request.continues or request.adopts:
+        priority = Priority.STARTED
+    else:
+        priority = Priority.NEW_JOB
+    try:
+        yield Admit(priority, wait)
+    except BackendUnavailable as error:
+        raise BackendUnavailable(f"{key}: {request.job_name()}: {error}") from None
 
 
 class _Attempt:

@@ -117,6 +117,8 @@ def _begin_next(
     ended, and the wait continues until ``deadline``.
     """
     runner, (vm, request) = items[index]
+    if held:
+        request = replace(request, continues=True)
 
     def begin_by(limit: float, request: Request) -> Plan[R, None]:
         timeout = max(0.0, limit - runner.state.clock.monotonic())

@@ -10,8 +10,10 @@ from functools import partial
 
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.protocol.effects import Commit, Op, Wait, perform
+from distjob.protocol.flow import admit
 from distjob.protocol.retry import GRACE, SessionEnded, with_session
 from distjob.protocol.state import ClientState, Session
+from distjob.protocol.state.window import Priority
 from distjob.protocol.status import holder_statuses
 from distjob.protocol.update import no_edit, read_record, update_with_any_session
 from distjob.protocol.wait import find_expired
@@ -31,6 +33,7 @@ def wait_idle(state: ClientState, vm: str, wait: float) -> Op[None]:
     Raises `JobTimeout`, `BackendUnavailable`, `RecordError` or `ClientClosed`.
     """
     key, started_at, interval = Key(VM, vm), state.clock.monotonic(), FIRST_INTERVAL
+    yield from admit(state, Priority.QUERY, wait)
     while True:
         state.check_open()
         state.set_deadline(max(started_at + wait, state.clock.monotonic()) + 2 * GRACE)

@@ -39,6 +39,8 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     """Seconds after the grant at which the job is lost even though its session is alive."""
     will_retry: bool = False
     """The call's deadline is later than this request's, so a timeout is not its outcome."""
+    continues: bool = False
+    """An earlier part of the call has passed the window, so this one precedes new calls."""
     confirms: bool = True
     """Let the job outlive its owner, if it asks for that, as soon as it is granted."""
     for_job: HeldJob | None = None

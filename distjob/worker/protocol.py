@@ -33,10 +33,12 @@ from distjob.history import protocol as history
 from distjob.history.rules import MAX_WRITE_DELAY, Outcome, accepted_entry
 from distjob.protocol import async_job, begin, lease
 from distjob.protocol.effects import Op, Wait, perform
+from distjob.protocol.flow import admit
 from distjob.protocol.replication import confirm
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, with_retries
 from distjob.protocol.state import ClientState, HeldJob, Waiter
+from distjob.protocol.state.window import Priority
 from distjob.protocol.status import status
 from distjob.protocol.update import read_record, update_with_any_session
 from distjob.protocol.wait import NO_SUPERVISOR, Supervisor
@@ -98,6 +100,9 @@ def accept(
 ) -> Op[str]:
     """Accept a job, or find the one with the same key, and return its ticket."""
     timeout = state.wait if wait is None else check_wait(wait)
+    # The call queues once, before it looks for its key, and that time counts towards its `wait`.
+    timeout = max(0.0, timeout - (yield from admit(state, Priority.NEW_JOB, timeout)))
+    request = replace(request, continues=True)
     ticket = yield from accept_unless_found(
         state, vm, request, timeout, _find_key if has_key else None
     )
@@ -373,7 +378,9 @@ def sleep(seconds: float) -> Op[None]:
 def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOutcome]:
     """Return the outcome of a job, after at most ``wait`` seconds of waiting for its end."""
     [ticket] = arguments.check_tickets(check_vm(vm), [ticket])
-    deadline, interval = state.clock.monotonic() + check_wait(wait), FIRST_INTERVAL
+    timeout = check_wait(wait)
+    deadline, interval = state.clock.monotonic() + timeout, FIRST_INTERVAL
+    yield from admit(state, Priority.QUERY, timeout or None)  # 0 is the default, and no limit
     while True:
         try:
             found = yield from look_up(state, vm, ticket)

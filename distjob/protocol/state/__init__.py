@@ -8,6 +8,7 @@
     waiting     waiters.py    begin calls that wait, and which of them receives wake-ups
     locks       locks.py      one local lock for each VM that is being updated
     coalesced   locks.py      requests that one operation runs for several callers
+    window      window.py     the requests in flight, and the operations that wait to send one
     holdings    holdings.py   the jobs that the current session holds; held.py has one job
     cleanup     cleanup.py    tickets that must be removed from the store
     outbox      outbox.py     hook events and user callbacks that await delivery

@@ -17,6 +17,7 @@ from distjob.protocol.state.locks import RecordLocks, SharedRuns
 from distjob.protocol.state.outbox import Outbox
 from distjob.protocol.state.session import Session, Sessions
 from distjob.protocol.state.waiters import Waiter, Waiters
+from distjob.protocol.state.window import Window
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.ticket import Owner
@@ -47,6 +48,7 @@ class ClientState:
         set_deadline: Sets a deadline, on the local clock, for all further store requests of the
             calling operation. Without one, a store that hangs blocks a call for one timeout per
             request.
+        time_left: Returns the seconds until that deadline.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class ClientState:
         has_ranges: bool = False,
         max_record_size: float = inf,
         set_deadline: Callable[[float], object] = lambda _: None,
+        time_left: Callable[[], float] = lambda: inf,
     ) -> None:
         self.owner = owner
         self.ttl = ttl
@@ -80,6 +83,7 @@ class ClientState:
         self.run_on_shard: RunOnShard | None = None
         """Set by the router of a namespace with several shards; see protocol/shards.py."""
         self.set_deadline = set_deadline
+        self.time_left = time_left
 
         self.closing = False
         """`close` has been called."""
@@ -101,6 +105,9 @@ class ClientState:
             clock, self.cleanup.housekeeping_wakeup, self.outbox, pushed=pushed
         )
         self.locks = RecordLocks(signal)
+        self.window = Window()
+        self.replica_window = Window()
+        """The window for the writes that wait for the store's replicas."""
         self.coalesced = SharedRuns(signal)
         self.extensions = self.outbox.extensions = tuple(create(self) for create in extensions)
         self._kinds = (VM, *(kind for each in self.extensions for kind in each.kinds))

@@ -15,6 +15,7 @@ from distjob.history.protocol import Recorder
 from distjob.history.rules import HistorySettings
 from distjob.limits.stale import Resources
 from distjob.protocol.effects import Effect, Op
+from distjob.protocol.flow import with_flow_control
 from distjob.protocol.state import ClientState
 from distjob.rules.ticket import Owner
 from distjob.testing.engine.host import WALL_CLOCK_START, BaseHost, BaseTask, Signal
@@ -51,7 +52,7 @@ class Task(BaseTask):
     """A protocol operation that runs on a `Machine`."""
 
     def __init__(self, machine: Machine, name: str, op: Op[Any]) -> None:
-        super().__init__(f"{machine.name}.{name}", op)
+        super().__init__(f"{machine.name}.{name}", with_flow_control(machine.state, op))
         self.machine = machine
 
     def resume(
@@ -68,6 +69,7 @@ class Task(BaseTask):
         if machine.suspended:
             machine.backlog.append((self, generation, reply, error))
             return
+        machine.running = self
         try:
             effect = self.advance(reply, error)
         except StopIteration:
@@ -119,6 +121,8 @@ class Machine(BaseHost):
         )
         super().__init__(name, state)
         self.tasks: list[Task] = []
+        self.running: Task | None = None
+        """The task that is running a step, or ran the last one."""
         self.suspended = False
         self.backlog: list[tuple[Task, int, Any, BaseException | None]] = []
         """The `Task.resume` calls that were deferred during a suspension."""

@@ -1,0 +1,205 @@
+"""Flow control: a client keeps only as many requests in flight as its store answers promptly.
+
+Requests that queue in the store time out there. A commit that has timed out costs three more
+requests, so an overload would outlast its cause. Instead, they queue in the client.
+
+A driver runs each operation through `with_flow_control`. To send a request, the operation needs a
+*place* in the client's window (state/window.py). It gives the place up when it sleeps or returns,
+so a backoff or a wait for a job blocks no other call. To the operation, the wait for a place looks
+like a slow network, and its timeout like a request that was not sent.
+
+An operation can also yield `Admit` before it prepares a request. A begin does so: while it waits,
+it has no ticket to clean up, and no local lock that the end of another job would need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Any, TypeVar
+
+from distjob.errors import BackendUnavailable
+from distjob.hooks import StoreFailed, StoreSlow
+from distjob.protocol import effects
+from distjob.protocol.effects import Commit, CommitRange, Effect, KeepAlive, Op, Wait
+from distjob.protocol.retry import GRACE
+from distjob.protocol.state import ClientState
+from distjob.protocol.state.window import Priority, Window
+
+T = TypeVar("T")
+
+MAX_WAIT = 30.0
+"""Seconds for which a call without a ``wait`` argument waits for a place in a working store."""
+REPORTED_WAIT = 1.0
+"""Seconds from which a wait for a place is reported to the hooks."""
+QUIET_PERIOD = 60.0
+"""Seconds without such a wait, after which the next one is logged as a warning again."""
+
+_TIMED = frozenset({Commit, CommitRange, effects.Append, effects.Read, effects.ReadRange})
+"""The requests of a constant cost, whose delay shows the load of the store."""
+_REQUESTS = _TIMED | {
+    KeepAlive,
+    effects.ListRange,
+    effects.ReadMany,
+    effects.ReadStage,
+    effects.Remaining,
+    effects.Scan,
+    effects.Settle,
+}
+"""The effects that need a place. Opening and closing a session never wait."""
+
+
+class Admit(Effect[None], frozen=True):
+    """Get a place for the next request. No driver sees this effect."""
+
+    priority: Priority
+    wait: float | None = None
+    """The caller's time limit in seconds, if it has given one."""
+
+
+def admit(state: ClientState, priority: Priority, wait: float | None) -> Op[float]:
+    """Yield `Admit` if the window is full. Return the seconds that this has taken."""
+    if not state.window.is_full():
+        return 0.0
+    started_at = state.clock.monotonic()
+    yield Admit(priority, wait)
+    return state.clock.monotonic() - started_at
+
+
+def admit_renewal(state: ClientState) -> Op[None]:
+    """Let the next request, on which the session depends, exceed a full window."""
+    if state.window.waiters or state.window.is_full():
+        yield Admit(Priority.RENEWAL)
+
+
+def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind of effect
+    state: ClientState, op: Op[T], is_nested: Callable[[], bool] = bool
+) -> Op[T]:
+    """Run ``op``, and delay each of its requests until the window has a place for it.
+
+    ``is_nested`` returns whether the caller has interrupted another operation in its thread, as a
+    hook does. Such a call never waits: the interrupted operations may have all the places.
+    """
+    window = state.window
+    reply: Any = None
+    error: BaseException | None = None
+    previous: type | None = None  # the type of the operation's last effect
+    try:
+        while True:
+            try:
+                effect = op.send(reply) if error is None else op.throw(error)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            kind, reply, error = type(effect), None, None
+            try:
+                if kind not in _REQUESTS and kind is not Admit:
+                    window.leave(op)
+                    reply = yield effect
+                    continue
+
+                # Writes that wait for a lost replica must not take the places of other requests.
+                replicated = getattr(getattr(effect, "value", None), "replicated", False)
+                needed = state.replica_window if replicated else state.window
+                if needed is not window:
+                    window.leave(op)
+                    window = needed
+
+                if previous is Admit and op in window.places:
+                    pass  # the operation got its place for this request
+                elif (window.waiters or len(window.places) >= window.size) and not is_nested():
+                    yield from _wait_for_place(state, window, op, effect, is_new=previous is None)
+                else:
+                    window.places.add(op)
+                if kind is Admit:
+                    continue
+
+                in_flight, sent_at = len(window.places), state.clock.monotonic()
+                reply = yield effect
+                if kind in _TIMED:
+                    window.note_reply(kind, in_flight, sent_at, state.clock.monotonic())
+                elif kind is not KeepAlive:
+                    window.answered_at = state.clock.monotonic()
+            except GeneratorExit:
+                raise
+            except BaseException as raised:  # noqa: BLE001  thrown into the operation
+                error = raised
+                if isinstance(raised, BackendUnavailable) and op in window.places:
+                    window.note_failure(raised)
+                window.leave(op)
+            finally:
+                previous = kind
+    finally:
+        error = None  # break the reference cycle between the exception and this frame
+        try:
+            window.leave(op)
+        except BaseException:  # a signal handler interrupted the call
+            window.leave(op)
+            raise
+        finally:
+            op.close()
+
+
+def _wait_for_place(
+    state: ClientState, window: Window, op: Op[Any], effect: Effect[Any], *, is_new: bool
+) -> Op[None]:
+    """Wait until ``op`` has a place for ``effect``. ``is_new`` means that it is its first effect.
+
+    Raises:
+        BackendUnavailable: The time of the call has run out.
+    """
+    priority = _priority(state, effect, is_new=is_new)
+    if priority is Priority.RENEWAL:
+        window.places.add(op)
+        return
+    signal = state.new_signal()
+    window.enqueue(op, priority, signal)
+    if op in window.places:
+        return
+
+    started_at = now = state.clock.monotonic()
+    time_left = state.time_left()
+    # The wait ends after `timeout` seconds without any reply, or after `longest` seconds in all.
+    timeout = longest = state.ttl / 2 if time_left == inf else time_left
+    if isinstance(effect, Admit):
+        # Even a caller with `wait=0` must survive a burst of other calls.
+        timeout = max(effect.wait or 0.0, 2 * GRACE)
+        longest = MAX_WAIT if effect.wait is None else timeout
+    elif is_new or priority is Priority.HELD:
+        # The short deadline of a call such as `end` is meant for a store that does not answer.
+        longest = max(timeout, MAX_WAIT)
+    while op not in window.places:
+        deadline = min(max(started_at, window.answered_at) + timeout, started_at + longest)
+        if now >= deadline:
+            break
+        yield Wait(deadline - now, signal)
+        now = state.clock.monotonic()
+
+    waited = now - started_at
+    if waited >= REPORTED_WAIT:
+        first, window.reported_at = now > window.reported_at + QUIET_PERIOD, now
+        state.outbox.emit(StoreSlow(waited=waited, waiting=len(window.waiters), first=first))
+    if op not in window.places:
+        text = (
+            f"the request was not sent: it waited {waited:.1f} s behind other calls of this client,"
+            f" because the store is slow or overloaded{window.error_suffix}. Try again later"
+        )
+        state.outbox.emit(StoreFailed(verb="wait", error=text, unanswered=False))
+        raise BackendUnavailable(text)
+    # A request that is sent just before its deadline would load the store, and still fail.
+    if time_left - waited < 2 * GRACE:
+        state.set_deadline(now + min(time_left, 2 * GRACE))
+
+
+def _priority(state: ClientState, effect: Effect[Any], *, is_new: bool) -> Priority:
+    """Return the priority of a request."""
+    if isinstance(effect, Admit):
+        return effect.priority
+    if isinstance(effect, KeepAlive):  # a holder checks its lease
+        return Priority.HELD
+    if isinstance(effect, effects.Settle):  # it serves all commits in doubt, including ends
+        return Priority.HELD
+    key = getattr(effect, "key", None)
+    if is_new and key not in state.locks:  # an update has the record's local lock
+        return Priority.QUERY
+    return Priority.HELD if key in state.holdings.by_key else Priority.STARTED

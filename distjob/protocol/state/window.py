@@ -1,0 +1,133 @@
+"""The window: how many requests a client may have in flight, and which operation sends next.
+
+The size follows the store's delay, as in delay-based congestion control. The *base delay* is what a
+request takes if it does not queue behind others of this client. A reply that takes little longer
+enlarges a full window. A slow reply or a failure shrinks it.
+
+Each request that has few others beside it measures the base delay again. So if the store becomes
+more distant, the window shrinks once, learns the new delay, and grows again.
+
+The window is not needed for safety. protocol/flow.py applies it to the operations.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from enum import IntEnum, auto
+from math import inf
+
+from distjob.protocol.effects import Signal
+
+MIN_SIZE = 4
+INITIAL_SIZE = 32
+"""Several clients can send this many requests at once before any of them has seen a slow reply."""
+RESET_AFTER = 10.0
+"""Seconds of light load after which the size is outdated, and returns to `INITIAL_SIZE`."""
+REQUEST_TIMEOUT = 2.0
+"""The default timeout of the stores, in seconds."""
+QUEUEING_SHARE = 0.2
+"""The part of the time between base delay and timeout that a request may queue in the store.
+
+It is small because the window doubles once more before the first slow reply arrives.
+"""
+
+
+class Priority(IntEnum):
+    """Why an operation needs a place in the window, from the most urgent reason to the least."""
+
+    RENEWAL = auto()
+    """It keeps the session alive, and never waits."""
+    HELD = auto()
+    """It works for a held job, for which other clients may be waiting."""
+    STARTED = auto()
+    """It continues a call, whose earlier requests would otherwise be wasted."""
+    QUERY = auto()
+    """It is a new call that reads. Queries and new jobs take turns, so that neither starves."""
+    NEW_JOB = auto()
+
+
+class Window:
+    """A semaphore with priorities and an adaptive size. Any object identifies an operation."""
+
+    def __init__(self) -> None:
+        self.size = float(INITIAL_SIZE)
+        self.places: set[object] = set()
+        """The operations that have a request in flight, or may send one."""
+        self.waiters: dict[object, Priority] = {}
+        self.answered_at = -inf
+        """When the store last answered a request other than a renewal."""
+        self.error_suffix = ""
+        """``": <error>"`` if the last request failed, otherwise empty."""
+        self.reported_at = -inf
+        """When a long wait was last reported."""
+        self._queues = {priority: OrderedDict[object, Signal]() for priority in Priority}
+        self._order = list(self._queues.values())
+        """The queues, in the order in which they are served."""
+        self._base_delays: dict[type, float] = {}
+        """By type of request, because a slow disk delays only the writes."""
+        self._busy_at = -inf
+
+    def is_full(self) -> bool:
+        """Return whether an operation without a place would have to wait."""
+        return len(self.places) >= self.size
+
+    def enqueue(self, operation: object, priority: Priority, signal: Signal) -> None:
+        """Wait for a place, in exchange for the present one. `leave` must follow.
+
+        ``signal`` is set when ``operation`` is in `places`, which can be at once.
+        """
+        self.waiters[operation] = priority
+        self._queues[priority][operation] = signal
+        self.places.discard(operation)
+        self._fill()
+
+    def leave(self, operation: object) -> None:
+        """Free the place of ``operation``, or end its wait. Safe to call twice."""
+        self.places.discard(operation)
+        if not self.waiters:
+            return
+        if operation in self.waiters:
+            self._queues[self.waiters[operation]].pop(operation, None)
+            del self.waiters[operation]
+        self._fill()
+
+    def note_reply(self, kind: type, in_flight: int, sent_at: float, now: float) -> None:
+        """Adapt the size to the delay of a request that was sent as one of ``in_flight``."""
+        self.answered_at, self.error_suffix = now, ""
+        delay, base = now - sent_at, self._base_delays.get(kind, 0.0)
+        if in_flight <= MIN_SIZE or delay < base:
+            base = self._base_delays[kind] = delay
+        if len(self.places) >= self.size / 2:
+            self._busy_at = now
+        elif in_flight <= MIN_SIZE and now > self._busy_at + RESET_AFTER:
+            self.size = INITIAL_SIZE
+        # A store that answers after the default timeout runs with a higher one.
+        headroom = REQUEST_TIMEOUT - base if base < REQUEST_TIMEOUT else base / 2
+        if delay > base + QUEUEING_SHARE * headroom:
+            self._shrink()
+        elif self.waiters:
+            # One place for each reply doubles the window, and so the delay of a saturated store.
+            # If that would come close to the timeout, the window grows more slowly.
+            self.size += 1 if 2 * delay <= headroom else headroom / (2 * delay)
+
+    def note_failure(self, error: Exception) -> None:
+        """Shrink the window after a request that the store did not serve."""
+        self.error_suffix = f": {error}"
+        self._shrink()
+
+    def _shrink(self) -> None:
+        """Give up half a place, which halves the window if all its replies are slow."""
+        self.size = max(MIN_SIZE, min(self.size, len(self.places)) - 0.5)
+
+    def _fill(self) -> None:
+        """Give the free places to the next waiters. If interrupted, the next call continues."""
+        while len(self.places) < self.size:
+            queue = next(filter(None, self._order), None)
+            if queue is None:
+                return
+            operation = next(iter(queue))
+            queue[operation].set()
+            self.places.add(operation)
+            del queue[operation], self.waiters[operation]
+            if queue is self._order[-2]:  # queries and new jobs take turns
+                self._order[-2:] = self._order[-1], queue

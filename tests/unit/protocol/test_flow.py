@@ -1,0 +1,209 @@
+"""The order in which operations get a place in the window, and that no place is lost."""
+
+import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from distjob import Client
+from distjob.aio import AsyncClient
+from distjob.backend.interrupts import ThreadEvent
+from distjob.drivers.common import deliver_events
+from distjob.errors import BackendUnavailable, ClientClosed
+from distjob.hooks import StoreSlow, Waiting
+from distjob.hooks.metrics import Metrics
+from distjob.protocol import lease
+from distjob.protocol.begin import begin
+from distjob.protocol.effects import Commit, KeepAlive, Wait
+from distjob.protocol.flow import with_flow_control
+from distjob.protocol.keepalive import keepalive_loop
+from distjob.protocol.rewrite import commit_value, replicated
+from distjob.protocol.state.window import INITIAL_SIZE
+from distjob.protocol.status import status
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from support.interrupts import interrupt
+from support.state import vm_key
+from support.stepping import BACKUP, MODIFY, WAIT, Call, step_of
+from support.wait import until
+
+
+def start(peer, operation, *args):
+    return Call(peer, with_flow_control(peer.state, operation(peer.state, *args)))
+
+
+def fill(peer):
+    """Return begins whose unanswered commits take all places."""
+    return [start(peer, begin, f"busy-{number}", MODIFY, WAIT) for number in range(INITIAL_SIZE)]
+
+
+def waits(call):
+    return isinstance(call.effect, Wait) and not call.effect.signal.is_set()
+
+
+@pytest.mark.parametrize("work", ["end", "step", "check"])
+def test_work_for_a_held_job_precedes_an_earlier_begin_on_its_vm(a, work):
+    held, busy = a.begin(BACKUP), fill(a)
+    new = start(a, begin, "vm", MODIFY, WAIT)
+    arguments = {
+        "end": (lease.end, held),
+        "step": (begin, "vm", step_of(held), WAIT),
+        "check": (lease.check_in_store, held),
+    }
+    urgent = start(a, *arguments[work])
+    assert waits(urgent)
+    busy[0].close()
+    assert waits(new)
+    assert not waits(urgent)
+
+
+def test_renewal_and_its_verification_never_wait(a, store):
+    held = a.begin()
+    store.replicate()
+    store.fail_over()
+    fill(a)
+    a.spawn = lambda op: Call(a, with_flow_control(a.state, op)).finish()
+    store.now = now = store.now + a.state.ttl / 2
+    renewal = start(a, keepalive_loop)
+    assert isinstance(renewal.effect, KeepAlive)
+    renewal.until_waiting()
+    assert (store.now, held.session.recoveries) == (now, 1)
+    assert held.session.recently_renewed(now)
+
+
+def test_backoff_frees_the_place(a):
+    a.disconnect()
+    call = start(a, begin, "vm", MODIFY, WAIT)
+    assert a.state.window.places
+    call.before(Wait)
+    assert not a.state.window.places
+
+
+def test_wait_for_a_job_frees_the_place(a, b):
+    b.begin()
+    start(a, begin, "vm", MODIFY, WAIT).until_waiting()
+    assert not a.state.window.places
+
+
+def test_writes_that_wait_for_a_replica_delay_only_each_other(a):
+    def write(state, number):
+        return commit_value(state.session, vm_key(f"{number}"), 0, replicated(state, b"value"))
+
+    writes = [start(a, write, number) for number in range(INITIAL_SIZE + 1)]
+    assert waits(writes[-1])
+    assert isinstance(start(a, begin, "vm", MODIFY, WAIT).effect, Commit)
+
+
+@pytest.mark.parametrize("admitted", [False, True])
+def test_cancelled_begin_has_nothing_to_clean_up_and_passes_its_turn_on(a, admitted):
+    busy = fill(a)
+    first, second = (start(a, begin, vm, MODIFY, WAIT) for vm in ("vm", "other"))
+    steps = [first.cancel, busy[0].close]
+    for step in reversed(steps) if admitted else steps:
+        assert waits(second)
+        step()
+    assert not waits(second)
+    assert vm_key("vm") not in a.state.session.in_doubt
+    assert not a.state.cleanup.pending_on(vm_key("vm"))
+
+
+def test_timeout_names_the_last_error_of_the_store(a):
+    fill(a)[0].answer(BackendUnavailable("no route to host"))
+    error = start(a, status, "vm").raises(BackendUnavailable, "not sent.*no route to host")
+    assert not error.unanswered
+
+
+def test_begin_that_waits_at_close_sends_nothing(a, store):
+    busy = fill(a)
+    call = start(a, begin, "vm", MODIFY, WAIT)
+    a.state.close()
+    busy[0].close()
+    call.raises(ClientClosed)
+    assert store.record().idle
+
+
+def test_long_waits_are_counted_and_logged_once(a, caplog):
+    fill(a)
+    for _ in range(3):
+        start(a, begin, "vm", MODIFY, WAIT).raises(BackendUnavailable)
+    registry = CollectorRegistry()
+    with caplog.at_level(logging.WARNING):
+        deliver_events([Metrics(registry)], a.events(StoreSlow))
+    assert registry.get_sample_value("distjob_store_delayed_total") == 3
+    [line] = caplog.messages
+    assert line.startswith("the store is slow or overloaded: a call waited 5.0 s")
+
+
+def test_signal_at_any_point_loses_no_place_and_no_waiter(a):
+    window, a.state.new_signal = a.state.window, ThreadEvent
+    for point in count():
+        window.size, calls = 1, []
+        ops = [with_flow_control(a.state, status(a.state, "vm")) for _ in range(3)]
+        first, second, last = ops
+        first.send(None)
+
+        def run(first=first, second=second, last=last, calls=calls):
+            call = Call(a, second)
+            calls.append(Call(a, last))
+            first.close()
+            call.finish()
+
+        interrupted = interrupt(run, point)
+        for op in ops[: 3 - len(calls)]:  # as the driver does after an exception
+            op.close()
+        for call in calls:
+            assert not waits(call), point
+            call.finish()
+        assert not (window.places or window.waiters), point
+        if not interrupted:
+            break
+    assert point > 100
+
+
+@pytest.fixture
+def one_place(monkeypatch):
+    monkeypatch.setattr("distjob.protocol.state.window.INITIAL_SIZE", 1)
+
+
+@pytest.mark.usefixtures("one_place")
+def test_hook_can_call_the_client_while_its_own_call_has_the_last_place():
+    def hook(event):
+        if isinstance(event, Waiting):
+            seen.append(jobs.status("vm"))
+
+    server, seen = MemoryServer(), []
+    with (
+        Client(MemoryStore(server)) as holder,
+        Client(MemoryStore(server), hooks=[hook]) as jobs,
+        ThreadPoolExecutor() as pool,
+    ):
+        with holder.begin("vm", "modify"):
+            waiter = pool.submit(jobs.begin, "vm", "modify")
+            until(lambda: seen)
+        waiter.result().end()
+
+
+def test_cancelled_tasks_leave_the_whole_window_to_later_calls():
+    class HangingStore(AsyncMemoryStore):
+        in_flight = 0
+
+        async def read(self, vm):
+            self.in_flight += 1
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.in_flight -= 1
+
+    async def main():
+        async with AsyncClient(store := HangingStore(MemoryServer())) as jobs:
+            for _ in range(2):
+                tasks = [asyncio.ensure_future(jobs.status("vm")) for _ in range(100)]
+                await asyncio.sleep(0)
+                assert store.in_flight == INITIAL_SIZE
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+
+    asyncio.run(main())
