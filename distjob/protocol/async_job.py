@@ -115,20 +115,19 @@ def set_progress(
         yield from perform(Interrupt())  # its receive could last for a third of the TTL
 
 
-def flush_progress(state: ClientState) -> Op[None]:
-    """Write all pending progress that is due.
+def flush_progress(state: ClientState, held: HeldJob) -> Op[None]:
+    """Write the job's pending progress, if it is still due.
 
     Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The progress stays pending.
     """
-    for held in tuple(state.holdings.with_pending_progress):
-        if held.progress_due <= state.clock.monotonic():
-            held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
-            try:
-                yield from update_job(state, held, timeout=0.0)
-            except (LeaseLost, NotOwner):
-                state.holdings.unqueue_progress(held)
-            except RecordError:
-                pass  # retried after the next interval
+    if held.progress_due <= state.clock.monotonic():
+        held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
+        try:
+            yield from update_job(state, held, timeout=0.0)
+        except (LeaseLost, NotOwner):
+            state.holdings.unqueue_progress(held)
+        except RecordError:
+            pass  # retried after the next interval
 
 
 def detach_job(state: ClientState, held: HeldJob) -> Op[None]:

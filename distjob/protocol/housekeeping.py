@@ -1,8 +1,9 @@
 """The background loops for cleanup and for user callbacks.
 
 The housekeeping loop removes abandoned tickets, writes pending progress, checks jobs that may have
-been evicted, starts sweeps, and receives messages while no waiter does. It survives any error. A
-task that hangs delays the other tasks, but never the keep-alive loop.
+been evicted, starts sweeps, and receives messages while no waiter does. It survives any error.
+Work on many records runs beside the loop as a concurrent *batch*, so that an abort request does not
+wait for it. No such work delays the keep-alive loop.
 
 User callbacks run in a loop of their own, because they may block. That loop never waits for the
 store, so it also reports that the session's deadline has passed, however long a renewal hangs.
@@ -10,12 +11,16 @@ store, so it also reports that the session's deadline has passed, however long a
 
 from __future__ import annotations
 
-from math import inf
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import ceil, inf
+from typing import TypeVar
 
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.protocol.async_job import flush_progress
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Call, Interrupt, Op, Receive, Report, Spawn, Wait, perform
+from distjob.protocol.fanout import run_concurrently
 from distjob.protocol.lease import end_later, expire_hold_limits
 from distjob.protocol.retry import (
     ENDED_BY_STORE,
@@ -27,12 +32,21 @@ from distjob.protocol.retry import (
 )
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session
+from distjob.protocol.state.cleanup import Batch
 from distjob.protocol.sweep import next_sweep, periodic_sweep
-from distjob.protocol.update import read_record
+from distjob.protocol.update import interrupt_if_needed, read_record
 from distjob.protocol.wait import dispatch
 from distjob.protocol.withdraw import withdraw_tickets
+from distjob.rules.keys import Key
 from distjob.store import Missed
 
+T = TypeVar("T")
+
+SERIAL_ITEMS = 2
+"""The records of each kind of work that the loop handles itself, which needs no further thread."""
+ITEMS_PER_WORKER = 8
+MAX_WORKERS = 64
+"""The most threads or tasks of a batch. With a store 70 ms away, they free 900 VMs a second."""
 RECEIVER_CHECKS_PER_TTL = 20
 """While there are waiters, the client is without a receiver for at most TTL divided by this."""
 
@@ -51,18 +65,14 @@ def housekeeping_loop(state: ClientState) -> Op[None]:
             else:
                 yield from _run_round(state, session)
         except Exception as error:  # noqa: BLE001  the other tasks must go on after any error
-            if not isinstance(error, STORE_ERRORS):
-                yield from perform(Report("background cleanup", error))
-                dispatch(state, Missed())  # a message may have been dropped: check all jobs again
+            yield from _note_error(state, error)
             yield from perform(Wait(state.ttl / 20, wakeup))
 
 
 def _run_round(state: ClientState, session: Session) -> Op[None]:
     """Do all work that is due, then sleep or receive until there is more."""
     expire_hold_limits(state)
-    yield from _remove_abandoned(state, session)
-    yield from flush_progress(state)
-    yield from _check_held_jobs(state)
+    yield from _start_due_work(state, session)
     yield from close_lost_sessions(state, state.clock.monotonic())
     now = state.clock.monotonic()
     state.holdings.report_stalls(now)
@@ -75,9 +85,12 @@ def _run_round(state: ClientState, session: Session) -> Op[None]:
     due_times = [state.cleanup.sweep_at, check_at, now + expire_hold_limits(state)]
     # `released_at`: when a lost session may be closed in the store.
     due_times += (lost.released_at for lost in state.sessions.lost if lost.released_at > now)
-    due_times += (entry.due for entry in state.cleanup.pending.values())
-    due_times += (held.progress_due for held in state.holdings.with_pending_progress)
-    if state.holdings.needs_read or state.session is not session:
+    running = state.cleanup.batches  # each of them wakes this loop when it finishes
+    if "removals" not in running:
+        due_times += (entry.due for entry in state.cleanup.pending.values())
+    if "progress" not in running:
+        due_times += (held.progress_due for held in state.holdings.with_pending_progress)
+    if (state.holdings.needs_read and "reads" not in running) or state.session is not session:
         # There is new work, or a new session: start the next round at once.
         return
     timeout = max(0.0, min(due_times) - now)
@@ -112,43 +125,105 @@ def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
             state.waiting.ensure_receiver()
 
 
-def _remove_abandoned(state: ClientState, session: Session) -> Op[None]:
-    """Remove the abandoned tickets that are due, then make the store reject unanswered commits.
+def _start_due_work(state: ClientState, session: Session) -> Op[None]:
+    """Start the work on records that is due, except for kinds whose last batch is still running."""
+    running = state.cleanup.batches
+    if "removals" not in running:
+        keys = state.cleanup.due_keys(state.clock.monotonic())
+        yield from _for_each(state, "removals", partial(_remove_abandoned, state, session), keys)
+    if session.alive and session.in_doubt:  # there are commits whose reply was lost
+        yield from settle(session)
+    if "progress" not in running:
+        now = state.clock.monotonic()
+        jobs = [held for held in state.holdings.with_pending_progress if held.progress_due <= now]
+        yield from _for_each(state, "progress", partial(flush_progress, state), jobs)
+    if "reads" not in running:
+        keys = list(state.holdings.needs_read)
+        yield from _for_each(state, "reads", partial(_check_held_jobs, state), keys)
+
+
+def _for_each(
+    state: ClientState, batch: Batch, work: Callable[[T], Op[None]], items: Sequence[T]
+) -> Op[None]:
+    """Do ``work`` for the first items, and start a batch for the others.
+
+    If the store is down, the first item raises, and no thread or task is started.
+    """
+    for item in items[:SERIAL_ITEMS]:
+        yield from work(item)
+    if others := items[SERIAL_ITEMS:]:
+        state.cleanup.batches.add(batch)
+        yield from perform(Spawn(_run_batch(state, batch, work, others)))
+
+
+def _run_batch(
+    state: ClientState, batch: Batch, work: Callable[[T], Op[None]], items: Sequence[T]
+) -> Op[None]:
+    """Do ``work`` for the items concurrently. After an error, the rest is left for a new round."""
+    failed = False
+
+    def run(item: T) -> Op[None]:
+        nonlocal failed
+        if failed or state.closing:
+            return
+        try:
+            yield from work(item)
+        except Exception as error:  # noqa: BLE001  as in `housekeeping_loop`
+            failed = True
+            yield from _note_error(state, error)
+
+    try:
+        workers = min(MAX_WORKERS, ceil(len(items) / ITEMS_PER_WORKER))
+        deadline = state.clock.monotonic() + state.ttl
+        yield from run_concurrently(state, map(run, items), deadline, workers)
+        if failed and not state.closing:
+            yield from perform(Wait(min(GRACE, state.ttl / 20)))
+    finally:
+        state.cleanup.finish_batch(batch)
+    yield from interrupt_if_needed(state)
+
+
+def _note_error(state: ClientState, error: Exception) -> Op[None]:
+    """Log an error of background work, unless it is a failure of the store."""
+    if not isinstance(error, STORE_ERRORS):
+        yield from perform(Report("background cleanup", error))
+        dispatch(state, Missed())  # a message may have been dropped: check all jobs again
+
+
+def _remove_abandoned(state: ClientState, session: Session, key: Key) -> Op[None]:
+    """Remove the abandoned tickets from the record of ``key``.
 
     The tickets of an earlier session have ended with it, except for async jobs that outlive their
     session. Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails.
     """
+    if not (session.alive and state.cleanup.pending_on(key)):
+        return
     now = state.clock.monotonic()
-    for key in state.cleanup.due_keys(now):
-        state.cleanup.postpone(key, now + state.ttl / 20)  # the retry time, in case this one fails
-        try:
-            yield from withdraw_tickets(state, session, key, now, GRACE)
-        except SessionEnded:
-            yield from lose_session(state, session, ENDED_BY_STORE)
-            return
-        except (RecordError, CoalesceTimeout):
-            continue
-    if session.in_doubt:  # there are commits whose reply was lost
-        yield from settle(session)
+    state.cleanup.postpone(key, now + state.ttl / 20)  # the retry time, in case this one fails
+    try:
+        yield from withdraw_tickets(state, session, key, now, GRACE)
+    except SessionEnded:
+        yield from lose_session(state, session, ENDED_BY_STORE)
+    except (RecordError, CoalesceTimeout):
+        pass
 
 
-def _check_held_jobs(state: ClientState) -> Op[None]:
-    """Read the records in `Holdings.needs_read`, and report evictions and abort requests."""
-    for key in list(state.holdings.needs_read):
-        jobs = state.holdings.by_key.get(key, ())
-        state.holdings.start_read(key)
-        try:
-            snapshot = yield from read_record(state, key)
-        except BackendUnavailable:
-            state.holdings.request_read(key)
-            raise
-        except RecordError:
-            continue  # the next operation on this VM raises the error
-        state.holdings.apply_record(key, snapshot.record, snapshot.version)
-        # These jobs were granted before the read, so they must be in the record at any version.
-        for held in jobs:
-            if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
-                state.holdings.mark_missing(held)
+def _check_held_jobs(state: ClientState, key: Key) -> Op[None]:
+    """Read a record in `Holdings.needs_read`, and report evictions and abort requests."""
+    jobs = state.holdings.by_key.get(key, ())
+    state.holdings.start_read(key)
+    try:
+        snapshot = yield from read_record(state, key)
+    except BackendUnavailable:
+        state.holdings.request_read(key)
+        raise
+    except RecordError:
+        return  # the next operation on this VM raises the error
+    state.holdings.apply_record(key, snapshot.record, snapshot.version)
+    # These jobs were granted before the read, so they must be in the record at any version.
+    for held in jobs:
+        if not held.ended and snapshot.record.holder_of(held.ticket.id) is None:
+            state.holdings.mark_missing(held)
 
 
 def callback_loop(state: ClientState) -> Op[None]:

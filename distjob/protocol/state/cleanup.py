@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from math import inf
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from distjob.protocol.effects import Signal
 from distjob.rules.keys import Key
 from distjob.rules.ticket import Eviction
+
+Batch = Literal["removals", "progress", "reads"]
+"""The kinds of work that housekeeping does for many records at once."""
 
 
 class PendingCleanup(NamedTuple):
@@ -35,6 +38,10 @@ class Cleanup:
         """Set when the housekeeping loop has work."""
         self.pending: dict[tuple[Key, str], PendingCleanup] = {}
         """Tickets to remove. An entry stays until a commit or a read shows that it is gone."""
+        self._tickets: dict[Key, dict[str, None]] = {}
+        """An index of `pending` by record, so that the work for one VM does not visit all."""
+        self.batches: set[Batch] = set()
+        """The batches that are running."""
         self.in_flight: dict[tuple[Key, str], bool] = {}
         """Tickets of begin calls in progress, which must not be mistaken for abandoned ones.
 
@@ -63,12 +70,14 @@ class Cleanup:
 
     def schedule(self, key: Key, ticket_id: str, *, detaches: bool, may_orphan: bool) -> None:
         """Schedule the removal of a ticket and wake the loop; see `PendingCleanup`."""
+        self._tickets.setdefault(key, {})[ticket_id] = None
         self.pending[key, ticket_id] = PendingCleanup(0.0, detaches, may_orphan and not detaches)
         self.housekeeping_wakeup.set()
 
     def pending_on(self, key: Key) -> dict[str, PendingCleanup]:
         """Return the pending tickets of ``key``, by ticket id."""
-        return {ticket: entry for (of, ticket), entry in self.pending.items() if of == key}
+        tickets = self._tickets.get(key, ())
+        return {ticket: entry for ticket in tickets if (entry := self.pending.get((key, ticket)))}
 
     def due_keys(self, now: float) -> list[Key]:
         """Return the keys that have a pending ticket that is due, each once."""
@@ -78,14 +87,20 @@ class Cleanup:
 
     def postpone(self, key: Key, due: float) -> None:
         """Set the time of the next attempt for all pending tickets of ``key``."""
-        for (of, ticket_id), entry in self.pending.items():
-            if of == key:
-                self.pending[key, ticket_id] = entry._replace(due=due)
+        for ticket_id, entry in self.pending_on(key).items():
+            self.pending[key, ticket_id] = entry._replace(due=due)
 
     def mark_removed(self, key: Key, ticket_ids: Iterable[str]) -> None:
         """Forget tickets that are no longer in the record of ``key``."""
         for ticket_id in ticket_ids:
             self.pending.pop((key, ticket_id), None)
+        self._prune_index(key)
+
+    def _prune_index(self, key: Key) -> None:
+        if remaining := self.pending_on(key):
+            self._tickets[key] = dict.fromkeys(remaining)
+        else:
+            self._tickets.pop(key, None)
 
     def note_aborted(self, notices: Iterable[Eviction | None]) -> None:
         """Add to `aborted` the notices of tickets that are about to be removed."""
@@ -96,6 +111,14 @@ class Cleanup:
         self.pending = {
             ids: entry._replace(due=0.0) for ids, entry in self.pending.items() if entry.may_orphan
         }
+        for key in list(self._tickets):
+            self._prune_index(key)
+
+    def finish_batch(self, batch: Batch) -> None:
+        """Wake the loop, which has not started any work of this kind during the batch."""
+        self.batches.discard(batch)
+        self.request_interrupt()
+        self.housekeeping_wakeup.set()
 
     def request_interrupt(self) -> None:
         """Set `interrupt_needed`, so that a blocked receive does not delay the new work."""
