@@ -37,7 +37,38 @@ tests:
               summary: "ctl-a has no session and cannot hold or begin jobs"
               what_to_do: Check the store and the network. The controller's log has the last error.
       - {eval_time: 195s, alertname: DistjobNoSession, exp_alerts: []}
-      - {eval_time: 240s, alertname: DistjobStoreDown, exp_alerts: []}
+      - {eval_time: 300s, alertname: DistjobStoreDown, exp_alerts: []}
+  - name: at the default scrape interval, a silent store alerts, but one failed renewal does not
+    interval: 1m
+    input_series:
+      - series: 'distjob_renewals_failed_total{instance="ctl-a"}'
+        values: 0x4 3x10
+      - series: 'distjob_renewals_failed_total{instance="ctl-b"}'
+        values: 0x4 1x10
+    alert_rule_test:
+      - {eval_time: 270s, alertname: DistjobStoreDown, exp_alerts: []}
+      - eval_time: 330s
+        alertname: DistjobStoreDown
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: ctl-a}
+            exp_annotations:
+              summary: "ctl-a cannot renew its session and is about to lose its jobs"
+              what_to_do: Check the store and the network. Run distjob doctor on that host.
+  - name: a lasting overload alerts, but a burst does not
+    interval: 1m
+    input_series:
+      - series: 'distjob_store_delayed_total{instance="ctl-a"}'
+        values: 0+500x10
+      - series: 'distjob_store_delayed_total{instance="ctl-b"}'
+        values: 0x4 500x5
+    alert_rule_test:
+      - eval_time: 390s
+        alertname: DistjobStoreSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ctl-a}
+            exp_annotations:
+              summary: "calls of ctl-a are waiting for a slow store"
+              what_to_do: Check the store's disk, CPU and network, or lower the rate of jobs.
   - name: a modify job alerts after an hour, but a backup does not
     interval: 1m
     input_series:

@@ -4,7 +4,8 @@ groups:
   - name: distjob
     rules:
       - alert: DistjobStoreDown
-        expr: sum by (instance) (increase(distjob_renewals_failed_total[1m])) > 2
+        # The range needs two samples, and Prometheus scrapes once a minute by default.
+        expr: sum by (instance) (increase(distjob_renewals_failed_total[3m])) > 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot renew its session and is about to lose its jobs"
@@ -23,6 +24,13 @@ groups:
         annotations:
           summary: "store requests from {{ $labels.instance }} fail repeatedly"
           what_to_do: The verb label shows which requests fail. LogHook logs each error at DEBUG.
+      - alert: DistjobStoreSlow
+        expr: sum by (instance) (increase(distjob_store_delayed_total[3m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "calls of {{ $labels.instance }} are waiting for a slow store"
+          what_to_do: Check the store's disk, CPU and network, or lower the rate of jobs.
       - alert: DistjobHeldVeryLong
         expr: max by (type, instance) (distjob_longest_held_seconds{type!~"(async|resource).*"}) > 3600
         labels: {severity: warning}
