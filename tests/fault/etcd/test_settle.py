@@ -57,7 +57,7 @@ def route_through_proxy(store: Store, proxy: Proxy) -> None:
     """Make the proxy the store's current member, so that the next request goes through it."""
     cluster = connection_of(store).cluster
     names = [member.name for member in cluster.members]
-    cluster._index = names.index(proxy.address)
+    cluster.member = cluster.members[names.index(proxy.address)]
     store.read("vm")  # opens the connection
     assert cluster.name == proxy.address
 
@@ -201,7 +201,7 @@ def test_commit_held_by_a_paused_member_is_not_applied_after_settle(
     session = cluster_store.open_session(60.0, "me")
     for iteration in range(3):
         vm = f"vm-{iteration}"
-        cluster._index = [member.name for member in cluster.members].index(paused_node.address)
+        [cluster.member] = (m for m in cluster.members if m.name == paused_node.address)
         cluster_store.read(vm)  # opens a connection to the member that is paused next
         assert cluster.name == paused_node.address
         paused_node.pause()

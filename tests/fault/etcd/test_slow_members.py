@@ -247,10 +247,10 @@ def test_late_refusal_of_an_expired_token_leads_to_a_login(
         with contextlib.closing(store):
             connection_of(store).cluster._token = "expired.1"
             hold(links)
-            # Each reply takes more than a third of the timeout, so the three cannot share one.
-            for method, number in (TXN, 1), (AUTHENTICATE, 1), (TXN, 3):
-                calls.before(method, number, links[0].hold)
-                calls.before(method, number + 1, links[0].release)
+            # The refusal takes two turns and the login one, which uses up the first timeout.
+            calls.before(TXN, 3, links[0].release)
+            calls.before(AUTHENTICATE, 1, links[0].hold)
+            calls.before(AUTHENTICATE, 2, links[0].release)
             assert store.read("vm").value is None
 
 
@@ -420,6 +420,7 @@ def endless_read(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> Non
         return await call(channel, method, *args, **keys)
 
     monkeypatch.setattr(Http2Channel, "call", hanging_call)
+    monkeypatch.setattr(Http2Channel, "retire", lambda *_, **__: None)  # the watch stays open
     controller.renew_now()
     assert reading.wait(WAIT)
 
@@ -432,5 +433,6 @@ def test_revocation_ends_the_long_read(controller: Controller, links: list[Link]
 
 @pytest.mark.usefixtures("endless_read")
 def test_close_ends_the_long_read(controller: Controller) -> None:
+    controller.next(RenewalFailed)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(controller.close).result(WAIT)
