@@ -8,7 +8,6 @@ shortly before the store can expire the session.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -29,27 +28,12 @@ def open_first_session(state: ClientState) -> Op[Session | None]:
     A full store can still be read, so the client then starts without a session.
     """
     try:
-        yield from with_retries(state, partial(_open_and_refresh, state))
+        yield from with_retries(state, partial(open_session, state))
     except BackendUnavailable as error:
         if not error.full:
             raise
         _note_failure(state, None, error)
     return state.session
-
-
-def _open_and_refresh(state: ClientState) -> Op[Session]:
-    """Like `open_session`, but renew the session before its first use if opening it was slow.
-
-    The store also subscribes to events when it opens the first session. On a slow link, the rest
-    of the TTL would be too short for a renewal.
-    """
-    sent_at = state.clock.monotonic()
-    session_id = yield from create_session(state)
-    if (now := state.clock.monotonic()) - sent_at > state.ttl / 2:
-        with suppress(BackendUnavailable):  # the keep-alive loop handles every other result
-            if (yield from perform(KeepAlive(session_id))) is True:
-                sent_at = now
-    return state.start_session(session_id, sent_at)
 
 
 def open_session(state: ClientState) -> Op[Session]:

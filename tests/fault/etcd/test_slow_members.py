@@ -25,7 +25,6 @@ from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import AUTHENTICATE, KEEP_ALIVE, RANGE, STATUS, TXN
 from distjob_etcd.layout import lease_of
-from distjob_etcd.subscription import EtcdSubscription
 from support.backends.etcd import connection_of
 from support.network import Network, Relay
 from support.servers import EtcdCluster, EtcdNode
@@ -329,7 +328,7 @@ class Controller:
     def renew_now(self) -> None:
         self._call(lambda: self.state.sessions.suspect_current(clock.monotonic()))
 
-    def next(self, kind: Any) -> Any:
+    def next(self, kind: type) -> Any:
         """Wait for the next event of ``kind``."""
         end = clock.monotonic() + WAIT
         while not isinstance(event := self._events.get(timeout=end - clock.monotonic()), kind):
@@ -354,9 +353,9 @@ def start(request: pytest.FixtureRequest, fresh_namespace: str) -> Iterator[Star
     """Yield a function that starts a controller on the given endpoints. The caller closes it."""
     with contextlib.closing(LoopThread()) as loop:
 
-        def start(*endpoints: str, ttl: float = TTL) -> Controller:
+        def start(*endpoints: str) -> Controller:
             etcd = {"endpoints": endpoints, "timeout": 4.0}
-            settings = {"etcd": etcd, "namespace": fresh_namespace, "session": {"ttl": ttl}}
+            settings = {"etcd": etcd, "namespace": fresh_namespace, "session": {"ttl": TTL}}
             return Controller(settings, loop if request.param == "asyncio" else None)
 
         yield start
@@ -367,20 +366,6 @@ def controller(start: Start, links: list[Link]) -> Iterator[Controller]:
     with contextlib.closing(start(*(link.name for link in links))) as controller:
         yield controller
         release(links)
-
-
-def test_first_session_survives_a_subscription_that_takes_a_ttl(
-    start: Start, etcd_server: EtcdNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    subscribe, ttl = EtcdSubscription.open, 10.0
-
-    async def subscribe_slowly(subscription: EtcdSubscription) -> bool:
-        await subscription._runtime.sleep(ttl)
-        return await subscribe(subscription)
-
-    monkeypatch.setattr(EtcdSubscription, "open", subscribe_slowly)
-    with contextlib.closing(start(etcd_server.address, ttl=ttl)) as controller:
-        assert isinstance(controller.next(Renewed | SessionLost), Renewed)
 
 
 def test_long_read_replaces_a_dead_connection(start: Start, proxy: Proxy, calls: Calls) -> None:
