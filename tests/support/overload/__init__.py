@@ -1,0 +1,1 @@
+"""Clients on a slow, overloaded or frozen store; run.py measures them."""
