@@ -24,9 +24,10 @@ import pytest
 from compat.releases import RELEASES, create_namespace
 from distjob.testing.campaign.limits import HISTORY, LimitsCampaign, check_limits
 from distjob.testing.campaign.outcome import check
-from distjob.testing.campaign.run import Campaign
+from distjob.testing.campaign.run import Campaign, Played
 from distjob.testing.campaign.target import Injection, Target
 from support.backends.campaigns import open_target
+from support.backends.slow_campaigns import SLOW_REPLIES, SlowCampaign, SlowLimitsCampaign
 from support.campaign_report import render_report, write_report
 from support.fixtures.stores import REAL
 
@@ -51,6 +52,16 @@ def target(
         yield opened
 
 
+def is_cluster(target: Target) -> bool:
+    return len(target.servers) > 1
+
+
+def assert_faults_occurred(played: Played, target: Target) -> None:
+    faults = {struck.fault for struck in played.faults}
+    assert faults - {SLOW_REPLIES}
+    assert (SLOW_REPLIES in faults) == is_cluster(target)
+
+
 @pytest.mark.timeout(SECONDS * 4 + 900)
 @pytest.mark.parametrize(
     "kind",
@@ -59,13 +70,15 @@ def target(
 def test_guarantees_hold_under_faults(kind: str, target: Target, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
-    campaign = Campaign(target, folder, seed=SEED, ttl=TTL, threads=2 if SEED % 2 else MANY_THREADS)
+    campaign_class = SlowCampaign if is_cluster(target) else Campaign
+    threads = 2 if SEED % 2 else MANY_THREADS
+    campaign = campaign_class(target, folder, seed=SEED, ttl=TTL, threads=threads)
     outcome = check(folder, campaign.run(SECONDS))
     command = f"make campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
     text = render_report(f"{kind}, {SECONDS:.0f} s, seed {SEED}", outcome, command, folder)
     file = write_report(folder, text, outcome.played)
     print(f"\n{text}\n{file}")
-    assert outcome.played.faults
+    assert_faults_occurred(outcome.played, target)
     assert outcome.operations["begin", ""] > 0  # "" is the error name of a successful call
     assert outcome.verdict == "held", f"see {file}; repeat with: {command}"
 
@@ -75,13 +88,14 @@ def test_guarantees_hold_under_faults(kind: str, target: Target, tmp_path: Path)
 def test_limits_hold_under_faults(kind: str, target: Target, tmp_path: Path) -> None:
     folder = Path(FOLDER).resolve() / f"{kind}-limits-{SEED}" if FOLDER else tmp_path / "campaign"
     folder.mkdir(parents=True)
-    campaign = LimitsCampaign(target, folder, seed=SEED, ttl=TTL, threads=3)
+    campaign_class = SlowLimitsCampaign if is_cluster(target) else LimitsCampaign
+    campaign = campaign_class(target, folder, seed=SEED, ttl=TTL, threads=3)
     outcome = check_limits(folder, campaign.run(SECONDS))
     command = f"make limits-campaign STORE={kind} SECONDS={SECONDS:.0f} SEED={SEED} TTL={TTL:g}"
     text = outcome.report(f"limits on {kind}, {SECONDS:.0f} s, seed {SEED}", command)
     file = write_report(folder, text, outcome.played)
     print(f"\n{text}\n{file}")
-    assert outcome.played.faults
+    assert_faults_occurred(outcome.played, target)
     assert outcome.stats["permits"] > 0
     assert not outcome.violations, f"see {file}; repeat with: {command}"
 

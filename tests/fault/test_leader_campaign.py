@@ -1,5 +1,7 @@
 """Kill, unplug and restart the leader of a cluster, while healthy controllers hold jobs.
 
+One more fault delays the replies of all members.
+
 The servers are those of the compose files in deploy/, and the TTL and the timeout are those of the
 settings beside them. `make leader-campaign STORE=etcd ROUNDS=20` runs more rounds, and also pauses
 the leader. It passes its options in the environment variable DISTJOB_LEADER_CAMPAIGN.
@@ -29,33 +31,41 @@ from support.fixtures.stores import AsyncOpener, Opener
 from support.servers import EtcdCluster, EtcdNode, ZookeeperCluster, ZookeeperNode, wait_for
 from support.servers.containers import composed
 from support.servers.plan import DEPLOYMENTS, prepared, required, skip_missing
+from support.slow_link import SlowLink, slow_replies
 
 OPTIONS = dict(word.split("=", 1) for word in os.environ.get("DISTJOB_LEADER_CAMPAIGN", "").split())
 ROUNDS = int(OPTIONS.get("ROUNDS", "1"))
-FAULTS = ("kill", "unplug", "restart", *(["pause"] if OPTIONS else []))
+FAULTS = ("kill", "unplug", "restart", "slow", *(["pause"] if OPTIONS else []))
+REPLY_DELAY = 1.5 if OPTIONS else 1.0
+"""Seconds. Beside other tests, the busy machine needs more of the timeout of 2 s."""
 CONTROLLERS = 12
 """Half of them use asyncio. Their renewals are evenly spread, so one is due at every fault."""
 
 
 @contextmanager
-def shipped_cluster(kind, namespace) -> Iterator[tuple]:
-    """Yield the three servers of a compose file, and the shipped settings with their addresses."""
+def shipped_cluster(kind) -> Iterator[EtcdCluster | ZookeeperCluster]:
+    """Yield the three servers of a compose file."""
     plan, prefix = required(prepared(kind)), f"DISTJOB_{kind.upper()}"
     if plan.origin != "docker":
         skip_missing("the compose files need Docker")
-    shipped = yaml.safe_load((DEPLOYMENTS / kind / "cluster.distjob.yaml").read_text())
     image = {f"{prefix}_IMAGE": plan.target}
     with composed(f"{kind}/cluster.compose.yaml", image, net=f"{prefix}_NET") as services:
         if kind == "etcd":
             cluster = EtcdCluster([EtcdNode(m, m.address, 2379) for m in services.values()])
-            section = {"endpoints": cluster.endpoints}
         else:
             nodes = [ZookeeperNode(m, m.address, 2181) for m in services.values()]
             cluster = ZookeeperCluster(nodes)
-            section = {"hosts": cluster.hosts}
         wait_until_ready(cluster)
-        section["timeout"] = shipped[kind]["timeout"]
-        yield cluster, load({"namespace": namespace, "session": shipped["session"], kind: section})
+        yield cluster
+
+
+def shipped_settings(kind, namespace, servers):
+    """Return the settings beside the compose file, with the addresses of ``servers``."""
+    shipped = yaml.safe_load((DEPLOYMENTS / kind / "cluster.distjob.yaml").read_text())
+    addresses = [server.address for server in servers]
+    section = {"endpoints": addresses} if kind == "etcd" else {"hosts": ",".join(addresses)}
+    section["timeout"] = shipped[kind]["timeout"]
+    return load({"namespace": namespace, "session": shipped["session"], kind: section})
 
 
 def wait_until_ready(cluster):
@@ -106,6 +116,15 @@ def inject(fault, cluster, leases, ttl):
     wait_for_renewals(leases, ttl)
 
 
+def delay_replies(links, leases, ttl):
+    """Keep all members slow until every controller has had to renew twice."""
+    with slow_replies(links, REPLY_DELAY):
+        wait_for_renewals(leases, ttl)
+        wait_for_renewals(leases, ttl)
+    assert sum(link.delayed_replies for link in links) >= len(leases)
+    wait_for_renewals(leases, ttl)
+
+
 @pytest.mark.timeout(300 * ROUNDS + 120)
 @pytest.mark.xdist_group("leaders")
 @pytest.mark.parametrize("kind", ["etcd", "zookeeper"])
@@ -116,7 +135,8 @@ def test_no_lease_is_lost_with_its_leader(kind, fresh_namespace):
         if isinstance(event, Renewed):
             latest[fault] = max(latest[fault], event.late)
 
-    with shipped_cluster(kind, fresh_namespace) as (cluster, settings):
+    with shipped_cluster(kind) as cluster:
+        settings = shipped_settings(kind, fresh_namespace, cluster.nodes)
         ttl = settings.session.ttl
         with ExitStack() as closing:
             store = try_until(partial(open_backend, settings))
@@ -125,8 +145,14 @@ def test_no_lease_is_lost_with_its_leader(kind, fresh_namespace):
         for number, fault in enumerate(FAULTS * ROUNDS):
             with ExitStack() as closing:
                 vms = [f"vm-{number}-{n}" for n in range(CONTROLLERS)]
-                leases = hold_jobs(closing, settings, vms, partial(note_delay, fault))
-                inject(fault, cluster, leases, ttl)
+                hold = partial(hold_jobs, closing, vms=vms, hook=partial(note_delay, fault))
+                if fault == "slow":
+                    links = [closing.enter_context(SlowLink(n.address)) for n in cluster.nodes]
+                    leases = hold(shipped_settings(kind, fresh_namespace, links))
+                    delay_replies(links, leases, ttl)
+                else:  # A link would accept connections for a server that is gone.
+                    leases = hold(settings)
+                    inject(fault, cluster, leases, ttl)
                 for lease in leases:
                     try:
                         lease.end()
