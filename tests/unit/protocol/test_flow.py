@@ -156,7 +156,7 @@ def test_signal_at_any_point_loses_no_place_and_no_waiter(a):
         for call in calls:
             assert not waits(call), point
             call.finish()
-        assert not (window.places or window.waiters), point
+        assert (window.places, window.waiters) == (set(), {}), point
         if not interrupted:
             break
     assert point > 100
