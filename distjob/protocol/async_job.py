@@ -8,9 +8,11 @@ import msgspec
 
 from distjob.errors import BackendUnavailable, LeaseLost, NotOwner, OutcomeUnknown, RecordError
 from distjob.protocol.effects import Interrupt, KeepAlive, Op, Wait, perform
+from distjob.protocol.flow import admit
 from distjob.protocol.lease import check, not_held_error, release, require_held
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session
 from distjob.protocol.state import HOUSEKEEPING, ClientState, HeldJob
+from distjob.protocol.state.window import Priority
 from distjob.protocol.update import update_record
 from distjob.rules.async_job import amend
 from distjob.rules.jobs import Mask
@@ -97,13 +99,13 @@ def set_progress(
 ) -> Op[None]:
     """Set the job's progress. Raises only as `require_held`.
 
-    Within `PROGRESS_INTERVAL` of the last write, or if the store fails, the value is left for
-    housekeeping to write.
+    Within `PROGRESS_INTERVAL` of the last write, or if the store is busy or fails, the value is
+    left for housekeeping to write.
     """
     require_held(state, held)
     was_pending = held in state.holdings.with_pending_progress
     state.holdings.queue_progress(held, progress)
-    if state.clock.monotonic() >= held.progress_due:
+    if state.clock.monotonic() >= held.progress_due and not state.window.is_full():
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
         try:
             yield from update_job(state, held, timeout=timeout)
@@ -120,6 +122,7 @@ def flush_progress(state: ClientState, held: HeldJob) -> Op[None]:
 
     Raises `BackendUnavailable` or `OutcomeUnknown` if the store fails. The progress stays pending.
     """
+    yield from admit(state, Priority.QUERY)  # periodic writes must not keep all other calls waiting
     if held.progress_due <= state.clock.monotonic():
         held.progress_due = state.clock.monotonic() + PROGRESS_INTERVAL
         try:

@@ -80,7 +80,7 @@ def begin(state: ClientState, name: str, request: Request, wait: float | None) -
     last_send_at = started_at + (wait or 0.0)
     if state.window.is_full():
         yield from _wait_for_window(key, request, wait)
-        last_send_at = max(last_send_at, state.clock.monotonic())
+        last_send_at = max(last_send_at, state.window.answered_at)
     previous_id, request = "", request.with_abort_check()
     while True:
         if request.abort_check is not None:
@@ -110,7 +110,8 @@ def _wait_for_window(key: Key, request: Request, wait: float | None) -> Op[None]
     elif request.continues or request.adopts:
         priority = Priority.STARTED
     else:
-        priority = Priority.NEW_JOB
+        # Like `try_begin`, a `wait` of 0 only means not to wait for the VM.
+        priority, wait = Priority.NEW_JOB, wait or None
     try:
         yield Admit(priority, wait)
     except BackendUnavailable as error:

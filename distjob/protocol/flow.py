@@ -35,10 +35,9 @@ REPORTED_WAIT = 1.0
 QUIET_PERIOD = 60.0
 """Seconds without such a wait, after which the next one is logged as a warning again."""
 
-_TIMED = frozenset({Commit, CommitRange, effects.Append, effects.Read, effects.ReadRange})
+_TIMED = {Commit, CommitRange, KeepAlive, effects.Append, effects.Read, effects.ReadRange}
 """The requests of a constant cost, whose delay shows the load of the store."""
 _REQUESTS = _TIMED | {
-    KeepAlive,
     effects.ListRange,
     effects.ReadMany,
     effects.ReadStage,
@@ -57,7 +56,7 @@ class Admit(Effect[None], frozen=True):
     """The caller's time limit in seconds, if it has given one."""
 
 
-def admit(state: ClientState, priority: Priority, wait: float | None) -> Op[float]:
+def admit(state: ClientState, priority: Priority, wait: float | None = None) -> Op[float]:
     """Yield `Admit` if the window is full. Return the seconds that this has taken."""
     if not state.window.is_full():
         return 0.0
@@ -66,10 +65,10 @@ def admit(state: ClientState, priority: Priority, wait: float | None) -> Op[floa
     return state.clock.monotonic() - started_at
 
 
-def admit_renewal(state: ClientState) -> Op[None]:
+def admit_at_once(state: ClientState) -> Op[None]:
     """Let the next request, on which the session depends, exceed a full window."""
     if state.window.waiters or state.window.is_full():
-        yield Admit(Priority.RENEWAL)
+        yield Admit(Priority.IMMEDIATE)
 
 
 def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind of effect
@@ -116,9 +115,11 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
 
                 in_flight, sent_at = len(window.places), state.clock.monotonic()
                 reply = yield effect
-                if kind in _TIMED:
+                if kind is KeepAlive and previous is Admit:
+                    pass  # a renewal has overtaken the other requests, and says nothing about them
+                elif kind in _TIMED:
                     window.note_reply(kind, in_flight, sent_at, state.clock.monotonic())
-                elif kind is not KeepAlive:
+                else:
                     window.answered_at = state.clock.monotonic()
             except GeneratorExit:
                 raise
@@ -149,7 +150,7 @@ def _wait_for_place(
         BackendUnavailable: The time of the call has run out.
     """
     priority = _priority(state, effect, is_new=is_new)
-    if priority is Priority.RENEWAL:
+    if priority is Priority.IMMEDIATE:
         window.places.add(op)
         return
     signal = state.new_signal()
@@ -160,9 +161,9 @@ def _wait_for_place(
     started_at = now = state.clock.monotonic()
     time_left = state.time_left()
     # The wait ends after `timeout` seconds without any reply, or after `longest` seconds in all.
-    timeout = longest = state.ttl / 2 if time_left == inf else time_left
+    timeout = longest = max(2 * GRACE, state.ttl / 5) if time_left == inf else time_left
     if isinstance(effect, Admit):
-        # Even a caller with `wait=0` must survive a burst of other calls.
+        # Even a caller with a short `wait` must survive a burst of other calls.
         timeout = max(effect.wait or 0.0, 2 * GRACE)
         longest = MAX_WAIT if effect.wait is None else timeout
     elif is_new or priority is Priority.HELD:
@@ -187,7 +188,7 @@ def _wait_for_place(
         state.outbox.emit(StoreFailed(verb="wait", error=text, unanswered=False))
         raise BackendUnavailable(text)
     # A request that is sent just before its deadline would load the store, and still fail.
-    if time_left - waited < 2 * GRACE:
+    if time_left - waited < 2 * GRACE and window.answered_at >= started_at:
         state.set_deadline(now + min(time_left, 2 * GRACE))
 
 
@@ -199,7 +200,12 @@ def _priority(state: ClientState, effect: Effect[Any], *, is_new: bool) -> Prior
         return Priority.HELD
     if isinstance(effect, effects.Settle):  # it serves all commits in doubt, including ends
         return Priority.HELD
-    key = getattr(effect, "key", None)
-    if is_new and key not in state.locks:  # an update has the record's local lock
+    key: Any = getattr(effect, "key", None)
+    is_update = key in state.locks
+    if is_update and state.closing:  # the end of the session waits for it
+        return Priority.IMMEDIATE
+    if is_new and not is_update:
         return Priority.QUERY
-    return Priority.HELD if key in state.holdings.by_key else Priority.STARTED
+    if key in state.holdings.by_key or state.cleanup.pending_on(key):
+        return Priority.HELD
+    return Priority.STARTED

@@ -21,6 +21,7 @@ from distjob.protocol.async_job import flush_progress
 from distjob.protocol.coalesce import CoalesceTimeout
 from distjob.protocol.effects import Call, Interrupt, Op, Receive, Report, Spawn, Wait, perform
 from distjob.protocol.fanout import run_concurrently
+from distjob.protocol.flow import admit, admit_at_once
 from distjob.protocol.lease import end_later, expire_hold_limits
 from distjob.protocol.retry import (
     ENDED_BY_STORE,
@@ -33,6 +34,7 @@ from distjob.protocol.retry import (
 from distjob.protocol.shutdown import close_lost_sessions
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session
 from distjob.protocol.state.cleanup import Batch
+from distjob.protocol.state.window import Priority
 from distjob.protocol.sweep import next_sweep, periodic_sweep
 from distjob.protocol.update import interrupt_if_needed, read_record
 from distjob.protocol.wait import dispatch
@@ -132,6 +134,7 @@ def _start_due_work(state: ClientState, session: Session) -> Op[None]:
         keys = state.cleanup.due_keys(state.clock.monotonic())
         yield from _for_each(state, "removals", partial(_remove_abandoned, state, session), keys)
     if session.alive and session.in_doubt:  # there are commits whose reply was lost
+        yield from admit_at_once(state)
         yield from settle(session)
     if "progress" not in running:
         now = state.clock.monotonic()
@@ -149,9 +152,10 @@ def _for_each(
 
     If the store is down, the first item raises, and no thread or task is started.
     """
-    for item in items[:SERIAL_ITEMS]:
+    serial = 0 if state.window.is_full() else SERIAL_ITEMS  # the loop must not wait for a place
+    for item in items[:serial]:
         yield from work(item)
-    if others := items[SERIAL_ITEMS:]:
+    if others := items[serial:]:
         state.cleanup.batches.add(batch)
         yield from perform(Spawn(_run_batch(state, batch, work, others)))
 
@@ -210,6 +214,7 @@ def _remove_abandoned(state: ClientState, session: Session, key: Key) -> Op[None
 
 def _check_held_jobs(state: ClientState, key: Key) -> Op[None]:
     """Read a record in `Holdings.needs_read`, and report evictions and abort requests."""
+    yield from admit(state, Priority.HELD)
     jobs = state.holdings.by_key.get(key, ())
     state.holdings.start_read(key)
     try:

@@ -33,8 +33,9 @@ def wait_idle(state: ClientState, vm: str, wait: float) -> Op[None]:
     Raises `JobTimeout`, `BackendUnavailable`, `RecordError` or `ClientClosed`.
     """
     key, started_at, interval = Key(VM, vm), state.clock.monotonic(), FIRST_INTERVAL
-    yield from admit(state, Priority.QUERY, wait)
     while True:
+        time_left = started_at + wait - state.clock.monotonic()
+        yield from admit(state, Priority.QUERY, time_left if wait else None)
         state.check_open()
         state.set_deadline(max(started_at + wait, state.clock.monotonic()) + 2 * GRACE)
         try:

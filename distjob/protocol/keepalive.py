@@ -15,7 +15,7 @@ from distjob._util.renewal import PendingRenewal, pending_renewal
 from distjob.errors import BackendUnavailable
 from distjob.hooks import RenewalFailed, Renewed
 from distjob.protocol.effects import KeepAlive, Op, OpenSession, Report, Wait, perform
-from distjob.protocol.flow import admit_renewal
+from distjob.protocol.flow import admit_at_once
 from distjob.protocol.recovery import verify
 from distjob.protocol.retry import ENDED_BY_STORE, lose_session, with_retries
 from distjob.protocol.state import ClientState, Session
@@ -122,7 +122,7 @@ def _renew(state: ClientState, session: Session) -> Op[None]:
     """Send one keep-alive, and extend the deadline or give up the session."""
     sent_at, due_at = state.clock.monotonic(), session.next_renewal
     state.cache.prune_early_wakeups(keep=state.locks)
-    yield from admit_renewal(state)
+    yield from admit_at_once(state)
     reply = yield from _keep_alive(state, session)
     delay = max(0.0, state.clock.monotonic() - due_at)
     # A false reply means that the session has ended. On a store that can lose writes (`pauses`), a

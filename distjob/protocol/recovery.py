@@ -11,7 +11,7 @@ from __future__ import annotations
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
 from distjob.protocol.effects import Op
 from distjob.protocol.fanout import run_concurrently
-from distjob.protocol.flow import admit_renewal
+from distjob.protocol.flow import admit_at_once
 from distjob.protocol.state import ClientState, Session
 from distjob.protocol.update import interrupt_if_needed, read_record
 from distjob.rules.keys import Key
@@ -35,7 +35,7 @@ def verify(state: ClientState, session: Session) -> Op[None]:
     def verify_record(key: Key) -> Op[None]:
         jobs = state.holdings.by_key.get(key, ())
         state.cache.reset(key)  # a cached lost write would make the real record look outdated
-        yield from admit_renewal(state)
+        yield from admit_at_once(state)
         try:
             record = (yield from read_record(state, key)).record
         except (BackendUnavailable, ClientClosed) as error:

@@ -101,7 +101,7 @@ def accept(
     """Accept a job, or find the one with the same key, and return its ticket."""
     timeout = state.wait if wait is None else check_wait(wait)
     # The call queues once, before it looks for its key, and that time counts towards its `wait`.
-    timeout = max(0.0, timeout - (yield from admit(state, Priority.NEW_JOB, timeout)))
+    timeout = max(0.0, timeout - (yield from admit(state, Priority.NEW_JOB, timeout or None)))
     request = replace(request, continues=True)
     ticket = yield from accept_unless_found(
         state, vm, request, timeout, _find_key if has_key else None
@@ -380,8 +380,9 @@ def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOu
     [ticket] = arguments.check_tickets(check_vm(vm), [ticket])
     timeout = check_wait(wait)
     deadline, interval = state.clock.monotonic() + timeout, FIRST_INTERVAL
-    yield from admit(state, Priority.QUERY, timeout or None)  # 0 is the default, and no limit
     while True:
+        time_left = deadline - state.clock.monotonic()
+        yield from admit(state, Priority.QUERY, time_left if timeout else None)
         try:
             found = yield from look_up(state, vm, ticket)
             if found.state not in ("waiting", "running") or state.clock.monotonic() >= deadline:

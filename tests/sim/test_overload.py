@@ -1,5 +1,6 @@
 """A store of limited capacity delays jobs, and loses none. All times are virtual."""
 
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -11,12 +12,14 @@ from distjob.hooks import HistoryDropped, StoreSlow
 from distjob.limits.arguments import permit_items
 from distjob.limits.protocol import begin_limited
 from distjob.protocol import admin, lease
+from distjob.protocol.async_job import set_progress
 from distjob.protocol.begin import begin, begin_now
 from distjob.protocol.begin_many import Item, end_many
 from distjob.protocol.effects import Wait, perform
 from distjob.protocol.idle import wait_idle
 from distjob.protocol.status import status
 from distjob.rules.ticket import Progress
+from distjob.testing.sim.workload import start_client
 from distjob.worker.protocol import accept, outcome, request_for
 from support.overload_simulation import Overload, job
 from support.stepping import BACKUP, MODIFY
@@ -79,13 +82,13 @@ def job_in_parts(resources, vms):
     return caller
 
 
-def hold(sim, count, request=MODIFY):
+def hold(sim, calls, request=MODIFY):
     jobs = []
 
     def caller(state, vm):
         jobs.append((yield begin(state, vm, request, 30.0)))
 
-    sim.offer(count, caller=caller)
+    sim.offer(calls, caller=caller)
     assert_served(sim)
     return jobs
 
@@ -171,6 +174,61 @@ def test_burst_of_ends_may_take_longer_than_one_end(start):
     sim.offer(2000, caller=lambda state, _: (yield lease.end(state, jobs.pop())))
     assert_served(sim)
     assert sim.timeouts == 0
+
+
+def test_burst_of_lease_checks_is_served(start):
+    sim = start(capacity=10_000, delay=0.07)
+    [held] = sim.long_jobs
+    sim.offer(1200, caller=lambda state, _: (yield lease.check_in_store(state, held)))
+    assert_served(sim)
+
+
+def test_burst_with_a_wait_of_zero_is_served_by_a_distant_store(start):
+    sim = start(capacity=10_000, delay=0.5)
+    sim.offer(1500, caller=lambda state, vm: (yield begin(state, vm, MODIFY, 0)))
+    assert_served(sim)
+
+
+@pytest.mark.parametrize("work", ["progress", "polls", "checks"])
+def test_endless_work_for_held_jobs_does_not_starve_new_calls(start, work):
+    def repeat(held):
+        for number in count():
+            if work == "progress":
+                yield from set_progress(state, held, Progress(number, 10**6), timeout=5)
+                yield from perform(Wait(0.5))
+            elif work == "polls":
+                yield from wait_idle(state, held.key.name, 1000)
+            else:
+                yield from lease.check_in_store(state, held)
+
+    sim = start(capacity=50)
+    state = sim.machines[0].state
+    for held in hold(sim, 200, BACKUP):
+        sim.machines[0].spawn(work, repeat(held))
+    sim.offer(10, caller=query, after=5)
+    sim.offer(10, after=5)
+    assert_served(sim)
+
+
+def test_cleanup_behind_a_burst_of_ends_does_not_delay_an_abort(start):
+    sim = start()
+    state, [migration], jobs = sim.machines[0].state, sim.long_jobs, hold(sim, 2001)
+    operator = start_client(sim)
+    sim.after(0.1, lease.end_later, state, jobs.pop())
+    sim.offer(2000, caller=lambda *_: (yield lease.end(state, jobs.pop())))
+    sim.after(4, operator.spawn, "abort", admin.abort(operator.state, migration.key.name, "", ""))
+    sim.run_until(sim.now + 8)
+    assert migration.abort
+    assert state.window.waiters
+
+
+def test_frozen_store_extends_no_deadline(start):
+    sim = start()
+    jobs = hold(sim, 100)
+    sim.capacity = 0.001
+    sim.offer(100, caller=lambda state, _: (yield lease.end(state, jobs.pop())))
+    sim.run_until(sim.now + 5.6)
+    assert len(sim.errors) == 100
 
 
 def test_overload_drops_no_history(start):

@@ -98,7 +98,7 @@ class Overload(Simulation):
         A caller yields operations and receives their results.
         """
         for number in range(count):
-            machine = self.machines[number % len(self.machines)]
+            machine = self.machines[number % len(self.long_jobs)]
             self.calls += 1
             steps = caller(machine.state, f"vm-{self.calls}")
             self.after(after + seconds * number / count, self._call, machine, steps.send, None)

@@ -30,19 +30,24 @@ QUEUEING_SHARE = 0.2
 
 It is small because the window doubles once more before the first slow reply arrives.
 """
+FAIR_TURN = 16
+"""One in this many places ignores the priorities, so that no kind of work starves.
+
+It exceeds the requests of a job with limits. Otherwise, calls would start faster than they finish.
+"""
 
 
 class Priority(IntEnum):
     """Why an operation needs a place in the window, from the most urgent reason to the least."""
 
-    RENEWAL = auto()
-    """It keeps the session alive, and never waits."""
+    IMMEDIATE = auto()
+    """It serves the whole session, as a renewal does, and never waits."""
     HELD = auto()
     """It works for a held job, for which other clients may be waiting."""
     STARTED = auto()
     """It continues a call, whose earlier requests would otherwise be wasted."""
     QUERY = auto()
-    """It is a new call that reads. Queries and new jobs take turns, so that neither starves."""
+    """It is a new call that reads, or periodic work. Queries and new jobs take turns."""
     NEW_JOB = auto()
 
 
@@ -61,8 +66,9 @@ class Window:
         self.reported_at = -inf
         """When a long wait was last reported."""
         self._queues = {priority: OrderedDict[object, Signal]() for priority in Priority}
-        self._order = list(self._queues.values())
-        """The queues, in the order in which they are served."""
+        self._turn = 0
+        """How many places have gone to waiters."""
+        self._last_turn = dict.fromkeys(Priority, 0)
         self._base_delays: dict[type, float] = {}
         """By type of request, because a slow disk delays only the writes."""
         self._busy_at = -inf
@@ -87,8 +93,7 @@ class Window:
         if not self.waiters:
             return
         if operation in self.waiters:
-            self._queues[self.waiters[operation]].pop(operation, None)
-            del self.waiters[operation]
+            del self._queues[self.waiters[operation]][operation], self.waiters[operation]
         self._fill()
 
     def note_reply(self, kind: type, in_flight: int, sent_at: float, now: float) -> None:
@@ -121,13 +126,18 @@ class Window:
 
     def _fill(self) -> None:
         """Give the free places to the next waiters. If interrupted, the next call continues."""
-        while len(self.places) < self.size:
-            queue = next(filter(None, self._order), None)
-            if queue is None:
-                return
+        while self.waiters and len(self.places) < self.size:
+            priority = self._next_priority()
+            queue = self._queues[priority]
             operation = next(iter(queue))
             queue[operation].set()
             self.places.add(operation)
             del queue[operation], self.waiters[operation]
-            if queue is self._order[-2]:  # queries and new jobs take turns
-                self._order[-2:] = self._order[-1], queue
+            self._turn = self._last_turn[priority] = self._turn + 1
+
+    def _next_priority(self) -> Priority:
+        """Return the priority whose first waiter gets the next place."""
+        waiting = [priority for priority, queue in self._queues.items() if queue]
+        if waiting[0] >= Priority.QUERY or self._turn % FAIR_TURN == FAIR_TURN - 1:
+            return min(waiting, key=self._last_turn.__getitem__)
+        return waiting[0]

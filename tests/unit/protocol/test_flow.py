@@ -15,7 +15,7 @@ from distjob.drivers.common import deliver_events
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.hooks import StoreSlow, Waiting
 from distjob.hooks.metrics import Metrics
-from distjob.protocol import lease
+from distjob.protocol import lease, shutdown
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import Commit, KeepAlive, Wait
 from distjob.protocol.flow import with_flow_control
@@ -122,6 +122,14 @@ def test_begin_that_waits_at_close_sends_nothing(a, store):
     busy[0].close()
     call.raises(ClientClosed)
     assert store.record().idle
+
+
+def test_close_does_not_wait_behind_other_calls(a):
+    a.begin()
+    for _ in range(INITIAL_SIZE):
+        start(a, status, "other")
+    a.state.close()
+    assert isinstance(start(a, shutdown.close).effect, Commit)
 
 
 def test_long_waits_are_counted_and_logged_once(a, caplog):
