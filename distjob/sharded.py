@@ -95,8 +95,8 @@ class ShardRouter:
         self._connections: dict[int, Connection] = {}
         # Reentrant, because a signal handler can use the client while a shard is being opened.
         self._locks = [threading.RLock() for _ in openers]
-        self._last_failure = dict.fromkeys(range(len(openers)), (-inf, ""))
-        """For each shard, the time and the message of the last failure to connect."""
+        self._last_failure = dict.fromkeys(range(len(openers)), (-inf, "", False))
+        """For each shard, the time, the message and ``full`` of the last failure to connect."""
         self._closed = False
         self._pid = os.getpid()
         self.first = self._connect_first_reachable()
@@ -208,10 +208,10 @@ class ShardRouter:
             if self._closed:
                 raise ClientClosed(CLOSED)
             if shard not in self._connections:
-                failed_at, message = self._last_failure[shard]
+                failed_at, message, full = self._last_failure[shard]
                 # An attempt failed while this caller waited.
                 if failed_at > arrived_at:
-                    raise BackendUnavailable(message)
+                    raise BackendUnavailable(message, full=full)
                 self._connect(shard)
             return self._connections[shard]
 
@@ -219,7 +219,7 @@ class ShardRouter:
         try:
             connection = Connection(self._openers[shard](), **self._options)
         except BackendUnavailable as error:
-            self._last_failure[shard] = clock.monotonic(), str(error)
+            self._last_failure[shard] = clock.monotonic(), str(error), error.full
             raise
         connection.state.run_on_shard = self._run_on_shard
         if self._connections.setdefault(shard, connection) is not connection:

@@ -75,8 +75,8 @@ class AsyncShardRouter:
         self._options = options
         self._connections: dict[int, AsyncConnection] = {}
         self._locks = [asyncio.Lock() for _ in openers]
-        self._last_failure = dict.fromkeys(range(len(openers)), (-inf, ""))
-        """For each shard, the time and the message of the last failure to connect."""
+        self._last_failure = dict.fromkeys(range(len(openers)), (-inf, "", False))
+        """For each shard, the time, the message and ``full`` of the last failure to connect."""
         self._closed = False
         self._closing: asyncio.Future[list[BaseException | None]] | None = None
         """Keeps the tasks of `close` alive; the event loop has only weak references to them."""
@@ -185,14 +185,14 @@ class AsyncShardRouter:
             if self._closed:
                 raise ClientClosed(CLOSED)
             if shard not in self._connections:
-                failed_at, message = self._last_failure[shard]
+                failed_at, message, full = self._last_failure[shard]
                 # An attempt failed while this caller waited.
                 if failed_at > arrived_at:
-                    raise BackendUnavailable(message)
+                    raise BackendUnavailable(message, full=full)
                 try:
                     self._connections[shard] = await self._connect(shard)
                 except BackendUnavailable as error:
-                    self._last_failure[shard] = clock.monotonic(), str(error)
+                    self._last_failure[shard] = clock.monotonic(), str(error), error.full
                     raise
             return self._connections[shard]
 
