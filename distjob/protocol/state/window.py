@@ -108,8 +108,11 @@ class Window:
             self.size = INITIAL_SIZE
         # A store that answers after the default timeout runs with a higher one.
         headroom = REQUEST_TIMEOUT - base if base < REQUEST_TIMEOUT else base / 2
-        if delay > base + QUEUEING_SHARE * headroom:
-            self._shrink()
+        lateness = (delay - base) / (QUEUEING_SHARE * headroom)
+        if lateness > 1:
+            # A very late reply counts more than several prompt ones: on a pool of connections, some
+            # requests time out while most are prompt. The replies to one window only halve it.
+            self._shrink(min(lateness**2 / 2, max(0.0, self.size - in_flight / 2)))
         elif self.waiters:
             # One place for each reply doubles the window, and so the delay of a saturated store.
             # If that would come close to the timeout, the window grows more slowly.
@@ -118,11 +121,10 @@ class Window:
     def note_failure(self, error: Exception) -> None:
         """Shrink the window after a request that the store did not serve."""
         self.error_suffix = f": {error}"
-        self._shrink()
+        self._shrink(0.5)
 
-    def _shrink(self) -> None:
-        """Give up half a place, which halves the window if all its replies are slow."""
-        self.size = max(MIN_SIZE, min(self.size, len(self.places)) - 0.5)
+    def _shrink(self, places: float) -> None:
+        self.size = max(MIN_SIZE, min(self.size, len(self.places)) - places)
 
     def _fill(self) -> None:
         """Give the free places to the next waiters. If interrupted, the next call continues."""
