@@ -25,6 +25,7 @@ from distjob.protocol.effects import Commit, CommitRange, Effect, KeepAlive, Op,
 from distjob.protocol.retry import GRACE
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.window import Priority, Window
+from distjob.store import Marked
 
 T = TypeVar("T")
 
@@ -98,7 +99,8 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
                     continue
 
                 # Writes that wait for a lost replica must not take the places of other requests.
-                replicated = getattr(getattr(effect, "value", None), "replicated", False)
+                value = getattr(effect, "value", None)
+                replicated = type(value) is Marked and value.replicated
                 needed = state.replica_window if replicated else state.window
                 if needed is not window:
                     window.leave(op)
@@ -130,6 +132,9 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
                 window.leave(op)
             finally:
                 previous = kind
+    except BaseException:  # this generator was closed, or a signal handler has raised in it
+        op.close()
+        raise
     finally:
         error = None  # break the reference cycle between the exception and this frame
         try:
@@ -137,8 +142,6 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
         except BaseException:  # a signal handler interrupted the call
             window.leave(op)
             raise
-        finally:
-            op.close()
 
 
 def _wait_for_place(

@@ -212,13 +212,13 @@ class Cluster:
                 outcome = await self._race(method, request, metadata, deadline)
             else:
                 outcome = await self._send_once(method, request, metadata, deadline, group_key)
-            member, result, in_doubt = outcome
+            member, result = outcome.member, outcome.result
 
             if not isinstance(result, Failure):
                 if method in (RANGE, TXN):  # other methods do not involve a quorum
                     self._check_revision(known, result.header.revision)
                 return result
-            if change and in_doubt:
+            if change and outcome.in_doubt:
                 applied = "unknown"
             try:
                 if not (result.stale_token and may_log_in):
@@ -280,11 +280,10 @@ class Cluster:
             member = self.member
             if not member.responsive and len(self.members) > 1:
                 self._close_spare_connections()
-                member, status, _doubt = await Race(
-                    self, self._probe, deadline, rate_limited=True
-                ).run()
-                if isinstance(status, Failure):
-                    return Outcome(member, status)
+                probed = await Race(self, self._probe, deadline, rate_limited=True).run()
+                member = probed.member
+                if isinstance(probed.result, Failure):
+                    return Outcome(member, probed.result)
             if (timeout := deadline - clock.monotonic()) <= MIN_TIMEOUT:
                 return Outcome(member, EXPIRED)
             result = await member.channel.call(method, request, timeout, metadata, group_key)

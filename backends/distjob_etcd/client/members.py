@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
+
+import msgspec
 
 from distjob.backend.connection import StoreError
 from distjob_etcd import rpc_pb2 as rpc
@@ -57,7 +59,7 @@ for _message in METHODS[AUTHENTICATE]:  # protobuf's repr would show the passwor
     _message.__repr__ = object.__repr__
 
 
-class GroupKey(NamedTuple):
+class GroupKey(msgspec.Struct, frozen=True, gc=False):
     """Marks a transaction that may share a request with others; see `distjob_etcd.client.group`.
 
     The transaction must write something if it succeeds, and nothing if it fails.

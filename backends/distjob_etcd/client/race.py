@@ -18,7 +18,9 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import msgspec
 
 from distjob._util import clock
 from distjob._util.deadline import left
@@ -39,7 +41,7 @@ _CHECK_INTERVAL = 0.05
 """Seconds between two checks of `PendingRenewal.is_needed`."""
 
 
-class Outcome(NamedTuple):
+class Outcome(msgspec.Struct, frozen=True):
     """The end of a request: the response or `Failure`, and the member that it came from."""
 
     member: Member
