@@ -102,7 +102,7 @@ async def open_connection(
     agreement = Agreement(settings, namespace, shard, identity)
     layout, factory = agreement.layout, ServerFactory(settings, runtime, agreement.check_connection)
     down: dict[Server, StoreError] = {}
-    router = _create_router(settings, factory, layout, identity._servers)  # noqa: SLF001
+    router = _create_router(settings, factory, layout, identity.last_servers)
     try:
         with factory.starting():
             infos = await _check_servers(router, down)

@@ -54,14 +54,14 @@ class Identity:
         self._write = write
         self._latest = [""]
         """The identity that any shard of this client accepted last; siblings share the list."""
-        self._servers: list[tuple[str, int]] = []
+        self.last_servers: list[tuple[str, int]] = []
         """Where any shard of this client last found the store; siblings share the list."""
         self._refused_since: float | None = None
 
     def sibling(self) -> Identity:
         """Return the `Identity` for another shard, which expects what this client has seen."""
         other = Identity(self._namespace, self._ttl, self._pinned, self._write)
-        other._latest, other._servers = self._latest, self._servers
+        other._latest, other.last_servers = self._latest, self.last_servers
         return other
 
     @property
