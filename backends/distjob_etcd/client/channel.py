@@ -212,7 +212,7 @@ class Http2Channel:
         return no_reply(timeout)
 
     def _seems_dead(self, connection: Connection, waited: float) -> bool:
-        """Note that a call has ``waited`` in vain, and return whether to replace ``connection``."""
+        """Record a timeout after ``waited`` seconds; return whether to replace ``connection``."""
         now, limit = clock.monotonic(), FULL_TIMEOUT * self.timeout
         # Connecting does not count, or no new connection would survive on a slow link.
         started_at = max(now - waited, connection.established_at)

@@ -41,13 +41,13 @@ class Priority(IntEnum):
     """Why an operation needs a place in the window, from the most urgent reason to the least."""
 
     IMMEDIATE = auto()
-    """It serves the whole session, as a renewal does, and never waits."""
+    """The request serves the whole session, as a renewal does, and never waits."""
     HELD = auto()
-    """It works for a held job, for which other clients may be waiting."""
+    """The request is for a held job, for which other clients may be waiting."""
     STARTED = auto()
-    """It continues a call, whose earlier requests would otherwise be wasted."""
+    """The request continues a call, whose earlier requests would otherwise be wasted."""
     QUERY = auto()
-    """It is a new call that reads, or periodic work. Queries and new jobs take turns."""
+    """The request starts a query, or is periodic work. Queries and new jobs take turns."""
     NEW_JOB = auto()
 
 

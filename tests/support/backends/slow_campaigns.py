@@ -71,4 +71,4 @@ class SlowCampaign(Campaign):
 
 
 class SlowLimitsCampaign(SlowCampaign, LimitsCampaign):
-    """The same with the workload of limits."""
+    """A campaign with slow replies and the workload of limits."""

@@ -38,7 +38,7 @@ class Load(NamedTuple):
 
 
 class Outcome:
-    """What became of the calls of one subject."""
+    """The outcomes of the calls to one measured lock."""
 
     def __init__(self, load: Load, calls: Sequence[Call], lost_migrations: int) -> None:
         assert len(calls) == load.jobs, "the controllers must report every call"
