@@ -16,10 +16,11 @@ import msgspec
 from distjob.errors import JobTimeout, NotOwner, OutcomeUnknown, WrongJob
 from distjob.protocol.effects import Op
 from distjob.protocol.replication import confirm
+from distjob.protocol.retry import GRACE, with_retries
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.extension import Removal
 from distjob.protocol.status import holder_statuses, job_status
-from distjob.protocol.update import NO_SESSIONS, UpdateResult, update_with_any_session
+from distjob.protocol.update import NO_SESSIONS, UpdateResult, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import find_async_job, find_to_abort, request_abort
 from distjob.rules.eviction import evict_tickets, eviction_of, still_waiting
@@ -147,11 +148,16 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         return record.remove([running.ticket.id], wall=state.clock.wall()), running
 
     key = Key(VM, vm)
+    # Without this read, an unanswered commit could claim a job that only the cache still had.
+    state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+    yield from with_retries(state, partial(read_record, state, key))
     expired_job: AsyncHolder | None = None
     ended = NO_SESSIONS  # sessions known to have ended; the update removes or orphans their jobs
     while True:
         update = yield from update_with_any_session(state, key, edit, ended)
         running, wall = update.result, state.clock.wall()
+        if not (update.committed or update.maybe_applied):
+            expired_job = None  # another client has removed it
         if removed := _discarded_job(update):
             state.outbox.emit_evicted(key, removed.ticket, removed.since, removed.token, "force")
         if job := removed or expired_job:

@@ -22,6 +22,7 @@ from distjob.protocol.async_job import update_job
 from distjob.protocol.effects import (
     Commit,
     Read,
+    Remaining,
     Wait,
 )
 from distjob.protocol.idle import wait_idle
@@ -73,6 +74,20 @@ def test_discard_removes_a_job_only_after_its_owner_has_expired(store, a, b, wan
     a.expire()
     b.run(admin.discard, "vm")
     assert store.record().idle
+
+
+def test_unanswered_discard_does_not_claim_a_job_that_was_already_gone(a, b):
+    b.detach(b.begin(BACKUP))
+    a.run(admin.discard, "vm")
+    b.start(admin.discard, "vm").lose_reply().raises(WrongJob)
+
+
+def test_only_one_of_two_discards_returns_an_expired_job(a, b, c):
+    a.begin(BACKUP)
+    a.expire()
+    slower = b.start(admin.discard, "vm").after(Remaining)
+    c.run(admin.discard, "vm")
+    slower.raises(WrongJob)
 
 
 def test_unanswered_discard_fails_if_an_adoption_came_first(a, b):
