@@ -171,6 +171,18 @@ def test_full_shard_is_not_retried(jobs, shards):
     assert shards.attempts == 1
 
 
+def test_shared_failure_still_says_that_the_shard_is_full(jobs, shards):
+    def share(client):
+        return client._router._connection(1, arrived_at)
+
+    shards.full, arrived_at = True, clock.monotonic()
+    with pytest.raises(BackendUnavailable):
+        jobs.begin(shards.vm(1), "modify")
+    with pytest.raises(BackendUnavailable) as caught:
+        share(jobs) if isinstance(jobs, Client) else jobs.apply(share)
+    assert (caught.value.full, shards.attempts) == (True, 1)
+
+
 def test_invalid_job_is_refused_without_waiting(jobs, shards):
     with pytest.raises(BadRequest):
         jobs.begin(shards.vm(1), "no such job")
