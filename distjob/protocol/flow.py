@@ -10,6 +10,9 @@ like a slow network, and its timeout like a request that was not sent.
 
 An operation can also yield `Admit` before it prepares a request. A begin does so: while it waits,
 it has no ticket to clean up, and no local lock that the end of another job would need.
+
+The deadlines that operations set are meant for a store that hangs. While the store answers slowly,
+they are extended in proportion to its delay.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ T = TypeVar("T")
 
 MAX_WAIT = 30.0
 """Seconds for which a call without a ``wait`` argument waits for a place in a working store."""
+EXTRA_REPLIES = 6
+"""On a slow store, a deadline is extended by the time of this many replies."""
 REPORTED_WAIT = 1.0
 """Seconds from which a wait for a place is reported to the hooks."""
 QUIET_PERIOD = 60.0
@@ -46,7 +51,9 @@ _REQUESTS = _TIMED | {
     effects.Scan,
     effects.Settle,
 }
-"""The effects that need a place. Opening and closing a session never wait."""
+"""The effects that need a place."""
+_SESSION_REQUESTS = {effects.OpenSession, effects.CloseSession}
+"""The requests that need none."""
 
 
 class Admit(Effect[None], frozen=True):
@@ -95,7 +102,10 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
             try:
                 if kind not in _REQUESTS and kind is not Admit:
                     window.leave(op)
-                    reply = yield effect
+                    if state.window.slow_delay and kind in _SESSION_REQUESTS:
+                        reply = yield from _send_to_slow_store(state, effect)
+                    else:
+                        reply = yield effect
                     continue
 
                 # Writes that wait for a lost replica must not take the places of other requests.
@@ -116,7 +126,10 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
                     continue
 
                 in_flight, sent_at = len(window.places), state.clock.monotonic()
-                reply = yield effect
+                if state.window.slow_delay:
+                    reply = yield from _send_to_slow_store(state, effect)
+                else:
+                    reply = yield effect
                 if kind is KeepAlive and previous is Admit:
                     pass  # a renewal has overtaken the other requests, and says nothing about them
                 elif kind in _TIMED:
@@ -142,6 +155,22 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
         except BaseException:  # a signal handler interrupted the call
             window.leave(op)
             raise
+
+
+def _send_to_slow_store(state: ClientState, effect: Effect[T]) -> Op[T]:
+    """Send a request with an extended deadline. The store's own timeout still applies."""
+    deadline = state.clock.monotonic() + state.time_left()
+    extension = min(EXTRA_REPLIES * state.window.slow_delay, state.ttl)
+    if state.session is not None:  # a renewal or an end must not outlast its session
+        extension = min(extension, max(0.0, state.session.deadline - deadline))
+    state.set_deadline(deadline + extension)
+    try:
+        reply: T = yield effect
+    except Exception:  # not `finally`: a finalizer would set the deadline of an unrelated call
+        state.set_deadline(deadline)
+        raise
+    state.set_deadline(deadline)
+    return reply
 
 
 def _wait_for_place(

@@ -122,7 +122,9 @@ class ClientState:
     def start_session(self, session_id: str, sent_at: float) -> Session:
         """Make a new session the current one. ``sent_at`` is when the open request was sent."""
         session = self.sessions.current = Session(session_id, self.ttl, sent_at)
-        seconds = session.deadline - self.clock.monotonic()
+        now = self.clock.monotonic()
+        self.window.note_delay(now - sent_at, now)  # the first call must know of a slow store
+        seconds = session.deadline - now
         self.outbox.emit(SessionOpened(session=session_id, ttl=self.ttl, seconds=seconds))
         self.sessions.ready.set()
         self.cleanup.housekeeping_wakeup.set()

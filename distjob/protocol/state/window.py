@@ -30,6 +30,8 @@ QUEUEING_SHARE = 0.2
 
 It is small because the window doubles once more before the first slow reply arrives.
 """
+SLOW_REPLY = 0.25
+"""Seconds from which replies are too slow for the fixed deadline of a call such as `try_begin`."""
 FAIR_TURN = 16
 """One in this many places ignores the priorities, so that no kind of work starves.
 
@@ -63,6 +65,9 @@ class Window:
         """When the store last answered a request other than a renewal."""
         self.error_suffix = ""
         """``": <error>"`` if the last request failed, otherwise empty."""
+        self.slow_delay = 0.0
+        """The delay of a recent slow reply. 0 if there is none, or a request has failed since."""
+        self._slow_at = -inf
         self.reported_at = -inf
         """When a long wait was last reported."""
         self._queues = {priority: OrderedDict[object, Signal]() for priority in Priority}
@@ -100,6 +105,8 @@ class Window:
         """Adapt the size to the delay of a request that was sent as one of ``in_flight``."""
         self.answered_at, self.error_suffix = now, ""
         delay, base = now - sent_at, self._base_delays.get(kind, 0.0)
+        if delay >= SLOW_REPLY or self.slow_delay:
+            self.note_delay(delay, now)
         if in_flight <= MIN_SIZE or delay < base:
             base = self._base_delays[kind] = delay
         if len(self.places) >= self.size / 2:
@@ -118,9 +125,14 @@ class Window:
             # If that would come close to the timeout, the window grows more slowly.
             self.size += 1 if 2 * delay <= headroom else headroom / (2 * delay)
 
+    def note_delay(self, delay: float, now: float) -> None:
+        """Update `slow_delay`. A faster reply replaces it only after `RESET_AFTER`."""
+        if delay >= self.slow_delay or now > self._slow_at + RESET_AFTER:
+            self.slow_delay, self._slow_at = (delay if delay >= SLOW_REPLY else 0.0), now
+
     def note_failure(self, error: Exception) -> None:
         """Shrink the window after a request that the store did not serve."""
-        self.error_suffix = f": {error}"
+        self.error_suffix, self.slow_delay = f": {error}", 0.0
         self._shrink(0.5)
 
     def _shrink(self, places: float) -> None:

@@ -16,12 +16,12 @@ from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.hooks import StoreSlow, Waiting
 from distjob.hooks.metrics import Metrics
 from distjob.protocol import lease, shutdown
-from distjob.protocol.begin import begin
-from distjob.protocol.effects import Commit, KeepAlive, Wait
+from distjob.protocol.begin import begin, begin_now
+from distjob.protocol.effects import Commit, KeepAlive, Remaining, Wait
 from distjob.protocol.flow import with_flow_control
 from distjob.protocol.keepalive import keepalive_loop
 from distjob.protocol.rewrite import commit_value, replicated
-from distjob.protocol.state.window import INITIAL_SIZE
+from distjob.protocol.state.window import INITIAL_SIZE, RESET_AFTER, Window
 from distjob.protocol.status import status
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.interrupts import interrupt
@@ -130,6 +130,50 @@ def test_close_does_not_wait_behind_other_calls(a):
         start(a, status, "other")
     a.state.close()
     assert isinstance(start(a, shutdown.close).effect, Commit)
+
+
+@pytest.mark.parametrize(("late_replies", "size"), [(1, 92), (100, 50)])
+def test_very_late_reply_costs_several_places_but_at_most_half(late_replies, size):
+    window = Window()
+    window.size, window.places = 100, set(range(100))
+    for _ in range(late_replies):
+        window.note_reply(Commit, in_flight=100, sent_at=0.0, now=1.6)
+    assert window.size == pytest.approx(size)
+
+
+@pytest.fixture
+def time_left(a, store):
+    """A function that returns the time for the pending request. A reply has just taken 0.5 s."""
+    deadlines = []
+    a.state.set_deadline, a.state.time_left = deadlines.append, lambda: deadlines[-1] - store.now
+    a.state.window.note_reply(Commit, 1, store.now - 0.5, store.now)
+    return a.state.time_left
+
+
+def test_deadline_is_extended_once_however_many_requests_follow(a, b, time_left):
+    b.begin()
+    call = start(a, begin_now, "vm", MODIFY)
+    assert time_left() == 5
+    call.before(Remaining)
+    assert time_left() == 5
+
+
+def test_failed_request_ends_the_extension(a, time_left):
+    start(a, begin_now, "vm", MODIFY).answer(BackendUnavailable("no reply"))
+    assert time_left() == 2
+
+
+@pytest.mark.parametrize(("later", "seconds"), [(1, 5), (RESET_AFTER + 1, 2)])
+def test_fast_reply_ends_only_an_old_extension(a, store, time_left, later, seconds):
+    a.state.window.note_reply(KeepAlive, 1, store.now + later, store.now + later)
+    start(a, begin_now, "vm", MODIFY)
+    assert time_left() == seconds
+
+
+def test_renewal_gets_no_time_beyond_the_sessions_deadline(a, store, time_left):
+    store.now += a.state.ttl / 2
+    assert isinstance(start(a, keepalive_loop).effect, KeepAlive)
+    assert store.now + time_left() == a.state.session.deadline
 
 
 def test_long_waits_are_counted_and_logged_once(a, caplog):
