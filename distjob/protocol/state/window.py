@@ -30,7 +30,7 @@ QUEUEING_SHARE = 0.2
 
 It is small because the window doubles once more before the first slow reply arrives.
 """
-SLOW_REPLY = 0.25
+SLOW_REPLY = 0.4
 """Seconds from which replies are too slow for the fixed deadline of a call such as `try_begin`."""
 FAIR_TURN = 16
 """One in this many places ignores the priorities, so that no kind of work starves.
