@@ -131,7 +131,9 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
                 else:
                     reply = yield effect
                 if kind is KeepAlive and previous is Admit:
-                    pass  # a renewal has overtaken the other requests, and says nothing about them
+                    # A renewal has overtaken the other requests, so it does not size the window.
+                    now = state.clock.monotonic()
+                    window.note_delay(now - sent_at, now)
                 elif kind in _TIMED:
                     window.note_reply(kind, in_flight, sent_at, state.clock.monotonic())
                 else:
@@ -157,17 +159,25 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
             raise
 
 
+def _extension(state: ClientState, deadline: float) -> float:
+    """Return the seconds by which a slow store extends ``deadline``."""
+    seconds = min(EXTRA_REPLIES * state.window.slow_delay, state.ttl)
+    if state.session is None:
+        return seconds
+    # A renewal or an end must not outlast its session.
+    return min(seconds, max(0.0, state.session.deadline - deadline))
+
+
 def _send_to_slow_store(state: ClientState, effect: Effect[T]) -> Op[T]:
     """Send a request with an extended deadline. The store's own timeout still applies."""
     deadline = state.clock.monotonic() + state.time_left()
-    extension = min(EXTRA_REPLIES * state.window.slow_delay, state.ttl)
-    if state.session is not None:  # a renewal or an end must not outlast its session
-        extension = min(extension, max(0.0, state.session.deadline - deadline))
-    state.set_deadline(deadline + extension)
+    state.set_deadline(deadline + _extension(state, deadline))
     try:
         reply: T = yield effect
     except Exception:  # not `finally`: a finalizer would set the deadline of an unrelated call
         state.set_deadline(deadline)
+        if state.clock.monotonic() > state.window.answered_at + state.window.slow_delay:
+            state.window.slow_delay = 0.0  # no other request is answered either: the store hangs
         raise
     state.set_deadline(deadline)
     return reply
@@ -203,6 +213,8 @@ def _wait_for_place(
         longest = max(timeout, MAX_WAIT)
     while op not in window.places:
         deadline = min(max(started_at, window.answered_at) + timeout, started_at + longest)
+        if not isinstance(effect, Admit) or effect.wait is None:  # keep the caller's own limit
+            deadline += _extension(state, deadline)
         if now >= deadline:
             break
         yield Wait(deadline - now, signal)

@@ -41,12 +41,13 @@ def test_short_calls_and_the_history_work(kind, api, link, fresh_namespace):
             jobs = stack.enter_context(BlockingWrapper(thread, client))
         with slow_replies([link], DELAY):
             with jobs.begin_async("vm", "backup") as job:
+                token = job.token
                 assert jobs.try_begin("vm", "modify") is None
-                assert jobs.abort("vm").token == job.token
+                assert jobs.abort("vm").token == token
                 job.check(ask=True)
             jobs.close()
     with distjob.connect(settings) as reader:
-        assert [entry.token for entry in reader.history("vm").entries] == [job.token]
+        assert [entry.token for entry in reader.history("vm").entries] == [token]
 
 
 @pytest.mark.parametrize("kind", ["redis"])

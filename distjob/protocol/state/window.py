@@ -66,7 +66,7 @@ class Window:
         self.error_suffix = ""
         """``": <error>"`` if the last request failed, otherwise empty."""
         self.slow_delay = 0.0
-        """The delay of a recent slow reply. 0 if there is none, or a request has failed since."""
+        """The delay of a recent slow reply. 0 if there is none, or the store has hung since."""
         self._slow_at = -inf
         self.reported_at = -inf
         """When a long wait was last reported."""
@@ -132,7 +132,7 @@ class Window:
 
     def note_failure(self, error: Exception) -> None:
         """Shrink the window after a request that the store did not serve."""
-        self.error_suffix, self.slow_delay = f": {error}", 0.0
+        self.error_suffix = f": {error}"
         self._shrink(0.5)
 
     def _shrink(self, places: float) -> None:

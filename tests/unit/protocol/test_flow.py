@@ -158,9 +158,26 @@ def test_deadline_is_extended_once_however_many_requests_follow(a, b, time_left)
     assert time_left() == 5
 
 
-def test_failed_request_ends_the_extension(a, time_left):
+@pytest.mark.parametrize(("silence", "seconds"), [(0, 5), (1, 2)])
+def test_failure_ends_the_extension_only_on_a_silent_store(a, store, time_left, silence, seconds):
+    store.now += silence
     start(a, begin_now, "vm", MODIFY).answer(BackendUnavailable("no reply"))
-    assert time_left() == 2
+    assert time_left() == seconds
+
+
+@pytest.mark.usefixtures("time_left")
+def test_wait_for_a_place_is_extended_too(a):
+    fill(a)
+    start(a, begin_now, "vm", MODIFY).raises(BackendUnavailable, "waited 5.0 s")
+
+
+def test_renewal_that_exceeds_a_full_window_shows_a_slow_store(a, store):
+    fill(a)
+    store.now += a.state.ttl / 2
+    renewal = start(a, keepalive_loop)
+    store.now += 1
+    renewal.until_waiting()
+    assert a.state.window.slow_delay == 1
 
 
 @pytest.mark.parametrize(("later", "seconds"), [(1, 5), (RESET_AFTER + 1, 2)])
