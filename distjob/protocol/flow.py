@@ -53,7 +53,7 @@ _REQUESTS = _TIMED | {
 }
 """The effects that need a place."""
 _SESSION_REQUESTS = {effects.OpenSession, effects.CloseSession}
-"""The requests that need none."""
+"""The requests that never wait for a place in the window."""
 
 
 class Admit(Effect[None], frozen=True):
@@ -159,7 +159,7 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
             raise
 
 
-def _extension(state: ClientState, deadline: float) -> float:
+def _extra_time(state: ClientState, deadline: float) -> float:
     """Return the seconds by which a slow store extends ``deadline``."""
     seconds = min(EXTRA_REPLIES * state.window.slow_delay, state.ttl)
     if state.session is None:
@@ -171,7 +171,7 @@ def _extension(state: ClientState, deadline: float) -> float:
 def _send_to_slow_store(state: ClientState, effect: Effect[T]) -> Op[T]:
     """Send a request with an extended deadline. The store's own timeout still applies."""
     deadline = state.clock.monotonic() + state.time_left()
-    state.set_deadline(deadline + _extension(state, deadline))
+    state.set_deadline(deadline + _extra_time(state, deadline))
     try:
         reply: T = yield effect
     except Exception:  # not `finally`: a finalizer would set the deadline of an unrelated call
@@ -214,7 +214,7 @@ def _wait_for_place(
     while op not in window.places:
         deadline = min(max(started_at, window.answered_at) + timeout, started_at + longest)
         if not isinstance(effect, Admit) or effect.wait is None:  # keep the caller's own limit
-            deadline += _extension(state, deadline)
+            deadline += _extra_time(state, deadline)
         if now >= deadline:
             break
         yield Wait(deadline - now, signal)

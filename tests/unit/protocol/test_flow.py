@@ -171,6 +171,12 @@ def test_wait_for_a_place_is_extended_too(a):
     start(a, begin_now, "vm", MODIFY).raises(BackendUnavailable, "waited 5.0 s")
 
 
+@pytest.mark.usefixtures("time_left")
+def test_slow_store_does_not_extend_the_callers_own_wait_for_a_place(a):
+    fill(a)
+    start(a, begin, "vm", MODIFY, 3).raises(BackendUnavailable, "waited 3.0 s")
+
+
 def test_renewal_that_exceeds_a_full_window_shows_a_slow_store(a, store):
     fill(a)
     store.now += a.state.ttl / 2
