@@ -152,12 +152,14 @@ def _for_each(
 
     If the store is down, the first item raises, and no thread or task is started.
     """
-    serial = 0 if state.window.is_full() else SERIAL_ITEMS  # the loop must not wait for a place
-    for item in items[:serial]:
+    window = state.window
+    for done, item in enumerate(items):
+        # The loop receives abort requests, so it must not wait for a place or for a slow reply.
+        if done == SERIAL_ITEMS or window.is_full() or window.slow_delay:
+            state.cleanup.batches.add(batch)
+            yield from perform(Spawn(_run_batch(state, batch, work, items[done:])))
+            return
         yield from work(item)
-    if others := items[serial:]:
-        state.cleanup.batches.add(batch)
-        yield from perform(Spawn(_run_batch(state, batch, work, others)))
 
 
 def _run_batch(

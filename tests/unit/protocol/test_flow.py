@@ -17,8 +17,9 @@ from distjob.hooks import StoreSlow, Waiting
 from distjob.hooks.metrics import Metrics
 from distjob.protocol import lease, shutdown
 from distjob.protocol.begin import begin, begin_now
-from distjob.protocol.effects import Commit, KeepAlive, Remaining, Wait
+from distjob.protocol.effects import Commit, KeepAlive, Remaining, Spawn, Wait
 from distjob.protocol.flow import with_flow_control
+from distjob.protocol.housekeeping import housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
 from distjob.protocol.rewrite import commit_value, replicated
 from distjob.protocol.state.window import INITIAL_SIZE, RESET_AFTER, Window
@@ -122,6 +123,22 @@ def test_begin_that_waits_at_close_sends_nothing(a, store):
     busy[0].close()
     call.raises(ClientClosed)
     assert store.record().idle
+
+
+def test_housekeeping_does_not_wait_for_a_slow_store(a, store):
+    lease.end_later(a.state, a.begin())
+    a.state.window.note_reply(Commit, 1, store.now - 1.5, store.now)
+    assert isinstance(start(a, housekeeping_loop).effect, Spawn)
+
+
+def test_housekeeping_does_not_wait_for_a_burst_that_starts_between_two_records(a):
+    for vm in "vm", "other":
+        lease.end_later(a.state, a.begin(vm=vm))
+    loop = start(a, housekeeping_loop)
+    assert isinstance(loop.effect, Commit)
+    fill(a)
+    loop.step()
+    assert isinstance(loop.effect, Spawn)
 
 
 def test_close_does_not_wait_behind_other_calls(a):
