@@ -110,8 +110,9 @@ def _wait_for_window(key: Key, request: Request, wait: float | None) -> Op[None]
     elif request.continues or request.adopts:
         priority = Priority.STARTED
     else:
-        # Like `try_begin`, a `wait` of 0 only means not to wait for the VM.
-        priority, wait = Priority.NEW_JOB, wait or None
+        priority = Priority.NEW_JOB
+    if wait == 0 and not request.continues:  # otherwise, the call may have used up its time
+        wait = None  # like `try_begin`, the caller only declines to wait for the VM
     try:
         yield Admit(priority, wait)
     except BackendUnavailable as error:

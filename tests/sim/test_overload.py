@@ -22,7 +22,7 @@ from distjob.rules.ticket import Progress
 from distjob.testing.sim.workload import start_client
 from distjob.worker.protocol import accept, outcome, request_for
 from support.overload_simulation import Overload, job
-from support.stepping import BACKUP, MODIFY
+from support.stepping import BACKUP, MODIFY, step_of
 
 
 @pytest.fixture
@@ -220,6 +220,15 @@ def test_cleanup_behind_a_burst_of_ends_does_not_delay_an_abort(start):
     sim.run_until(sim.now + 8)
     assert migration.abort
     assert state.window.waiters
+
+
+def test_step_with_a_wait_of_zero_is_served_behind_a_burst_of_ends(start):
+    sim = start()
+    [migration], jobs = sim.long_jobs, hold(sim, 2000)
+    step = migration.key.name, step_of(migration), 0
+    sim.offer(2000, caller=lambda state, _: (yield lease.end(state, jobs.pop())))
+    sim.offer(1, caller=lambda state, _: (yield begin(state, *step)), after=0.1)
+    assert_served(sim)
 
 
 def test_frozen_store_extends_no_deadline(start):
