@@ -155,7 +155,7 @@ def _for_each(
     window = state.window
     for done, item in enumerate(items):
         # The loop receives abort requests, so it must not wait for a place or for a slow reply.
-        if done == SERIAL_ITEMS or window.is_full() or window.slow_delay:
+        if done == SERIAL_ITEMS or window.waiters or window.is_full() or window.slow_delay:
             state.cleanup.batches.add(batch)
             yield from perform(Spawn(_run_batch(state, batch, work, items[done:])))
             return
