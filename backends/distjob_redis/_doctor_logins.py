@@ -67,7 +67,8 @@ def check_sentinel_logins(
             "sentinel (and set sentinel-user, unless it is default); all must accept this login",
         )
     for server in (state, *replicas):
-        if _is_down(server):
+        # A sentinel that has seen a backup with `redis-cli --rdb` lists it as a replica on port 0.
+        if _is_down(server) and server["port"] != "0":
             yield warning(
                 f"{name} cannot reach or log in to Redis at {_address(server)}",
                 f"if that server is up, run `SENTINEL SET {primary} auth-pass PASSWORD` on each "

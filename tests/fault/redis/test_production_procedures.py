@@ -76,6 +76,22 @@ def test_incomplete_backup_is_refused(site):
     assert "run this on server 1" in refusal(site, 1, f"{REDISCTL} init")
 
 
+def test_backup_that_a_sentinel_has_seen_is_not_a_failed_replica(site):
+    def replicas():
+        return site.on_server(0, f"{cli} -p {SENTINEL} sentinel replicas distjob").stdout
+
+    assert leader(site) == 0
+    cli = "docker compose exec -T redis redisctl cli"
+    # The sentinels ask the primary for its replicas every 10 s.
+    site.on_server(0, f"{cli} config set repl-diskless-sync-delay 20")
+    site.follow("Back up")
+    until(lambda: ":0\n" in replicas() and "s_down" in replicas(), 120)
+    assert "cannot reach" not in site.on_controller("distjob doctor --config distjob.yaml").stdout
+    assert leader(site) == 0
+    site.on_server(0, "docker compose restart sentinel")
+    assert leader(site) == 0
+
+
 def test_changed_passwords_replace_the_old_ones(site):
     users = {"admin": "default", "distjob": "distjob", "peer": "sentinel"}
     old = {name: login(site, secret=name)["password"] for name in users}
