@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import msgspec
 
-from distjob.backend.identity import Identity
+from distjob.backend.identity import Identity, WrongStore
 from distjob.backend.migration import OldLayout
 from distjob.backend.runtime import Runtime
 from distjob.backend.settling import FIRST
@@ -23,7 +23,7 @@ from distjob_etcd.commit import Append, Commit, settle_request
 from distjob_etcd.faults import Code, EtcdError
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.migration import migrate
-from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings
+from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings, _UnverifiedRecipe
 from distjob_etcd.store_connection import (
     EtcdStoreConnection,
     check_same_cluster,
@@ -61,6 +61,8 @@ async def connected(
     cluster.prefix = layout.prefix.decode()
     try:
         await cluster.resolve_names()
+        if isinstance(settings, _UnverifiedRecipe) and cluster.name not in settings.names:
+            await _verify_client(cluster, settings, layout, identity)
         try:
             await _handshake(cluster, layout, identity)
         except OldLayout:
@@ -80,8 +82,7 @@ async def connected(
     if not settings.user and getattr(getattr(settings, "client", None), "metadata", None):
         log.warning(
             "distjob cannot renew the auth token of the etcd3 client, which keeps no password, so "
-            "all leases are lost when the token expires; pass the login as well: "
-            "EtcdRecipe(client=..., user=..., password=...)"
+            "all leases are lost when the token expires; set etcd.user and etcd.password as well"
         )
     if guarantees.shortest_ttl > ttl:
         log.warning(
@@ -93,6 +94,31 @@ async def connected(
             ttl,
         )
     return EtcdStoreConnection(cluster, layout, guarantees, identity, ttl=ttl, proxied=voters == 0)
+
+
+async def _verify_client(
+    cluster: Cluster, settings: EtcdSettings, layout: Layout, identity: Identity
+) -> None:
+    """Raise `ConfigError` unless the user's channel leads to the cluster of ``endpoints``.
+
+    A channel does not reveal its address, and separate clusters can have equal cluster ids. So
+    ``identity`` learns the namespace's UUID at the endpoints, and then expects it on the channel.
+    """
+    direct = cluster.without_client(settings)
+    try:
+        await direct.resolve_names()
+        await direct.log_in(direct.deadline())
+        await ensure_identity(direct, layout, identity)
+    finally:
+        await direct.close()
+    await cluster.log_in(cluster.deadline())
+    try:
+        await ensure_identity(cluster, layout, identity)
+    except WrongStore:
+        raise ConfigError(
+            "client: its cluster does not match etcd.endpoints; the settings choose the store,"
+            " so pass a client for that store"
+        ) from None
 
 
 async def _handshake(cluster: Cluster, layout: Layout, identity: Identity) -> None:

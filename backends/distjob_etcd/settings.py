@@ -120,10 +120,7 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """`EtcdSettings` for a program that supplies its own gRPC channels.
 
-    Use it for anything that a settings file cannot express, such as custom TLS, proxies, cloud
-    credentials or interceptors::
-
-        Settings(backend="etcd", section=EtcdRecipe(endpoints=(...), make=my_channel))
+    Prefer ``connect(source, client=...)``, which keeps the namespace and the other settings.
     """
 
     make: Callable[[Any, str], Any] | None = None
@@ -134,7 +131,16 @@ class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=
     """
     client: Any = None
     """An existing connection to use instead of ``endpoints`` and ``make``: a `grpc.Channel`, or a
-    client of python-etcd3 or one of its forks, whose auth token is used too. It works only with the
-    blocking API, and distjob does not close it. Such a client keeps no password, so also set
+    client of python-etcd3 or one of its forks, whose auth token is used too. The asyncio API needs
+    a `grpc.aio.Channel`. distjob does not close it. An etcd3 client keeps no password, so also set
     ``user`` and ``password``: distjob then gets its own token, and renews it when it expires.
     """
+
+    @property
+    def _uses_supplied_connection(self) -> bool:
+        """Whether requests go through grpcio, which a forked child must not use."""
+        return self.client is not None or self.make is not None
+
+
+class _UnverifiedRecipe(EtcdRecipe, frozen=True, kw_only=True):
+    """A recipe whose ``client`` is refused unless it leads to the cluster of ``endpoints``."""

@@ -1,7 +1,7 @@
-"""Deprecated: use distjob.aio.connect with a RedisRecipe."""
+"""Deprecated: use distjob.aio.connect(source, client=...)."""
 
 from distjob._compat.modules import forward
 
 __getattr__ = forward(
-    __name__, "distjob._compat.redis", "use distjob.aio.connect with a RedisRecipe"
+    __name__, "distjob._compat.redis", "use distjob.aio.connect(source, client=...)"
 )

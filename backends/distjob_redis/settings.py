@@ -194,9 +194,7 @@ class RedisSettings(Private, frozen=True, kw_only=True):
 class RedisRecipe(RedisSettings, frozen=True, kw_only=True):
     """Redis settings with a factory for redis-py clients, for options that a file cannot express.
 
-    Use it for cloud credentials (IAM), custom TLS or proxies::
-
-        Settings(backend="redis", section=RedisRecipe(url=..., make=my_client))
+    Prefer ``connect(source, client=...)``, which keeps the namespace and the other settings.
     """
 
     make: Callable[[Any, dict[str, Any]], Any] | None = None

@@ -94,10 +94,7 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
 class ZookeeperRecipe(ZookeeperSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """`ZookeeperSettings` for a program that creates its own kazoo clients.
 
-    Use it for anything that a settings file cannot express, such as Kerberos, a proxy or custom
-    TLS::
-
-        Settings(backend="zookeeper", section=ZookeeperRecipe(hosts=..., make=my_client))
+    Prefer ``connect(source, client=...)``, which keeps the namespace and the other settings.
     """
 
     make: Callable[..., Any] | None = None

@@ -28,6 +28,7 @@ from distjob._validation import (
     NOT_IN_LABEL,
     check_ttl,
     check_wait,
+    plain_text,
 )
 from distjob.backend.identity import Identity, Write
 from distjob.config import backends
@@ -467,6 +468,8 @@ def _read(source: object) -> tuple[Origin, Node]:
     if source is None or isinstance(source, Mapping):
         origin = Origin("settings", Path())
         return origin, read_python({} if source is None else source, origin)
+    if isinstance(source, str):
+        source = plain_text(source)
     if isinstance(source, str) and _URL.match(source):
         origin = Origin("store URL", Path())
         return origin, read_python(backends.url_to_mapping(source), origin)

@@ -21,7 +21,7 @@ import msgspec
 
 from distjob._util.redact import HIDDEN, is_secret, redacted
 from distjob._util.text import suggestion
-from distjob._validation import check_not_months, parse_duration
+from distjob._validation import check_not_months, check_wait, parse_duration
 from distjob.backend.credentials import FileText, read_text, trimmed
 from distjob.backend.sections import InvalidSetting
 from distjob.backend.transport import TLS_FILES
@@ -282,6 +282,8 @@ class Builder:
             raise self._origin.error(path, node.line, message)
         if substituted and isinstance(value, str):
             value = value.strip()  # An environment file from Windows leaves a CR.
+        if path == "job.wait" and value == math.inf:  # as for the argument ``wait``
+            value = check_wait(value)
         try:
             result = msgspec.convert(value, annotation, strict=not substituted)
         except msgspec.ValidationError:

@@ -19,27 +19,25 @@ if TYPE_CHECKING:
     import msgspec
 
 
-_ETCD_RECIPE = (
-    "Settings(backend='etcd', section=distjob_etcd.EtcdRecipe(client=client)), with user= and"
-    " password= if etcd needs a login. With asyncio, pass the URL 'etcd://host:2379' instead"
-)
-_RECIPES = {
-    "redis": "the URL 'redis://host:6379/0', or Settings(backend='redis', section="
-    "distjob_redis.RedisRecipe(url=url, make=lambda redis, options: redis.Redis(**options,"
-    " **your_arguments))). distjob opens its own connections",
-    "kazoo": "the URL 'zookeeper://host:2181', or Settings(backend='zookeeper', section="
-    "distjob_zookeeper.ZookeeperRecipe(hosts=hosts, make=lambda **options: KazooClient(**options,"
-    " **your_arguments))). distjob opens its own connections",
-    **dict.fromkeys(("etcd3", "pyetcd", "grpc"), _ETCD_RECIPE),
+BACKEND_BY_LIBRARY = {
+    "redis": "redis",
+    "kazoo": "zookeeper",
+    **dict.fromkeys(("etcd3", "pyetcd", "grpc"), "etcd"),
 }
-"""The recipe that `connect` suggests when it is given a client, by the client's package."""
+
+
+def backend_of_client(client: object) -> str:
+    """Return the backend whose library ``client`` comes from, or "" if there is none."""
+    for base in type(client).__mro__:
+        if backend := BACKEND_BY_LIBRARY.get(base.__module__.partition(".")[0]):
+            return backend
+    return ""
 
 
 def client_hint(source: object) -> str:
-    """Return the recipe to use if ``source`` is a client of a store's library, otherwise ""."""
-    for base in type(source).__mro__:
-        if recipe := _RECIPES.get(base.__module__.partition(".")[0]):
-            return f"; instead of a client, pass {recipe}. Settings is in distjob.config"
+    """Return the call to use if ``source`` is a store's client or a factory, otherwise ""."""
+    if backend_of_client(source) or callable(source):
+        return "; pass a client beside the settings: connect('distjob.yaml', client=client)"
     return ""
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from distjob._util.redact import printable_key, redacted
+from distjob._validation import plain_text
 from distjob.errors import ConfigError
 
 
@@ -82,10 +83,12 @@ def _python_node(value: object, origin: Origin, path: str) -> Node:
         for key, item in value.items():
             if not isinstance(key, str):
                 raise origin.error(path, 0, f"keys must be text, got {type(key).__name__}")
-            nodes[key] = _python_node(item, origin, child_path(path, key))
+            nodes[plain_text(key)] = _python_node(item, origin, child_path(path, key))
         return Node(nodes)
     if isinstance(value, list | tuple):
         return Node([_python_node(item, origin, f"{path}[{i}]") for i, item in enumerate(value)])
+    if isinstance(value, str):
+        return Node(plain_text(value))
     return Node(str(value) if isinstance(value, PurePath) else value)
 
 

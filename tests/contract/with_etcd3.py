@@ -65,14 +65,30 @@ def test_client_stays_open_when_distjob_closes(etcd_server: EtcdNode, fresh_name
         assert client.get(f"distjob/{fresh_namespace}/format")[0] is not None
 
 
-def test_connect_with_the_client_shows_the_recipe_blocking_and_asyncio(
-    etcd_server: EtcdNode,
+def test_client_beside_the_settings_is_excluded_by_the_settings_alone(
+    etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    with client_of(etcd_server) as client:
-        with pytest.raises(ConfigError, match=r"EtcdRecipe\(client=client"):
+    section = {"endpoints": [etcd_server.address], "timeout": TIMEOUT}
+    settings = {"namespace": fresh_namespace, "etcd": section}
+    with client_of(etcd_server) as client, distjob.connect(settings) as other:
+        with distjob.connect(settings, client=client) as jobs, other.begin("vm", Job.MODIFY):
+            assert jobs.try_begin("vm", Job.MODIFY) is None
+        with pytest.raises(ConfigError, match="client=client"):
             distjob.connect(client)
-        with pytest.raises(ConfigError, match="etcd://"):
-            asyncio.run(distjob.aio.connect(client))
+        with pytest.raises(ConfigError, match=r"grpc\.aio channel"):
+            asyncio.run(distjob.aio.connect(settings, client=client))
+
+
+@pytest.mark.parametrize("login", [{}, LOGIN], ids=["token", "password"])
+def test_client_with_another_name_for_the_server_is_verified_with_a_login(
+    auth_server: EtcdNode, login: dict[str, str]
+) -> None:
+    section = {"endpoints": [f"localhost:{auth_server.port}"], "timeout": TIMEOUT, **login}
+    with (
+        client_of(auth_server, **LOGIN) as client,
+        distjob.connect({"etcd": section}, client=client) as jobs,
+    ):
+        jobs.begin("vm", Job.MODIFY).end()
 
 
 @pytest.fixture
@@ -108,7 +124,7 @@ def test_token_without_a_password_works_until_it_is_invalid_and_logs_a_warning(
     with client_of(auth_server, **LOGIN) as client:
         section = EtcdRecipe(client=client, timeout=TIMEOUT)
         with contextlib.closing(open_etcd(section, "ns")) as store:
-            assert "EtcdRecipe(client=..., user=..., password=...)" in caplog.text
+            assert "set etcd.user and etcd.password" in caplog.text
             session = store.open_session(60.0, "me")
             assert store.keep_alive(session) is True
             invalidate_tokens(auth_server)

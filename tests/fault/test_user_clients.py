@@ -1,33 +1,25 @@
-"""Test that distjob never closes an application's own redis-py, etcd3 or kazoo client.
-
-`connect` refuses such a client with a message that shows a recipe: the settings to pass instead.
-pyetcd is a fork of etcd3 for current protobuf. tests/contract/with_etcd3.py tests the original.
-"""
+"""A recipe whose factory returns the application's own client never closes that client."""
 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import pyetcd
 import pytest
 import redis
 import redis.asyncio
 from kazoo.client import KazooClient
-from msgspec.structs import replace
 
 import distjob
 import distjob.aio
-import distjob_etcd
 import distjob_redis
 import distjob_zookeeper
 from distjob import Job
 from distjob.config import Settings
 from distjob.errors import ConfigError
 from support.backends.redis import StreamingProvider
-from support.servers import EtcdNode, RedisServer, ZookeeperNode
+from support.servers import RedisServer, ZookeeperNode
 
 Use = Callable[[Any], None]
 
@@ -50,47 +42,13 @@ def use(request: pytest.FixtureRequest) -> Use:
     return lambda source: asyncio.run(use_async(source))
 
 
-def recipe_shown_for(client: Any, use: Use, **names: Any) -> Settings:
-    """Pass ``client`` to connect, and evaluate the recipe in the error message with ``names``."""
-    with pytest.raises(ConfigError) as caught:
-        use(client)
-    [code] = re.findall(r"Settings\(.*\)\)", str(caught.value))
-    names |= {
-        module.__name__: module for module in (distjob_etcd, distjob_redis, distjob_zookeeper)
-    }
-    return eval(code, {"Settings": Settings, "client": client, "your_arguments": {}, **names})
-
-
-def test_recipe_for_a_redis_client_works_and_keeps_its_connection(
-    use: Use, redis_server: RedisServer, fresh_namespace: str
-) -> None:
-    with redis.Redis.from_url(redis_server.url) as client:
-        connection_id = client.client_id()
-        settings = recipe_shown_for(client, use, url=redis_server.url)
-        use(replace(settings, namespace=fresh_namespace))
-        assert client.client_id() == connection_id
-
-
 @pytest.fixture
 def kazoo(zookeeper_server: ZookeeperNode) -> Iterator[KazooClient]:
-    class ApplicationClient(KazooClient):
-        """A subclass is recognized too."""
-
-    client = ApplicationClient(zookeeper_server.address, timeout=30.0)
+    client = KazooClient(zookeeper_server.address, timeout=30.0)
     client.start(60.0)
     yield client
     client.stop()
     client.close()
-
-
-def test_recipe_for_a_kazoo_client_works_and_keeps_its_session(
-    use: Use, kazoo: KazooClient, zookeeper_server: ZookeeperNode, fresh_namespace: str
-) -> None:
-    node = kazoo.create(f"/own-{fresh_namespace}", ephemeral=True)
-    hosts = zookeeper_server.address
-    settings = recipe_shown_for(kazoo, use, hosts=hosts, KazooClient=KazooClient)
-    use(replace(settings, namespace=fresh_namespace))
-    assert kazoo.exists(node)
 
 
 def test_factory_that_returns_a_running_kazoo_client_is_refused_and_keeps_its_session(
@@ -103,15 +61,6 @@ def test_factory_that_returns_a_running_kazoo_client_is_refused_and_keeps_its_se
     with pytest.raises(ConfigError, match=r"ZookeeperRecipe\.make"):
         use(Settings(backend="zookeeper", section=section))
     assert kazoo.exists(node)
-
-
-def test_recipe_for_an_etcd3_client_works_and_keeps_its_channel(
-    use: Use, etcd_server: EtcdNode, fresh_namespace: str
-) -> None:
-    """The recipe is for the blocking API. The message refers asyncio programs to a URL."""
-    with pyetcd.client(host=etcd_server.host, port=etcd_server.port) as client:
-        use_blocking(replace(recipe_shown_for(client, use), namespace=fresh_namespace))
-        assert client.get(f"distjob/{fresh_namespace}/format")[0] is not None
 
 
 def sharing(client: Any, server: RedisServer, namespace: str) -> Settings:
@@ -144,7 +93,7 @@ def test_factory_that_returns_the_applications_asyncio_redis_client_keeps_its_co
     async def steps() -> None:
         async with redis.asyncio.Redis(**options) as client:
             connection_id = await client.client_id()
-            with pytest.raises(ConfigError, match="RedisRecipe"):
+            with pytest.raises(ConfigError, match="client=client"):
                 await use_async(client)
             await use_async(sharing(client, redis_server, fresh_namespace))
             assert await client.client_id() == connection_id

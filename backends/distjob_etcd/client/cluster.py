@@ -117,6 +117,15 @@ class Cluster:
         cluster.secure = None
         return cluster
 
+    def without_client(self, settings: EtcdSettings) -> Cluster:
+        """Return a cluster on distjob's own channels, with the auth token of the user's client."""
+        members = [
+            Member(name, Http2Channel(name, settings, self.runtime)) for name in settings.names
+        ]
+        direct = Cluster(members, settings, self.runtime)
+        direct.prefix, direct._user_metadata = self.prefix, self._user_metadata
+        return direct
+
     @property
     def is_local(self) -> bool:
         """Whether all members are on this host."""

@@ -45,6 +45,7 @@ from distjob_etcd.faults import CANCELLED, ENDED, Code, Failure, channel_closed
 
 _AIO_PIDS: set[int] = set()
 """PIDs that have used `grpc.aio`: this process and those that it was forked from."""
+_UNNAMED = "the supplied channel"
 _NO_RESPONSE = Failure(Code.UNAVAILABLE, "the stream ended without a response")
 _CANCEL_TIMEOUT = 1.0
 """Seconds to wait for gRPC to finish cancelled calls."""
@@ -61,10 +62,7 @@ def make_member(make: Callable[[Any, str], Any], name: str, runtime: Runtime) ->
     """
     module: Any = grpc
     if on_loop := runtime.kind == "tasks":
-        if _AIO_PIDS - {os.getpid()}:
-            msg = "cannot use EtcdRecipe.make: this process was forked after it had used grpc.aio"
-            raise StoreError(msg, "fork before connecting, or start the process with 'spawn'")
-        _AIO_PIDS.add(os.getpid())
+        _note_aio_use("EtcdRecipe.make")
         module = grpc.aio
     channel = make(module, name)
     if not isinstance(channel, module.Channel):
@@ -76,15 +74,27 @@ def make_member(make: Callable[[Any, str], Any], name: str, runtime: Runtime) ->
     return Member(name, AioChannel(name, channel) if on_loop else BlockingChannel(name, channel))
 
 
+def _note_aio_use(what: str) -> None:
+    """Record that this process uses `grpc.aio`. Raise `StoreError` if its parent did."""
+    if _AIO_PIDS - {os.getpid()}:
+        msg = f"cannot use {what}: this process was forked after it had used grpc.aio"
+        raise StoreError(msg, "fork before connecting, or start the process with 'spawn'")
+    _AIO_PIDS.add(os.getpid())
+
+
 def wrap_user_client(client: Any, runtime: Runtime) -> tuple[Member, Callable[[], Metadata]]:
-    """Wrap the user's `grpc.Channel` or etcd3 client, which distjob never closes.
+    """Wrap the user's gRPC channel or etcd3 client, which distjob never closes.
 
     Returns:
         The member, and a function that returns the client's current auth metadata.
 
     Raises:
-        ConfigError: ``client`` has another type, or ``runtime`` is an asyncio runtime.
+        ConfigError: ``client`` has another type, or is not for the API of ``runtime``.
+        StoreError: `grpc.aio` cannot be used in this forked process.
     """
+    if runtime.kind == "tasks" and isinstance(client, grpc.aio.Channel):
+        _note_aio_use(_UNNAMED)
+        return Member(_UNNAMED, AioChannel(_UNNAMED, client, owned=False)), tuple
     channel = client if isinstance(client, grpc.Channel) else getattr(client, "channel", None)
     if not isinstance(channel, grpc.Channel):
         msg = (
@@ -93,14 +103,14 @@ def wrap_user_client(client: Any, runtime: Runtime) -> tuple[Member, Callable[[]
         )
         raise ConfigError(msg)
     if runtime.kind == "tasks":
-        raise ConfigError("EtcdRecipe.client would block the event loop; use EtcdRecipe.make")
+        raise ConfigError("EtcdRecipe.client would block the event loop; pass a grpc.aio channel")
 
     def metadata() -> Metadata:
         pairs: Sequence[tuple[str, str]] | None = getattr(client, "metadata", None)
         return tuple(pairs or ())
 
     url = getattr(client, "_url", None) or getattr(client, "_current_endpoint_label", None)
-    name = str(url or "the supplied channel")
+    name = str(url or _UNNAMED)
     return Member(name, BlockingChannel(name, channel, owned=False)), metadata
 
 
@@ -280,9 +290,13 @@ class _BlockingWatch(_GrpcWatch):
 
 
 class AioChannel:
-    """A `distjob_etcd.client.members.Channel` on a `grpc.aio.Channel`, which it owns."""
+    """A `distjob_etcd.client.members.Channel` on a `grpc.aio.Channel`.
 
-    def __init__(self, name: str, channel: Any) -> None:
+    `close` leaves ``channel`` open unless it is ``owned``.
+    """
+
+    def __init__(self, name: str, channel: Any, *, owned: bool = True) -> None:
+        self._owned = owned
         self._name = name
         self._channel = channel
         self._stubs = _stubs(channel)
@@ -325,7 +339,8 @@ class AioChannel:
         for call in self._calls.values():
             call.cancel()
         await self._drain()
-        await self._channel.close()
+        if self._owned:
+            await self._channel.close()
         if self._calls:
             await asyncio.wait(self._calls, timeout=_CANCEL_TIMEOUT)
 

@@ -9,6 +9,7 @@ for any time. So connections are opened in another thread, for which the call wa
 from __future__ import annotations
 
 import inspect
+import os
 import threading
 import traceback
 from collections.abc import Callable, Sequence
@@ -25,6 +26,7 @@ from redis.exceptions import (
 )
 
 from distjob._util.deadline import left, wait_until
+from distjob.backend._inherited import disconnect_in_children
 from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.runtime import run_sync
 from distjob_redis.client.batching import Batcher, run_in_thread
@@ -154,6 +156,7 @@ class BlockingServer(Server):
         self.slots = Pool(self.discard_connection)
         self.batcher = Batcher(self, self.slots)
         self._closed = False
+        self._pid = os.getpid()
 
     async def send(self, commands: Sequence[Command], *, is_write: bool) -> list[Any]:
         if self._main is not self:  # a renewal, the only thing that an idle client sends
@@ -227,6 +230,8 @@ class BlockingServer(Server):
         try:
             self._check_not_closed()
             connection = self._pool.get_connection()
+            if (descriptor := socket_of(connection)) is not None:  # a Unix socket is not dialed
+                disconnect_in_children(descriptor)
 
             async def execute(*command: Any) -> Any:
                 connection.send_packed_command([pack_command(command)])
@@ -275,3 +280,5 @@ class BlockingServer(Server):
     def _check_not_closed(self) -> None:
         if self._closed:
             raise ConnectionError("the client is closed")
+        if os.getpid() != self._pid:  # an inherited greenlet would repeat the parent's commands
+            raise ConnectionError("the client belongs to the parent process")

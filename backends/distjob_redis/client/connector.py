@@ -37,6 +37,13 @@ class _TokenRelay:
         return self._callback(token)
 
 
+def token_relay_of(pool: Any) -> _TokenRelay:
+    """Return the relay of ``pool``, after installing one if it has none."""
+    if not isinstance(relay := pool.re_auth_callback, _TokenRelay):
+        relay = pool.re_auth_callback = _TokenRelay(relay)
+    return relay
+
+
 class _Connector:
     """Creates a new connection object for each connection.
 
@@ -53,9 +60,7 @@ class _Connector:
         """The open connections. With a streaming provider, the pool's relay has the same set."""
         provider = pool.connection_kwargs.get("credential_provider")
         if isinstance(provider, StreamingCredentialProvider):
-            if not isinstance(pool.re_auth_callback, _TokenRelay):
-                pool.re_auth_callback = _TokenRelay(pool.re_auth_callback)
-            self._token_receivers = pool.re_auth_callback.connections
+            self._token_receivers = token_relay_of(pool).connections
 
     def _create(self, route: Route) -> Any:
         # After a failed health check, redis-py would reconnect without our checks of the server.

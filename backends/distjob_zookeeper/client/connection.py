@@ -236,7 +236,7 @@ class Connection(Requester):
             client.handler.abort()
         # kazoo waits for the server to confirm the close. Abort the socket if the server is silent.
         abort_timer = threading.Timer(self.timeout, client.handler.abort)
-        abort_timer.daemon = True
+        abort_timer.name, abort_timer.daemon = "distjob-zookeeper-abort", True
         try:
             abort_timer.start()
         except RuntimeError:  # too many threads; the ZooKeeper session then expires

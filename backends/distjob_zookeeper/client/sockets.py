@@ -34,6 +34,7 @@ from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandl
 
 from distjob._util.clock import monotonic
 from distjob.backend._dialing import KEEPALIVE_OPTIONS, enable_keepalive
+from distjob.backend._inherited import halt_if_forked
 from distjob.backend._names import Answer, ClientResolver, addresses_of, as_host
 from distjob.backend._tls_setup import server_name
 from distjob.backend.tls import Cause
@@ -228,6 +229,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
 
     def create_connection(self, address: tuple[str, int], **kwargs: Any) -> Transport:
         """Open a connection for kazoo. Raises OSError or `KazooTimeoutError`."""
+        halt_if_forked(self._pid)  # a child would take over its parent's session
         self.attempts += 1
         self.before_connect()
         self._end_attempt()
@@ -255,6 +257,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:
         """Wait like `select.select`, and count a socket with buffered data as readable."""
+        halt_if_forked(self._pid)
         transports = [sock for sock in rlist if isinstance(sock, Transport)]
         for transport in transports:
             if transport.logged_in:
@@ -278,7 +281,9 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         if selectors.DefaultSelector is not getattr(selectors, "EpollSelector", None) or (
             rlist and wlist  # kazoo normally waits for only one of the two
         ):
-            return super().select(rlist, wlist, xlist, timeout)
+            ready = super().select(rlist, wlist, xlist, timeout)
+            halt_if_forked(self._pid)  # a child would read its parent's reply
+            return ready
         files = {sock.fileno(): sock for sock in rlist or wlist}
         poll = select.poll()
         for fd in files:

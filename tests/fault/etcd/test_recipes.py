@@ -258,7 +258,7 @@ def test_blocking_channel_is_rejected_on_asyncio(etcd_server: EtcdNode) -> None:
     async def steps() -> None:
         with grpc.insecure_channel(etcd_server.address) as channel:
             settings = Settings(backend="etcd", section=EtcdRecipe(client=channel))
-            with pytest.raises(ConfigError, match=r"EtcdRecipe\.make"):
+            with pytest.raises(ConfigError, match=r"pass a grpc\.aio channel"):
                 await distjob.aio.connect(settings)
 
     asyncio.run(steps())

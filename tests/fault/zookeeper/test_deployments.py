@@ -25,6 +25,7 @@ from kazoo.security import make_acl, make_digest_acl
 
 from distjob.backend.wrappers import Blocking
 from distjob.config import load, open_backend, open_backend_async
+from distjob.config._own_client import with_client
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store
 from distjob.testing.contract import committed, try_until
@@ -53,9 +54,11 @@ SASL_STEP = b"\x00\x00\x00\x66\x00\x00"
 def connect(request: pytest.FixtureRequest, fresh_namespace: str) -> Iterator[Connect]:
     with ExitStack() as stack:
 
-        def connect(namespace: str = fresh_namespace, **section: Any) -> Store:
+        def connect(namespace: str = fresh_namespace, client: Any = None, **section: Any) -> Store:
             section = {"timeout": 15.0, **section}
             settings = load({"namespace": namespace, "session": {"ttl": TTL}, "zookeeper": section})
+            if client is not None:
+                settings = with_client(settings, client, asyncio=request.param == "asyncio")
             with nullcontext() if "," in section["hosts"] else documented():  # it is for one host
                 if request.param == "asyncio":
                     on_loop = OnLoop(partial(open_backend_async, settings))
@@ -205,6 +208,17 @@ def test_missing_or_invalid_tls_file_is_a_config_error(
     Path(tls[key]).unlink()
     with pytest.raises(ConfigError, match=f"zookeeper.{key}: .* cannot be read"):
         connect(hosts=hosts, **tls)
+
+
+@pytest.mark.parametrize("tls_in_settings", [True, False])
+def test_own_client_supplies_sasl_and_the_tls_files(
+    connect: Connect, secure: ZookeeperNode, tls: dict[str, Any], tls_in_settings: bool
+) -> None:
+    sasl = {"mechanism": "DIGEST-MD5", "username": "distjob", "password": PASSWORD}
+    files = {"ca": tls["ca_file"], "certfile": tls["cert_file"], "keyfile": tls["key_file"]}
+    client = KazooClient(sasl_options=sasl, use_ssl=True, **files)
+    store = connect(hosts=f"{secure.host}:{secure.tls_port}", tls=tls_in_settings, client=client)
+    committed(store, "vm", b"x", store.open_session(TTL, "me"))
 
 
 def test_sasl_on_a_server_without_it_is_a_config_error(connect: Connect, hosts: str) -> None:
