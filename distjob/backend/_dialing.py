@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from typing import TypeAlias
 
 from distjob._util import clock
+from distjob.backend._inherited import disconnect_in_children
 from distjob.backend._names import Address
 
 Dialed: TypeAlias = tuple[socket.socket, Address]
@@ -132,6 +133,7 @@ def _attempts(
 def _start(address: Address) -> socket.socket:
     sock = socket.socket(address[0], socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
+        disconnect_in_children(sock.fileno())
         sock.settimeout(0)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with suppress(BlockingIOError):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from distjob._util import clock
+from distjob.backend._inherited import disconnect_in_children
 from distjob.backend._renamed import old_attribute, old_method, old_names
 from distjob.backend.connection import StoreError
 from distjob.backend.interrupts import ThreadEvent
@@ -172,6 +173,7 @@ class ThreadWakeupEvent:
                 raise StoreError(f"cannot wait for the store's messages: {error}") from error
             stack.pop_all()
         for sock in (writer, reader):
+            disconnect_in_children(sock.fileno())
             sock.settimeout(0)
         selector.register(reader, selectors.EVENT_READ, self)
         self._reader, self._writer, self._selector = reader, writer, selector

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 from distjob._util import clock, deadline
 from distjob._util.exhaustion import naming_limits
+from distjob.backend._inherited import halt_if_forked
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.drivers import arguments
 from distjob.drivers.common import (
@@ -117,6 +118,7 @@ class BlockingIO:
         self.spawned: set[threading.Thread] = set()
         """The threads of spawned operations that are still running."""
         self._run = run
+        self._pid = os.getpid()
 
     def scan(self) -> Sequence[Entry]:
         return list(self.store.scan())
@@ -142,6 +144,7 @@ class BlockingIO:
         try:
             self._run(op)
         except Exception as error:  # noqa: BLE001  there is no caller to raise it to
+            halt_if_forked(self._pid)
             log_unexpected("a background operation", error)
         finally:
             self.spawned.discard(threading.current_thread())
@@ -250,10 +253,19 @@ class Runner:
                     with self.lock:
                         error = translate_error(self.state, effect, raised)
                         self._take_events(events)
+                if self.forked:  # unlike a thread, a greenlet continues in a forked child
+                    events.clear()
+                    self._stop_in_child(error)
         finally:
             # Break the reference cycle between the exception and this frame; it would delay the
             # lease's finalizer.
             error = None
+
+    def _stop_in_child(self, error: BaseException | None) -> None:
+        """End an operation that a forked child has inherited. An exit of that child propagates."""
+        if error is not None and not isinstance(error, Exception):
+            raise error
+        self.check_process()
 
     def run_immediate(self, op: Op[T]) -> T:
         """Run an operation that yields no effects, and return its result.
@@ -443,6 +455,7 @@ class Connection:
         try:
             self.runner.run(background_loops(state)[name]())
         except BaseException:
+            halt_if_forked(state.owner.pid)
             log.exception("distjob: %s has died; all leases of this client are lost", name)
             with self.runner.lock:
                 if state.session:
