@@ -8,6 +8,7 @@ are thread-safe.
 from __future__ import annotations
 
 import logging
+import math
 import re
 import unicodedata
 from collections.abc import Collection, Mapping
@@ -73,6 +74,14 @@ _USAGE: dict[type[StrEnum], tuple[str, str]] = {
 }
 
 
+def plain_text(text: str) -> str:
+    """Return the characters of ``text`` as an exact str, because msgspec encodes no subclass.
+
+    ``str(text)`` would call the subclass, and give ``Color.RED`` for a member of a string enum.
+    """
+    return str.__str__(text)
+
+
 def check_vm(vm: object, noun: str = "VM") -> str:
     """Return ``vm`` if it is a valid VM name: any str of 1 to 255 bytes in UTF-8.
 
@@ -90,6 +99,7 @@ def check_vm(vm: object, noun: str = "VM") -> str:
             f"{noun} name must be a str of 1 to {MAX_VM_BYTES} bytes, got {type(vm).__name__};"
             " decode bytes, or convert a UUID with str()"
         )
+    vm = plain_text(vm)
     if not vm:
         raise BadRequest(f"{noun} name is empty; it must be 1 to {MAX_VM_BYTES} bytes of UTF-8")
     try:
@@ -152,7 +162,7 @@ def check_label(name: str, label: object) -> str:
         BadRequest: The label is not valid. The message calls it ``name``.
     """
     if isinstance(label, str) and is_label(label):
-        return label
+        return plain_text(label)
     raise BadRequest(
         f"{name} must be a str of at most {MAX_LABEL} printable characters, got {label!r:.80}"
     )
@@ -183,12 +193,19 @@ def check_not_months(text: str) -> None:
 
 
 def check_wait(seconds: object) -> float:
-    """Return a timeout in seconds. Raise BadRequest unless it is between 0 and one year."""
+    """Return a timeout in seconds. Raise BadRequest unless it is between 0 and one year.
+
+    Infinity becomes one year, because timers and JSON need a finite number.
+    """
+    if seconds == math.inf:
+        return MAX_WAIT
     return _check_duration("wait", seconds, 0.0, MAX_WAIT)
 
 
 def check_hold(seconds: object) -> float:
     """Return a hold limit in seconds. Raise BadRequest unless it is between 0.1 s and one year."""
+    if seconds == math.inf:  # no limit
+        return math.inf
     return _check_duration("hold", seconds, MIN_HOLD, MAX_WAIT)
 
 
@@ -219,12 +236,12 @@ def parse_enum(enum: type[E], value: object, vm: str) -> E:
     """Convert ``value``, a member of ``enum`` or its string value, to the member.
 
     Several enums share values: `Job.MODIFY` and `AgentJob.MODIFY` compare equal. A member of one
-    enum is therefore never accepted for another.
+    of distjob's enums is therefore never accepted for another.
 
     Raises:
         BadRequest: ``value`` is anything else. ``vm`` is only used in the message.
     """
-    if isinstance(value, str) and (isinstance(value, enum) or not isinstance(value, Enum)):
+    if isinstance(value, str) and (isinstance(value, enum) or type(value) not in _USAGE):
         member = _public_members(enum).get(value)
         if isinstance(member, enum):
             return member

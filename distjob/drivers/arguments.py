@@ -11,7 +11,6 @@ import math
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping
-from enum import Enum
 from inspect import iscoroutinefunction
 
 import msgspec
@@ -26,6 +25,7 @@ from distjob._validation import (
     check_wait,
     is_label,
     parse_enum,
+    plain_text,
 )
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
@@ -278,7 +278,7 @@ def _infer_request(
             return sync_request(vm, sync_job, agent_job, api, labels=labels)
         case AsyncJob():
             return async_request(vm, job, None, policy, api, labels=labels)
-        case str() if not isinstance(job, Enum) and job in {*AsyncJob}:
+        case str() if not isinstance(job, Job) and job in {*AsyncJob}:
             return async_request(vm, job, None, policy, api, labels=labels)
     return sync_request(vm, job, None, api, labels=labels)
 
@@ -312,7 +312,7 @@ def parse_labels(vm: str, labels: object, noun: str = "VM") -> msgspec.Raw:
     # distjob's own labels do not count, nor does the domain's name, which the wrapper adds.
     if len(labels) > MAX_LABELS and len(callers_labels(labels).keys() - {"name"}) > MAX_LABELS:
         raise BadRequest(f"{noun} {vm!r}: a job has at most {MAX_LABELS} labels, got {len(labels)}")
-    return encode_labels({str(key): str(value) for key, value in labels.items()})
+    return encode_labels({plain_text(key): plain_text(value) for key, value in labels.items()})
 
 
 def parse_progress(vm: str, done: float, total: float | None, unit: str) -> Progress:
@@ -341,7 +341,7 @@ def _optional_ticket(vm: str, ticket: str | None) -> str:
 
 def _check_ticket(vm: str, ticket: object, noun: str = "VM") -> str:
     if isinstance(ticket, str) and ticket:
-        return ticket
+        return plain_text(ticket)
     raise BadRequest(
         f"{noun} {vm!r}: a ticket must be a non-empty str, got {ticket!r:.60};"
         " pass the .ticket of a holder or waiter in its status"

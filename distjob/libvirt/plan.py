@@ -163,7 +163,7 @@ def jobs_for_block(
                 f"VM {vm!r}: dom.job() needs a job type, such as 'modify', or agent=..."
             )
         return RequiredJobs(agent=agent_job)
-    if isinstance(job, AsyncJob) or str(job) in list(AsyncJob):
+    if job in list(AsyncJob):
         kind = parse_enum(AsyncJob, job, vm)
         return RequiredJobs(
             kind=kind,
@@ -172,7 +172,7 @@ def jobs_for_block(
         )
     if mask is not None:
         raise BadRequest(f"VM {vm!r}: only an async job has a mask; remove mask= for {job!r}")
-    if isinstance(job, str) and str(job) not in PLAIN_JOBS:
+    if isinstance(job, str) and job not in PLAIN_JOBS:
         known = [str(item) for item in (*PLAIN_JOBS, *AsyncJob)]
         hint = suggestion(job, known)
         raise BadRequest(f"VM {vm!r}: unknown job {job!r}{hint} (known: {', '.join(known)})")

@@ -136,7 +136,7 @@ def acquire(
 ) -> Op[HeldJob]:
     """Build the operation that takes a permit and waits ``wait`` seconds, or the default time."""
     timeout = state.wait if wait is None else check_wait(wait)
-    return begin_ops.begin(state, name, request, timeout)
+    return begin_ops.begin(state, check_resource(name), request, timeout)
 
 
 def evict(
@@ -144,7 +144,7 @@ def evict(
 ) -> Op[list[PermitStatus]]:
     """Build the operation that removes holders and waiters of a resource by force."""
     tickets, reason = check_tickets(name, tickets, "resource"), check_label("reason", reason)
-    operation = admin.evict(state, name, tickets, reason, RESOURCE)
+    operation = admin.evict(state, check_resource(name), tickets, reason, RESOURCE)
     return cast("Op[list[PermitStatus]]", operation)
 
 

@@ -121,7 +121,8 @@ class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"
         Raises:
             BadRequest: ``word`` is not a valid fence.
         """
-        match = _FENCE_PATTERN.fullmatch(str(word))
+        given: object = word  # `str` would give the name of an enum member, not its value
+        match = _FENCE_PATTERN.fullmatch(given if isinstance(given, str) else str(given))
         names = match[1].split("+") if match else []
         if not match or not {*names} <= {slot.value for slot in Slot}:
             raise BadRequest(

@@ -99,6 +99,7 @@ def accept(
     state: ClientState, vm: str, request: JobRequest, wait: Seconds | None, *, has_key: bool
 ) -> Op[str]:
     """Accept a job, or find the one with the same key, and return its ticket."""
+    vm = check_vm(vm)
     timeout = state.wait if wait is None else check_wait(wait)
     # The call queues once, before it looks for its key, and that time counts towards its `wait`.
     timeout = max(0.0, timeout - (yield from admit(state, Priority.NEW_JOB, timeout or None)))
@@ -377,7 +378,8 @@ def sleep(seconds: float) -> Op[None]:
 
 def outcome(state: ClientState, vm: str, ticket: str, wait: Seconds) -> Op[JobOutcome]:
     """Return the outcome of a job, after at most ``wait`` seconds of waiting for its end."""
-    [ticket] = arguments.check_tickets(check_vm(vm), [ticket])
+    vm = check_vm(vm)
+    [ticket] = arguments.check_tickets(vm, [ticket])
     timeout = check_wait(wait)
     deadline, interval = state.clock.monotonic() + timeout, FIRST_INTERVAL
     while True:

@@ -96,7 +96,7 @@ ACCEPTED_ENUM = {
 
 def is_accepted(call: str, value: object) -> bool:
     enum_type = ACCEPTED_ENUM[call]
-    if isinstance(value, Enum):
+    if isinstance(value, Enum) and not isinstance(value, Mine):  # `Mine` counts as text
         return type(value) is enum_type and value not in (Job.ASYNC, Job.ASYNC_NESTED)
     return str(value) in ACCEPTED_NAMES[call].split(", ")
 
@@ -214,7 +214,7 @@ def test_guard_accepts_only_slots(tmp_path: Any) -> None:
     with Guard(tmp_path / "marks.db", volatile=True) as guard:
         for value, shown in (
             (Job.ASYNC, "Job.ASYNC"),
-            (Mine.SYNC, "Mine.SYNC"),
+            (Mine.SAVE, "Mine.SAVE"),
             ("async nested", "'async nested'"),
         ):
             with pytest.raises(BadRequest) as error:

@@ -91,7 +91,7 @@ def test_valid_duration_is_returned_as_a_float() -> None:
 @pytest.mark.parametrize("check", [check_wait, check_ttl])
 @pytest.mark.parametrize(
     "seconds",
-    [-1, float("nan"), float("inf"), -float("inf"), 1e9, True, "3", None]
+    [-1, float("nan"), -float("inf"), 1e9, True, "3", None]
     + [pytest.param(sign * 10**5000, id=f"huge{sign}") for sign in (1, -1)],
 )
 def test_invalid_duration_is_rejected(check: object, seconds: object) -> None:

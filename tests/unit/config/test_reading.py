@@ -101,7 +101,7 @@ test:
         ("session: 3", "session: must be a mapping, got a whole number"),
         ("session: [3]", "session: must be a mapping, got a list"),
         ("job: {wait: -1}", "job.wait: must be a number from 0 to 31536000"),
-        ("job: {wait: 1.0e+400}", "and finite"),
+        ("session: {ttl: 1.0e+400}", "and finite"),
         (f"job: {{wait: 1{'0' * 400}}}", "job.wait: must be a number from 0"),
         (f"job: {{max_queued: 1{'0' * 5000}}}", "job.max_queued: "),
         ("job: {max_queued: true}", "job.max_queued: must be a whole number from 0 to 1000000"),
