@@ -13,7 +13,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, NoReturn, Protocol, TypeVar
+from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
 
 from distjob.drivers.arguments import check_callback
 from distjob.errors import BadRequest, JobCancelled, LeaseLost
@@ -65,11 +65,32 @@ class RunnerLike(Protocol):
     def run_immediate(self, op: Op[T]) -> T: ...
 
 
+class OpenBlocks:
+    """Counts the ``with`` blocks that rely on a lease. The last one to exit ends the job."""
+
+    __slots__ = ("_count", "_lock")
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._lock = threading.RLock()
+
+    def enter(self) -> None:
+        with self._lock:
+            self._count += 1
+
+    def leave(self) -> bool:
+        """Return whether no block remains. `ExitStack.push` leaves without having entered."""
+        with self._lock:
+            self._count = max(0, self._count - 1)
+            return self._count == 0
+
+
 class BaseLease:
     """The attributes and local checks of a lease."""
 
-    __slots__ = ("_held", "_parent", "_runner")
+    __slots__ = ("_blocks", "_held", "_parent", "_runner")
 
+    _blocks: OpenBlocks
     _held: HeldJob
     """The protocol's state of the job. This attribute does not exist until the job is granted."""
     _parent: object
@@ -100,6 +121,15 @@ class BaseLease:
             self._drop()
         elif self._held.dependency is not None and not self._runner.forked:
             self._held.dependency.note_interrupted(self._held)
+
+    def _leave_block(self, error: BaseException | None) -> bool:
+        """Return whether the block that exits must end the job. An inner one only checks it."""
+        is_outermost = self._blocks.leave()
+        if self.ended:
+            return False
+        if not is_outermost and error is None:
+            BaseLease.check(self)
+        return is_outermost
 
     def _note_failure(self, error: BaseException) -> None:
         """Record that ``error`` leaves the job's block, and decide whether to detach the job.
@@ -455,6 +485,15 @@ class BaseLeases(Mapping[str, L], Generic[L]):
         """Schedule the end of all jobs that are still held, after `end` failed part-way."""
         for lease in self._leases.values():
             lease._finish_in_background(detach=lease._held.detaches)  # noqa: SLF001
+
+    def _enter_block(self) -> None:
+        for lease in self._leases.values():
+            lease._blocks.enter()  # noqa: SLF001
+
+    def _leave_block(self) -> Self:
+        """Return the leases that no other block relies on, which this block must end."""
+        leases = self._leases.items()
+        return type(self)({vm: one for vm, one in leases if one._blocks.leave()})  # noqa: SLF001
 
     def _not_ended(self) -> list[L]:
         return [lease for lease in self._leases.values() if not lease.ended]

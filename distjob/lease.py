@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self, cast
 
-from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
+from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease, OpenBlocks
 from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.drivers import arguments
@@ -28,7 +28,7 @@ from distjob.rules.ticket import AbortRequest
 
 
 class Lease(BaseLease):
-    """A job that you hold until you call `end` or leave the ``with`` block.
+    """A job that you hold until you call `end` or leave its outermost ``with`` block.
 
     `Client.begin` and related methods return leases; do not create one yourself. A lease is
     thread-safe. Keep a reference to it, because a garbage-collected lease ends its job.
@@ -43,6 +43,7 @@ class Lease(BaseLease):
     def __init__(self, runner: Runner, keeps: object) -> None:
         self._runner = runner
         self._parent = keeps
+        self._blocks = OpenBlocks()
 
     def _begin(
         self,
@@ -111,6 +112,7 @@ class Lease(BaseLease):
     def __enter__(self) -> Self:
         """Call `check`, so that the block runs only if the job is held."""
         self.check()
+        self._blocks.enter()
         return self
 
     def __exit__(
@@ -119,8 +121,11 @@ class Lease(BaseLease):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the job, or detach it as `AsyncJobLease` describes. Never replace an exception."""
-        if self.ended:
+        """End the job, or detach it as `AsyncJobLease` describes. Never replace an exception.
+
+        If another block of this lease is still open, only raise LeaseLost if the job is lost.
+        """
+        if not self._leave_block(error):
             return
         if error is None:
             self.end()
@@ -215,6 +220,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         started, runner, held = clock.monotonic(), self._runner, self._held
         timeout = runner.state.wait if wait is None else check_wait(wait)
         cancellation = None if cancel is None else self._limits_cancellation(cancel)
+        runner.check_process()  # the client itself would connect in a forked child
         client = cast("Any", self._parent)
         permits = client._route_permits(limits, held.ticket.api, started + timeout, cancellation)
         run_plan(limits_ops.add_limits(runner, held, permits, started, timeout), cancellation)
@@ -367,6 +373,7 @@ class Leases(BaseLeases[Lease]):
     def __enter__(self) -> Self:
         """Call `check`, so that the block runs only if all of the jobs are held."""
         self.check()
+        self._enter_block()
         return self
 
     def __exit__(
@@ -376,6 +383,11 @@ class Leases(BaseLeases[Lease]):
         trace: TracebackType | None,
     ) -> None:
         """End or detach each remaining job, as its own block would. Never replace an exception."""
+        self._leave_block()._finish(error)
+        if error is None and not self.ended:  # an outer block has the remaining jobs
+            self.check()
+
+    def _finish(self, error: BaseException | None) -> None:
         if self.ended:
             return
         if error is not None:

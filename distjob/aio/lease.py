@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from distjob import lease as blocking
-from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease
+from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease, OpenBlocks
 from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.aio.opening import copy_doc, returns_opening
@@ -28,7 +28,7 @@ from distjob.rules.ticket import AbortRequest
 
 
 class Lease(BaseLease):
-    """A job that you hold until you await `end` or leave the ``async with`` block.
+    """A job that you hold until you await `end` or leave its outermost ``async with`` block.
 
     `AsyncClient.begin` and related methods return leases; do not create one yourself. Any task of
     the client's event loop can use a lease. Keep a reference to it, because a garbage-collected
@@ -44,6 +44,7 @@ class Lease(BaseLease):
     def __init__(self, runner: AsyncRunner, keeps: object) -> None:
         self._runner = runner
         self._parent = keeps
+        self._blocks = OpenBlocks()
 
     def _begin(
         self, vm: str, request: JobRequest, wait: Seconds | None, hold: Seconds | None
@@ -107,6 +108,7 @@ class Lease(BaseLease):
     async def __aenter__(self) -> Self:
         """Call `check`, so that the block runs only if the job is held."""
         self.check()
+        self._blocks.enter()
         return self
 
     async def __aexit__(
@@ -115,8 +117,11 @@ class Lease(BaseLease):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """End the job, or detach it as `AsyncJobLease` describes. Never replace an exception."""
-        if self.ended:
+        """End the job, or detach it as `AsyncJobLease` describes. Never replace an exception.
+
+        If another block of this lease is still open, only raise LeaseLost if the job is lost.
+        """
+        if not self._leave_block(error):
             return
         if error is None:
             await self.end()
@@ -262,6 +267,7 @@ class Leases(BaseLeases[Lease]):
     async def __aenter__(self) -> Self:
         """Call `check`, so that the block runs only if all of the jobs are held."""
         self.check()
+        self._enter_block()
         return self
 
     async def __aexit__(
@@ -271,6 +277,11 @@ class Leases(BaseLeases[Lease]):
         trace: TracebackType | None,
     ) -> None:
         """End or detach each remaining job, as its own block would. Never replace an exception."""
+        await self._leave_block()._finish(error)
+        if error is None and not self.ended:  # an outer block has the remaining jobs
+            self.check()
+
+    async def _finish(self, error: BaseException | None) -> None:
         if self.ended:
             return
         if error is not None:
