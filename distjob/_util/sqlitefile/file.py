@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator
@@ -22,7 +23,7 @@ from distjob._util.deadline import left, suspended
 from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.backoff import MAX_USERS, retries
 from distjob._util.sqlitefile.faults import FileFault, classify_error
-from distjob._util.sqlitefile.forks import FORKS, FileId, file_id, leak
+from distjob._util.sqlitefile.forks import FORKS, FileId, appearing_open, file_id, leak
 from distjob._util.sqlitefile.reserve import reclaim_wal, reserve_space
 from distjob._util.text import check_path
 
@@ -164,6 +165,7 @@ class SqliteFile(ABC):
 
     def close(self) -> None:
         """Close the file permanently. Does nothing if it is closed, or was abandoned by a fork."""
+        FORKS.check_process()
         if self._permanent_fault is not None:
             return
         reentrant = self._is_reentrant()
@@ -375,6 +377,24 @@ class SqliteFile(ABC):
     def after_fork(self) -> None:
         """Release the lock. The next use reopens the connection."""
         self._lock.release()
+
+    def close_inherited(self) -> None:
+        """Close the connection after a fork without hooks, or abandon it if that is not safe."""
+        if self._owner_thread is not None:
+            self.abandon_in_child()
+            return
+        self._lock = threading.RLock()  # a thread of the parent may just have taken it
+        if self._conn is not None:
+            try:
+                with appearing_open(self._name):
+                    self._disconnect()
+            except OSError:
+                self.abandon_in_child()
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Keep sqlite3's destructor from closing an inherited connection."""
+        if not is_finalizing() and hasattr(self, "_conn") and FORKS.has_missed_fork():
+            self.close_inherited()
 
     def abandon_in_child(self) -> None:
         """Make all further calls fail, in a child that inherited the connection while in use."""
