@@ -18,7 +18,6 @@ from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState
 from distjob.rules.status import VMStatus
-from distjob.sharded import ShardRouter
 
 if TYPE_CHECKING:
     from distjob.aio import AsyncClient
@@ -74,12 +73,13 @@ def run_on_each_shard(
     Raises:
         BackendUnavailable: The store has no shards and is unreachable.
     """
-    for connect in client._router.connectors():
+    connectors = client._router.connectors()
+    for connect in connectors:
         try:
             connection = connect()
             yield connection.runner.run(operation(connection.state))
         except BackendUnavailable as error:
-            if not isinstance(client._router, ShardRouter):
+            if len(connectors) == 1:
                 raise
             yield error
 

@@ -16,9 +16,11 @@ from types import TracebackType
 from typing import Any, Literal, Never, Self, cast
 
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
+from distjob._forks import ProcessRouters, Router, settings_for_children
 from distjob._util import clock
 from distjob._util.exhaustion import naming_limits
 from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
+from distjob.backend.identity import Identity
 from distjob.config import Settings, identities_of, load, open_backend
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
@@ -62,10 +64,14 @@ class Client(BaseClient):
     Create a client with `connect`, or directly from a store that you have opened. The client keeps
     one session per shard alive in background threads. Close it with `close` or a ``with`` block.
 
-    A client is thread-safe. It cannot be used after a fork: the child must connect again.
+    A client is thread-safe. One from `connect` also works in a forked child, where it opens a
+    session of its own on first use. The child holds none of its parent's leases. A client on a
+    store or a gRPC channel that you have opened, or on the memory store, raises ClientClosed there.
     """
 
-    _router: SingleRouter | ShardRouter
+    @property
+    def _router(self) -> Router:  # type: ignore[override]
+        return self._routers.current()
 
     def __init__(
         self,
@@ -112,17 +118,17 @@ class Client(BaseClient):
             "extensions": extensions(history),
         }
         if openers := getattr(store, "shard_openers", None):  # see distjob._compat.handover
-            self._router = ShardRouter(openers, **options | {"hooks": arguments.check_hooks(hooks)})
+            options["hooks"] = arguments.check_hooks(hooks)
+            self._routers = ProcessRouters(ShardRouter(openers, **options))
         else:
-            self._router = SingleRouter(Connection(store, **options))
+            self._routers = ProcessRouters(SingleRouter(Connection(store, **options)))
 
     @classmethod
     def _from_shards(cls, openers: Sequence[Callable[[], Store]], **options: Any) -> Self:
         """Create a client for several shards. The arguments are those of `ShardRouter`."""
         client = cls.__new__(cls)
-        client._limits = resource_args.check_limits(options.pop("limits", None))
-        options["extensions"] = extensions(options.pop("history", False))
-        client._router = ShardRouter(openers, **options)
+        client._limits = resource_args.check_limits(options.get("limits"))
+        client._routers = ProcessRouters(ShardRouter(openers, **_connection_options(options)))
         return client
 
     # -- beginning jobs ----------------------------------------------------------------------------
@@ -158,7 +164,8 @@ class Client(BaseClient):
                 names means None for each. The call takes the job and all permits, or nothing. It
                 holds no job while it waits for a permit. The lease is lost if a permit is lost.
             wait: The timeout for all waiting in this call, in seconds or as a timedelta. None means
-                the client's default, which is 30 s unless configured.
+                the client's default, which is 30 s unless configured. ``math.inf`` means the
+                maximum, one year.
             hold: A time limit, in seconds or as a timedelta, after which the lease is lost even
                 though the session is alive. Use it for code that might hang. None means no limit.
             cancel: An event that cancels the wait when it is set. Only the blocking API has this
@@ -742,7 +749,8 @@ class Client(BaseClient):
         Raises:
             DistjobError: Any error of `status`.
         """
-        connection = self._router.route(resource_args.check_resource(name))
+        name = resource_args.check_resource(name)
+        connection = self._router.route(name)
         return connection.runner.run(resource(connection.state, name))
 
     def resources(self) -> Sequence[ResourceStatus]:
@@ -844,8 +852,9 @@ class Client(BaseClient):
             RecordError: The placement cannot be read.
         """
         host = check_powered_off(host, powered_off)
+        vm = check_vm(vm)
         connection = self._router.route(vm)
-        operation = placement_ops.release(connection.state, check_vm(vm), host)
+        operation = placement_ops.release(connection.state, vm, host)
         released = connection.runner.run(operation)
         connection.runner.run(end_or_report(connection.state, host, [vm] if released else [], vm))
         return released
@@ -883,9 +892,10 @@ class Client(BaseClient):
     def close(self) -> None:
         """End the session, which immediately ends all jobs and requests of this client.
 
-        Calls that are waiting in other threads or tasks raise ClientClosed. Closing a client again,
-        or in a forked child, does nothing. If a signal handler interrupts a call of a blocking
-        client and closes that client, this returns immediately and a thread completes the work.
+        Calls that are waiting in other threads or tasks raise ClientClosed. Closing a client again
+        does nothing. A forked child closes only its own session. If a signal handler interrupts a
+        call of a blocking client and closes that client, this returns immediately and a thread
+        completes the work.
 
         Raises:
             BackendUnavailable: The store is unreachable. The client is closed anyway, and its jobs
@@ -918,6 +928,7 @@ class Client(BaseClient):
 def connect(
     source: str | PathLike[str] | Mapping[str, Any] | Settings | None = None,
     *,
+    client: object = None,
     hooks: Iterable[Hook] = (),
     **unknown: Never,
 ) -> Client:
@@ -933,6 +944,9 @@ def connect(
             variable, it means a per-user SQLite file, whose folder is created if necessary. That
             file is ``/var/lib/distjob/jobs.db`` for root, and otherwise
             ``$XDG_STATE_HOME/distjob/jobs.db`` or ``~/.local/state/distjob/jobs.db``.
+        client: Your redis-py, kazoo or etcd3 client or gRPC channel, or a function without
+            arguments that returns one. The settings still choose the store and the namespace, and
+            distjob never closes this client. docs/reference/backends.md has the types for each API.
         hooks: Functions that receive the client's events; see `distjob.hooks`.
         **unknown: Rejected with a TypeError that explains how to pass settings.
 
@@ -940,7 +954,8 @@ def connect(
         An open client. Close it when you are done, or use it as a context manager.
 
     Raises:
-        ConfigError: The settings are invalid. The message names the file, key and expected value.
+        ConfigError: The settings are invalid, or ``client`` contradicts them. The message names the
+            key or argument.
         BackendUnavailable: The store is unreachable, or the process has reached its limit of
             threads or open files.
     """
@@ -949,17 +964,37 @@ def connect(
     with naming_limits():
         try:
             settings = load(source)
+            if client is not None:
+                from distjob.config._own_client import with_client
+
+                settings = with_client(settings, client, asyncio=False)
         finally:
-            del source  # error trackers record variables, and this one may have a password
+            del source, client  # error trackers record variables, and these may have a password
         options = client_options(settings, hooks)
         identities = identities_of(settings)
-        if len(identities) == 1:
-            return Client(open_backend(settings), **options)
-        openers = [
-            partial(open_backend, settings, shard, identity)
-            for shard, identity in enumerate(identities)
-        ]
-        return Client._from_shards(openers, **options)
+        openers = _openers(settings, identities)
+        if len(openers) == 1:
+            jobs = Client(openers[0](), **options)
+        else:
+            jobs = Client._from_shards(openers, **options)
+        if inherited := settings_for_children(settings):
+            # With the parent's identities, a child refuses a store that the parent would refuse.
+            jobs._routers.allow_forks(_openers(inherited, identities), _connection_options(options))
+        return jobs
+
+
+def _openers(settings: Settings, identities: Sequence[Identity]) -> list[Callable[[], Store]]:
+    """Return a function for each shard that opens its store."""
+    return [
+        partial(open_backend, settings, shard, identity)
+        for shard, identity in enumerate(identities)
+    ]
+
+
+def _connection_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the keyword arguments of `Client` to those of `Connection`."""
+    common = {name: value for name, value in options.items() if name not in ("limits", "history")}
+    return common | {"extensions": extensions(options.get("history", False))}
 
 
 def client_options(settings: Settings, hooks: Iterable[Hook]) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from distjob._util import clock, deadline
 from distjob._validation import Seconds, check_vm, check_wait
-from distjob.drivers.blocking import Cancellation, Connection
+from distjob.drivers.blocking import Cancellation, Connection, Runner
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.protocol.effects import Op
@@ -49,6 +49,10 @@ class SingleRouter:
 
     def __init__(self, connection: Connection) -> None:
         self.first = connection
+
+    @property
+    def _closed(self) -> bool:
+        return self.first.state.closing
 
     def route(self, _vm: str) -> Connection:
         return self.first
@@ -99,7 +103,7 @@ class ShardRouter:
         """For each shard, the time, the message and ``full`` of the last failure to connect."""
         self._closed = False
         self._pid = os.getpid()
-        self.first = self._connect_first_reachable()
+        self.first = self._first_connection()
 
     def route(self, vm: str) -> Connection:
         """Return the connection for ``vm``. Raise BackendUnavailable if it cannot be opened."""
@@ -117,7 +121,7 @@ class ShardRouter:
             try:
                 connection = self._connection(shard, retries.tried_at)
             except BackendUnavailable as error:
-                first.runner.run(retries.back_off(error), cancellation)
+                self._runner_for_backoff().run(retries.back_off(error), cancellation)
             else:
                 return self._checked(connection), retries.remaining
 
@@ -186,7 +190,11 @@ class ShardRouter:
             connection = self.route(name)
             return connection.runner.run(operation(connection.state))
 
-    def _connect_first_reachable(self) -> Connection:
+    def _runner_for_backoff(self) -> Runner:
+        return self.first.runner
+
+    def _first_connection(self) -> Connection:
+        """Connect to the first shard that is reachable."""
         last = len(self._openers) - 1
         for shard in range(last):
             try:
@@ -221,7 +229,8 @@ class ShardRouter:
         except BackendUnavailable as error:
             self._last_failure[shard] = clock.monotonic(), str(error), error.full
             raise
-        connection.state.run_on_shard = self._run_on_shard
+        if len(self._openers) > 1:
+            connection.state.run_on_shard = self._run_on_shard
         if self._connections.setdefault(shard, connection) is not connection:
             connection.close()  # a signal handler opened the same shard in the meantime
         if self._closed:  # a signal handler closed the router before this connection was stored

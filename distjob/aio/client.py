@@ -403,7 +403,8 @@ class AsyncClient(BaseClient):
     @copy_doc(blocking.Client.resource)
     async def resource(self, name: str) -> ResourceStatus:
         """Read the holders and waiters of one resource. This needs no permit."""
-        connection = await self._router.route(resource_args.check_resource(name))
+        name = resource_args.check_resource(name)
+        connection = await self._router.route(name)
         return await connection.runner.run(resource(connection.state, name))
 
     @copy_doc(blocking.Client.resources)
@@ -446,8 +447,9 @@ class AsyncClient(BaseClient):
     async def release_claim(self, vm: str, host: str, *, powered_off: bool) -> bool:
         """Remove the claim of a powered-off host on a VM, so that another host can start it."""
         host = check_powered_off(host, powered_off)
+        vm = check_vm(vm)
         connection = await self._router.route(vm)
-        operation = placement_ops.release(connection.state, check_vm(vm), host)
+        operation = placement_ops.release(connection.state, vm, host)
         released = await connection.runner.run(operation)
         await connection.runner.run(
             end_or_report(connection.state, host, [vm] if released else [], vm)
@@ -508,6 +510,7 @@ class AsyncClient(BaseClient):
 async def connect(
     source: str | PathLike[str] | Mapping[str, Any] | Settings | None = None,
     *,
+    client: object = None,
     hooks: Iterable[Hook] = (),
     **unknown: Never,
 ) -> AsyncClient:
@@ -517,8 +520,12 @@ async def connect(
     with naming_limits():
         try:
             settings = load(source)
+            if client is not None:
+                from distjob.config._own_client import with_client
+
+                settings = with_client(settings, client, asyncio=True)
         finally:
-            del source  # error trackers record variables, and this one may have a password
+            del source, client  # error trackers record variables, and these may have a password
         options = blocking.client_options(settings, hooks)
         identities = identities_of(settings)
         if len(identities) > 1:
@@ -529,8 +536,8 @@ async def connect(
             return await AsyncClient._from_shards(openers, **options)
         store = await open_backend_async(settings)
         try:
-            client = AsyncClient(store, **options)
+            jobs = AsyncClient(store, **options)
         except BaseException:
             await store.close()
             raise
-        return await client
+        return await jobs

@@ -101,8 +101,8 @@ class _Lookups:
             deliver(self._host, answer)
 
 
-_lookups: dict[Host, _Lookups] = {}
-os.register_at_fork(after_in_child=_lookups.clear)  # a child inherits no threads
+_lookups: dict[tuple[int, Host], _Lookups] = {}
+"""The lookups by process id and name. A forked child inherits no thread that would end them."""
 
 
 class ClientResolver:
@@ -265,7 +265,8 @@ def _reason(error: Exception) -> str:
 
 
 def _lookups_of(host: Host) -> _Lookups:
-    return _lookups.get(host) or _lookups.setdefault(host, _Lookups(host))
+    key = os.getpid(), host
+    return _lookups.get(key) or _lookups.setdefault(key, _Lookups(host))
 
 
 def _look_up(host: Host) -> Answer:

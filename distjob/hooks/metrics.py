@@ -167,9 +167,12 @@ class Metrics:
         # A client can find an orphan of a kind that it has never begun itself.
         for kind in AsyncJob:
             self._init_series(f"async {kind}")
+        self._pid = os.getpid()
         _INSTANCES.add(self)
 
     def __call__(self, event: Event) -> None:
+        if os.getpid() != self._pid:  # a server that forks in C skips Python's fork hooks
+            self._forget_parent()
         if isinstance(event, JobEvent):
             self._record_job_event(event, f"resource {event.job}" if event.resource else event.job)
         else:
@@ -279,6 +282,7 @@ class Metrics:
     def _forget_parent(self) -> None:
         """Drop the sessions and jobs that a forked child has inherited, and does not hold."""
         self._lock = threading.RLock()
+        self._pid = os.getpid()
         self._deadlines.clear()
         for started in self._started_at.values():
             started.clear()

@@ -31,7 +31,7 @@ def resolve(resolver, timeout=60.0):
 
 
 def wait_for_lookups():
-    until(lambda: not _names._lookups[HOST].running)
+    until(lambda: not _names._lookups_of(HOST).running)
 
 
 def test_prompt_answer_is_not_reused(dns, monkeypatch):
@@ -99,7 +99,7 @@ def test_child_does_not_wait_for_the_lookups_of_its_parent(dns):
     dns.answering.clear()
     _names.prefetch(HOST)
     if not (pid := os.fork()):
-        os._exit(len(_names._lookups))
+        os._exit(len(_names._lookups_of(HOST).running))
     assert os.waitpid(pid, 0)[1] == 0
 
 

@@ -230,7 +230,7 @@ def test_settings_determine_the_number_of_shards(
 
     unsharded = load({"backend": "sqlite"})
     assert shards_of(unsharded) == 1
-    settings = msgspec.structs.replace(unsharded, section=Section())
+    settings = msgspec.structs.replace(unsharded, backend="sharded", section=Section())
     backend = Backend(
         settings=Section, source=_unused_source, shards=lambda section: section.shards
     )

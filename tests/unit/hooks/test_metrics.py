@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from prometheus_client import generate_latest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from distjob import Client
@@ -37,6 +37,7 @@ from distjob.hooks import (
     StoreFailed,
     TimedOut,
 )
+from distjob.hooks.metrics import Metrics
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Owner
 from distjob.serve.metrics import exposition
@@ -261,3 +262,12 @@ def test_gauges_cover_all_live_processes_in_multiprocess_mode(tmp_path: Path) ->
     assert holding["longest_held_seconds"][0] > 0
     assert ended["longest_held_seconds"] == closed["longest_held_seconds"] == [0]
     assert closed["deadline_seconds"] == [0]
+
+
+def test_child_forgets_the_sessions_of_its_parent_after_a_fork_without_hooks(monkeypatch) -> None:
+    registry = CollectorRegistry()
+    metrics = Metrics(registry)
+    metrics._set_deadline("of the parent", 10)
+    monkeypatch.setattr(metrics, "_pid", os.getppid())
+    metrics(RenewalFailed(session="", error="", times=1, seconds=1.0))
+    assert registry.get_sample_value("distjob_session_up") == 0

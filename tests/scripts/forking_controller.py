@@ -1,0 +1,262 @@
+"""Programs that fork with an open client, for tests/fault/test_forks.py.
+
+Arguments: a function of this module, the way to fork, and the settings as JSON. The way is "os",
+"libc" for a fork that skips Python's hooks, "gevent" or "eventlet".
+"""
+# ruff: noqa: E402  monkey patches come before other imports
+
+import sys
+
+SCENARIO, WAY = sys.argv[1:3]
+if WAY == "gevent":
+    from gevent import monkey
+
+    monkey.patch_all()
+elif WAY == "eventlet":
+    import eventlet
+
+    eventlet.monkey_patch()
+
+import ctypes
+import gc
+import json
+import os
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import distjob
+from distjob import BackendUnavailable, ClientClosed, hooks
+from distjob._util.sqlitefile.forks import FORKS
+from distjob.fencing import Guard
+
+SETTINGS = json.loads(sys.argv[3])
+FORKS.TIMEOUT = 60  # a busy machine must not look like a stuck transaction
+OLD, NEW = (distjob.Fence.parse(f"sync:sync={n},agent={n},async={n}") for n in (1, 2))
+events = []
+
+
+def connect():
+    return distjob.connect(SETTINGS, hooks=[events.append])
+
+
+def count(kind):
+    return sum(isinstance(event, kind) for event in events)
+
+
+def start(work):
+    """Run ``work`` in a child, which then exits normally. Return its process id."""
+    if pid := ctypes.PyDLL(None).fork() if WAY == "libc" else os.fork():
+        return pid
+    events.clear()
+    work()
+    sys.exit()
+
+
+def join(*children):
+    assert [os.waitpid(pid, 0)[1] for pid in children] == [0] * len(children)
+
+
+def raises(kind, call, text=""):
+    try:
+        call()
+    except kind as error:
+        return text in str(error)
+    return False
+
+
+def exclude():
+    jobs, counter = connect(), Path("counter")
+    counter.write_text("0")
+    lease = jobs.begin_async("parent", "backup")
+
+    def add(_):
+        with jobs.begin("shared", "modify", wait=100):
+            value = int(counter.read_text())
+            assert jobs.status("shared").holders[0].pid == os.getpid()
+            counter.write_text(str(value + 1))
+
+    def work():
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(add, range(6)))
+        assert count(hooks.SessionOpened) == 1, events
+        assert lease.lost
+        assert raises(ClientClosed, lease.end)
+        assert jobs.try_begin("parent", "modify") is None
+        jobs.close()
+        assert count(hooks.StoreFailed) == 0, events
+
+    join(*[start(work) for _ in range(3)])
+    assert counter.read_text() == "18"
+    lease.check(ask=True)
+    lease.end()
+    jobs.close()
+
+
+def fork_during_requests():
+    """Each greenlet of the parent gets the replies to its own requests, and stops in the child."""
+    jobs, stop, parent = connect(), threading.Event(), os.getpid()
+    leases = [jobs.begin(f"vm-{number}", "modify") for number in range(20)]
+
+    def read(lease):
+        while not stop.is_set() and os.getpid() == parent:
+            assert jobs.status(lease.vm).holders[0].ticket == lease.ticket
+            time.sleep(0)
+
+    def work():
+        for _ in range(20):
+            jobs.begin("child", "modify").end()
+        assert count(hooks.StoreFailed) == 0, events
+        os._exit(0)
+
+    pool = ThreadPoolExecutor(len(leases))
+    readers = [pool.submit(read, lease) for lease in leases]
+    for _ in range(3):
+        jobs.status("parent")
+        join(start(work))
+    stop.set()
+    for reader in readers:
+        reader.result()
+    assert count(hooks.StoreFailed) == 0, events
+    jobs.close()
+
+
+def open_nothing():
+    clients = [connect()]
+    leases = [clients[0].begin_async("parent", "backup")]
+
+    def inspect():
+        assert f"(pid {os.getpid()}), not connected yet" in repr(clients[0])
+        assert clients[0].guarantees
+        assert raises(ClientClosed, partial(leases[0].add_limits, {"pool": 1}))
+
+    def close():
+        with clients[0]:
+            pass
+        assert raises(ClientClosed, clients[0].list)
+
+    def collect():
+        clients.clear()
+        leases.clear()
+        gc.collect()
+
+    def check(action):
+        action()
+        assert (events, threading.active_count()) == ([], 1)
+
+    join(*[start(partial(check, action)) for action in (inspect, close, collect)])
+    leases[0].check(ask=True)
+    clients[0].close()
+
+
+def stay_closed():
+    jobs = connect()
+
+    def refused():
+        assert raises(ClientClosed, jobs.list, "closed")
+
+    def close_and_fork():
+        jobs.close()
+        join(start(refused))
+
+    join(start(close_and_fork))
+    close_and_fork()
+
+
+def exit_without_close():
+    jobs, kept = connect(), []
+
+    def hold_and_fork():
+        kept.append(jobs.begin("child", "modify"))
+        join(start(lambda: kept.append(jobs.begin("grandchild", "modify"))))
+        kept[0].check(ask=True)
+
+    join(start(hold_and_fork))
+    for vm in ("child", "grandchild"):
+        jobs.try_begin(vm, "modify").end()
+    jobs.close()
+
+
+def change_directory():
+    jobs = connect()
+    lease = jobs.begin("parent", "modify")
+
+    def work():
+        Path("other").mkdir()
+        os.chdir("other")
+        assert jobs.try_begin("parent", "modify") is None
+
+    join(start(work))
+    lease.end()
+    jobs.close()
+
+
+def replace_store():
+    jobs = connect()
+
+    def work():
+        for file in Path().glob("jobs.db*"):
+            file.unlink()
+        assert raises(BackendUnavailable, partial(jobs.try_begin, "vm", "modify"), "no identity")
+
+    join(start(work))
+
+
+def refuse():
+    jobs = connect()
+    join(start(lambda: sys.exit(not raises(ClientClosed, jobs.list, "forked process"))))
+    jobs.close()
+
+
+def start_in_outage():
+    """The test cuts the store off after the first line, and restores it after the second."""
+    jobs = connect()
+    input("connected\n")
+
+    def work():
+        assert raises(BackendUnavailable, partial(jobs.try_begin, "vm", "modify"))
+        cancel = threading.Event()
+        cancel.set()
+        assert raises(distjob.JobCancelled, partial(jobs.begin, "vm", "modify", cancel=cancel))
+        print("failed", flush=True)
+        jobs.begin("vm", "modify", wait=100).end()
+
+    join(start(work))
+
+
+def inherit_guard(use=True):
+    """While the child is idle, the parent closes the guard, and a writer is killed."""
+    guard, (ready, go) = Guard("guard.db"), os.pipe()
+
+    def work():
+        os.close(go)
+        os.read(ready, 1)
+        if use:
+            assert raises(distjob.StaleToken, partial(guard.admit, "vm", OLD))
+
+    child = start(work)
+    guard.close()
+    write = f"guard = Guard('guard.db'); guard.admit('vm', Fence.parse('{NEW}')); os._exit(0)"
+    program = f"import os; from distjob import Fence; from distjob.fencing import Guard; {write}"
+    subprocess.run([sys.executable, "-c", program], check=True)
+    os.write(go, b".")
+    join(child)
+    with Guard("guard.db") as reopened:
+        assert raises(distjob.StaleToken, partial(reopened.admit, "vm", OLD))
+
+
+def leave_guard_unused():
+    inherit_guard(use=False)
+
+
+def fork_inside_guard():
+    guard = Guard("guard.db")
+    with guard.exclusively("vm", OLD):
+        join(start(lambda: os._exit(not raises(ClientClosed, partial(Guard, "guard.db"), "fork"))))
+    guard.close()
+
+
+globals()[SCENARIO]()
