@@ -7,8 +7,6 @@ on the store, so there is one class per store.
 from __future__ import annotations
 
 import logging
-import os
-import threading
 from typing import Any, NoReturn
 
 import tooz
@@ -17,7 +15,6 @@ from tooz.coordination import Characteristics
 
 from distjob._util.redact import parsing_secrets
 from distjob.client import Client, connect
-from distjob.config import Settings
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.hooks.logs import LogHook
 from distjob.tooz.lock import Lock, tooz_errors
@@ -50,10 +47,7 @@ class Driver(coordination.CoordinationDriver):
         super().__init__(utils.to_binary(member_id), parsed_url, options)
         self._url = parsed_url
         self._options = options
-        self._settings: Settings | None = None
-        # These are keyed by process id, because servers that fork in C skip Python's fork hooks.
-        self._clients: dict[int, Client] = {}
-        self._connecting: dict[int, threading.Lock] = {}
+        self._client: Client | None = None
         self._acquired: set[Lock] = set()
 
     def get_lock(self, name: bytes) -> Lock:
@@ -72,12 +66,10 @@ class Driver(coordination.CoordinationDriver):
         with tooz_errors():
             with parsing_secrets():
                 settings = settings_from_url(self._url, self._options, self._member_id)
-            self._clients[os.getpid()] = connect(settings, hooks=[LogHook()])
-        self._settings = settings
+            self._client = connect(settings, hooks=[LogHook()])
 
     def _stop(self) -> None:
-        with self._connect_mutex():
-            self._settings, client = None, self._clients.pop(os.getpid(), None)
+        client, self._client = self._client, None
         if client is None:
             return
         with tooz_errors():
@@ -90,16 +82,9 @@ class Driver(coordination.CoordinationDriver):
                 self._acquired.clear()
 
     def _started_client(self) -> Client:
-        """Return this process's client, and connect first in a forked child."""
-        with self._connect_mutex():
-            if self._settings is None:
-                raise tooz.ToozError("this coordinator is not started; call start() first")
-            if os.getpid() not in self._clients:
-                self._clients[os.getpid()] = connect(self._settings, hooks=[LogHook()])
-            return self._clients[os.getpid()]
-
-    def _connect_mutex(self) -> threading.Lock:
-        return self._connecting.setdefault(os.getpid(), threading.Lock())
+        if (client := self._client) is None:
+            raise tooz.ToozError("this coordinator is not started; call start() first")
+        return client
 
     def watch_join_group(self, group_id: bytes, callback: object) -> NoReturn:  # noqa: ARG002
         """Raise tooz.NotImplemented: groups are not supported."""

@@ -326,12 +326,20 @@ def test_driver_serves_a_backend_of_another_package(monkeypatch, tmp_path, has_u
     monkeypatch.setattr(backends, "entry_points", lambda: [Point("other", backend)])
     (file := tmp_path / "distjob.yaml").write_text("{namespace: n, other: {url: 'other://file'}}")
 
+    used, connect = [], driver.connect
+
+    def recording_connect(settings, **options):
+        used.append(settings)
+        return connect(settings, **options)
+
+    monkeypatch.setattr(driver, "connect", recording_connect)
+
     def store_url(url: str, **options: list[str]) -> str:
         coordinator = driver.Driver(b"member", urlsplit(url), options)
         coordinator.start()
         try:
             with coordinator.get_lock(b"lock"):
-                return coordinator._settings.section.url
+                return used[-1].section.url
         finally:
             coordinator.stop()
 
