@@ -1,12 +1,18 @@
-"""Run the Celery example of docs/howto/services.md in a real Celery worker."""
+"""Run the examples of docs/howto/services.md in real Celery, gunicorn and uWSGI processes."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shlex
 import signal
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -14,7 +20,10 @@ from celery import Celery
 
 import distjob
 from distjob import Job
-from support.servers import RedisServer
+from support.fixtures.stores import settings_of
+from support.production import blocks_of
+from support.servers import RedisServer, free_port
+from support.servers.plan import skip_missing
 from support.wait import until
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "howto" / "services.md"
@@ -72,3 +81,85 @@ def test_celery_example_finishes_its_tasks_and_closes_its_client_in_every_pool(
         assert jobs.list() == []
     assert [text.partition(" by ")[0] for text in results] == [f"vm-{n} is {n}" for n in range(5)]
     assert "never closed" not in log.read_text()
+
+
+@pytest.fixture(params=["sqlite", "redis", "etcd", "zookeeper"])
+def store(request, settings, fresh_namespace):
+    """Point the settings file to each store in turn."""
+    values = settings_of(request.param, request, settings.parent, fresh_namespace)
+    settings.write_text(json.dumps(values))
+    return settings
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@contextmanager
+def serving(heading, code, *, without=""):
+    """Run ``code`` with the command under ``heading``, and yield a function that sends requests."""
+    [command], port = blocks_of("howto/services.md", heading), free_port()
+    name, *options = shlex.split(command.replace("8000", str(port)).replace(without, ""))
+    if not (program := Path(sys.executable).with_name(name)).exists():
+        skip_missing(f"no {name}: pip install {name}")
+    Path("web.py").write_text(code)
+
+    def reboot(vm):
+        with closing(HTTPConnection("127.0.0.1", port, timeout=100)) as connection:
+            connection.request("POST", f"/vms/{vm}/reboot")
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    home = {"HOME": str(Path.cwd()), "XDG_RUNTIME_DIR": str(Path.cwd())}  # for gunicorn's socket
+    with subprocess.Popen([program, *options], env=os.environ | home, process_group=0) as server:
+        try:
+            until(lambda: is_listening(port), 60)
+            yield reboot
+            server.terminate()
+            assert server.wait(60) == 0
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("heading", "without", "at_import"),
+    [
+        pytest.param("gunicorn", "", "", id="gunicorn"),
+        pytest.param("uWSGI", "", "jobs.list()", id="uwsgi-with-a-call-in-the-master"),
+        pytest.param(
+            "uWSGI",
+            "--py-call-uwsgi-fork-hooks",
+            # A thread that runs during the fork makes only some workers hang, so look for threads.
+            "import threading; assert threading.active_count() == 1, threading.enumerate()",
+            id="uwsgi-without-hooks",
+        ),
+    ],
+)
+def test_each_worker_of_the_django_example_has_its_own_session(store, heading, without, at_import):
+    code = _example_containing("django").replace("wait=5", "wait=60") + at_import
+    with (
+        distjob.connect(store) as jobs,
+        ThreadPoolExecutor(4) as pool,
+        serving(heading, code, without=without) as reboot,
+    ):
+        assert reboot("other/vm")[0] == 200
+        with jobs.begin("vm", Job.MODIFY):
+            requests = [pool.submit(reboot, "vm") for _ in range(4)]
+            until(lambda: len(jobs.status("vm").waiters) == 4, 60)
+            waiters = jobs.status("vm").waiters
+        assert len({one.pid for one in waiters}) == len({one.session for one in waiters}) == 4
+        assert [request.result()[0] for request in requests] == [200] * 4
+        assert jobs.list() == []
+
+
+def test_django_example_names_the_holder_of_a_busy_vm(settings):
+    with (
+        distjob.connect(settings) as jobs,
+        jobs.begin("vm", Job.MODIFY, api="resize"),
+        serving("gunicorn", _example_containing("django")) as reboot,
+    ):
+        status, body = reboot("vm")
+    assert status == 409
+    assert "resize" in body

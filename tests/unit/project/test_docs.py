@@ -146,7 +146,8 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
     blocks = [block for block in _blocks_of_kind("python") if block.page == page]
     if any("import libvirt\n" in block.text for block in blocks):
         require_libvirt()
-    if any("libvirt.install(" in block.text for block in blocks):  # it patches the whole process
+    # These calls change the whole process.
+    if any(re.search(r"libvirt\.install\(|settings\.configure\(", block.text) for block in blocks):
         done = python("".join(block.text for block in blocks))
         assert (done.returncode, "Warning" in done.stderr) == (0, False), done.stderr
         return
