@@ -3,6 +3,7 @@
     memory.py        the in-memory store, which is also the smallest example of a backend
     inprocess.py     ``backend: memory`` and `outage`, for the tests of programs that use distjob
     crashes.py       `crash`, for the same tests
+    _pytest/         the pytest plugin with the fixture ``distjob_store``, for the same tests
     contract/        the pytest suites that every backend must pass (requires pytest)
     replay.py        replays recorded libvirt traces through the client, on any store
     sync_adapter.py  blocking wrappers for asyncio stores and clients, so that one test covers both
@@ -17,7 +18,8 @@ bench.py, onloop.py and world.py are deprecated aliases. The rest of `distjob` i
 only for ``backend: memory`` and for ``distjob bench``.
 """
 
+from distjob.testing._pytest.store import StoreFixture
 from distjob.testing.crashes import crash
 from distjob.testing.inprocess import outage
 
-__all__ = ["crash", "outage"]
+__all__ = ["StoreFixture", "crash", "outage"]

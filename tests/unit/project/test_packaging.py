@@ -94,7 +94,10 @@ def test_wheel_contains_all_package_files(wheel: zipfile.ZipFile) -> None:
         for file in (root / package).rglob("*")
         if file.is_file() and "__pycache__" not in file.parts
     }
-    assert expected - names == {"distjob/cli/startup/distjob-exec.pth"}  # it is at the top
+    assert expected - names == {  # these are at the top
+        "distjob/cli/startup/distjob-exec.pth",
+        "distjob/testing/_pytest/_distjob_pytest.py",
+    }
     assert {f"{package}/py.typed" for package in roots} <= names
     assert {"distjob_redis/commit.lua", "distjob_etcd/rpc.proto"} <= names
 
@@ -102,7 +105,7 @@ def test_wheel_contains_all_package_files(wheel: zipfile.ZipFile) -> None:
 def test_wheel_contains_only_the_packages_and_metadata(wheel: zipfile.ZipFile) -> None:
     top = {name.partition("/")[0] for name in wheel.namelist()}
     dist_info = f"distjob_vm-{_version()}.dist-info"
-    assert top == {"distjob", "distjob-exec.pth", *BACKENDS, dist_info}
+    assert top == {"distjob", "distjob-exec.pth", "_distjob_pytest.py", *BACKENDS, dist_info}
     assert f"{dist_info}/licenses/LICENSE" in wheel.namelist()
 
 
@@ -115,7 +118,7 @@ def test_wheel_entry_points_can_be_imported(wheel: zipfile.ZipFile) -> None:
     for section in parser.values():
         for target in section.values():
             module, _, name = target.partition(":")
-            assert hasattr(import_module(module), name), target
+            assert hasattr(import_module(module), name or "__name__"), target
 
 
 def _version() -> str:
@@ -198,7 +201,7 @@ def test_install_instructions_never_name_an_unrelated_package() -> None:
     separator = r"[\"'`,\s#]+"
     option = r"(?:-f /\S+|-[\w-]+)"
     pattern = re.compile(rf"\bpip3?{separator}install(?:{separator}{option})*{separator}([\w.-]+)")
-    allowed = {"distjob-vm", ".", "grpcio-tools", "psycopg", "their-store"}
+    allowed = {"distjob-vm", ".", "grpcio-tools", "psycopg", "their-store", "uwsgi"}
     found = [
         (str(file.relative_to(ROOT)), match[1])
         for file in _project_files()

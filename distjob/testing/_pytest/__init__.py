@@ -1,0 +1,9 @@
+"""The pytest plugin, which gives each test of a program its own store.
+
+    _distjob_pytest.py  the option and the fixtures; the wheel installs it as a top-level module
+    store.py            `StoreFixture`, the value of the fixture ``distjob_store``
+    routes.py           one test's route to its store, which an outage cuts
+    containers.py       starts the servers of compose.yaml with pytest-docker
+
+docs/howto/testing.md is the guide.
+"""

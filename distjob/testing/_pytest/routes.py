@@ -1,0 +1,108 @@
+"""One test's route to its store. Cutting it affects all processes of that test, and no others."""
+
+from __future__ import annotations
+
+import socket
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from distjob._util import clock
+from distjob.testing.tcp_proxy import Proxy
+
+_NOTICE_TIMEOUT = 2.0
+"""Seconds for clients to notice the start or end of an outage. A frozen client never does."""
+
+
+def server_settings(backend: str, port: int) -> dict[str, Any]:
+    """Return the settings for a server on a loopback port."""
+    address = f"127.0.0.1:{port}"
+    sections = {
+        "redis": {"url": f"redis://{address}"},
+        "etcd": {"endpoints": [address]},
+        "zookeeper": {"hosts": address},
+    }
+    return {"backend": backend, backend: sections[backend]}
+
+
+class FileRoute:
+    """A symbolic link to a new SQLite file in ``folder``."""
+
+    def __init__(self, folder: Path) -> None:
+        self._link, self._file = folder / "jobs.db", folder / "store.db"
+        self._file.touch()
+        self._point_at(self._file)
+        self.settings = {"backend": "sqlite", "sqlite": {"path": str(self._link)}}
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Point the link at another file, which is locked.
+
+        Open clients check the file's identity in each request, and new ones wait for the lock.
+        Both raise BackendUnavailable. A lock on the store's own file would not stop reads.
+        """
+        locked = self._file.with_name("outage.db")
+        with closing(sqlite3.connect(locked, check_same_thread=False)) as connection:
+            connection.execute("BEGIN EXCLUSIVE")
+            self._point_at(locked)
+            try:
+                yield
+            finally:
+                self._point_at(self._file)
+
+    def close(self) -> None:
+        """Leave the files to pytest, which keeps those of its last runs."""
+
+    def _point_at(self, file: Path) -> None:
+        new = self._link.with_suffix(".new")
+        new.symlink_to(file)
+        new.replace(self._link)  # atomic: a client that found no link would create another store
+
+
+class ServerRoute(Proxy):
+    """A proxy to a server on a loopback port."""
+
+    def __init__(self, backend: str, port: int) -> None:
+        super().__init__(("127.0.0.1", port))
+        self.settings = server_settings(backend, self.port)
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Close all connections, and refuse new ones."""
+        self.stall()  # the proxy's thread now leaves the sockets alone
+        with ExitStack() as stack:
+            clients = [stack.enter_context(client.dup()) for client in self._clients]
+            listener = stack.enter_context(self._listener.dup())
+            self.refuse()
+            listener.shutdown(socket.SHUT_RDWR)  # a forked child's copy would keep listening
+            # Keep the port, or the kernel could give it to another test during the outage.
+            reservation = stack.enter_context(socket.socket())
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reservation.bind(("127.0.0.1", self.port))
+            stack.callback(self.accept)
+            self.flow()
+            _wait_for_close(clients)
+            yield
+        if self.settings["backend"] == "zookeeper":  # kazoo reconnects after a backoff, not on use
+            deadline = clock.monotonic() + _NOTICE_TIMEOUT
+            while len(self._clients) < len(clients) and clock.monotonic() < deadline:
+                time.sleep(0.01)
+
+    def _cut(self, sock: socket.socket) -> None:
+        for end in (sock, self._peers[sock]):
+            with suppress(OSError):  # the peer has reset the connection
+                end.shutdown(socket.SHUT_WR)  # a copy of the socket would keep it open
+        super()._cut(sock)
+
+
+def _wait_for_close(clients: list[socket.socket]) -> None:
+    """Wait until the clients close their ends. Until then, a write would be in doubt."""
+    deadline = clock.monotonic() + _NOTICE_TIMEOUT
+    for client in clients:
+        client.settimeout(max(0.0, deadline - clock.monotonic()))
+        with suppress(OSError):  # a reset, or the timeout
+            while client.recv(1 << 16):
+                pass

@@ -1,0 +1,256 @@
+"""Run pytest with distjob's plugin in a user's project, and the Flask example from the wheel."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from distjob.testing._pytest.containers import COMPOSE_FILE, PORTS
+from support.servers.machine import output
+from support.servers.plan import KINDS, compose_command, prepared, skip_missing
+from support.wait import until
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "docs/examples/flask"
+SUITE = (ROOT / "tests/scripts/plugin_suite.py").read_text()
+ONE_TEST = "def test(distjob_store): pass\n"
+PYTEST = (sys.executable, "-m", "pytest", "-p", "distjob", "-W", "error", "--basetemp=tmp")
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in an empty folder, without this run's pytest settings and plugins."""
+    monkeypatch.chdir(tmp_path)
+    Path("pytest.ini").touch()
+    Path("real.yaml").write_text("sqlite: {path: real.db}")
+    for name in list(os.environ):
+        if name.startswith(("PYTEST_XDIST", "PYTEST_ADDOPTS", "PYTHONPATH")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("DISTJOB_CONFIG", str(tmp_path / "real.yaml"))
+
+
+def run(*command: str | Path, status: int = 0) -> str:
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == status, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def run_tests(source: str, *options: str, status: int = 0) -> str:
+    Path("test_user.py").write_text(source)
+    return run(*PYTEST, *options, status=status)
+
+
+def blocks(page: Path, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+
+
+def test_fixture_works_on_sqlite_and_leaves_the_configured_store_alone():
+    assert "12 passed" in run_tests(SUITE)
+    assert not Path("real.db").exists()
+
+
+def test_examples_of_the_guide_pass():
+    Path("service.py").write_text("import distjob\njobs = distjob.connect()\n")
+    examples = blocks(ROOT / "docs/howto/testing.md", "python")
+    assert "6 passed" in run_tests("".join(text for text in examples if "distjob_store" in text))
+
+
+def test_option_takes_commas_and_repeats_and_refuses_other_names():
+    options = "--distjob-store=etcd,redis", "--distjob-store=sqlite,etcd"
+    listed = run_tests(ONE_TEST, "--collect-only", *options)
+    assert re.findall(r"test\[(\w+)\]", listed) == ["etcd", "redis", "sqlite"]
+    assert "unknown store 'zk'" in run_tests(ONE_TEST, "--distjob-store=zk", status=4)
+
+
+def test_own_fixture_of_the_same_name_is_not_parametrized():
+    Path("conftest.py").write_text("import pytest\n@pytest.fixture\ndef distjob_store(): pass")
+    assert "1 passed" in run_tests(ONE_TEST, "--distjob-store=all")
+
+
+def test_unparametrized_test_refuses_several_stores():
+    source = "def test(request): request.getfixturevalue('distjob_store')"
+    run_tests(source)
+    assert "cannot repeat this test" in run_tests(source, "--distjob-store=all", status=1)
+
+
+def test_client_from_an_import_is_refused():
+    source = f"import distjob\njobs = distjob.connect()\n{ONE_TEST}"
+    assert "ConfigError: a client was opened before" in run_tests(source, status=1)
+
+
+def test_server_without_docker_is_an_error(monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    report = run_tests(ONE_TEST, "--distjob-store=sqlite,redis", status=1)
+    assert "--distjob-store=redis: docker is not on the PATH" in report
+    assert "1 passed, 1 error" in report
+
+
+def test_server_without_its_library_names_the_extra():
+    source = f"import sys\nsys.modules['kazoo'] = None\n{ONE_TEST}"
+    assert "[pytest,zookeeper]" in run_tests(source, "--distjob-store=zookeeper", status=1)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_compose_file_has_the_deployed_image_on_a_random_loopback_port(kind):
+    ours, deployed = (
+        yaml.safe_load(file.read_text())["services"][kind]
+        for file in (COMPOSE_FILE, ROOT / "deploy" / kind / "compose.yaml")
+    )
+    assert (ours["image"], ours["command"][0]) == (deployed["image"], deployed["command"][0])
+    assert ours["ports"] == [f"127.0.0.1::{PORTS[kind]}"]
+
+
+def test_example_has_ten_lines_of_set_up_and_no_compose_file():
+    assert len(list(filter(None, (EXAMPLE / "conftest.py").read_text().splitlines()))) <= 10
+    assert not list(EXAMPLE.glob("*compose*"))
+
+
+# -- containers -----------------------------------------------------------------------------------
+
+
+class Projects:
+    """Finds the compose projects of one test, through a wrapper that logs the commands."""
+
+    def __init__(self, folder: Path) -> None:
+        self._name = compose_command().split()[0]
+        self._real, self._folder = shutil.which(self._name), folder
+        folder.mkdir()
+        self.after_up(":")
+
+    def after_up(self, command: str) -> None:
+        """Make the wrapper run a shell command when it has started a container."""
+        script = self._folder / self._name
+        script.write_text(
+            f'#!/bin/sh\necho "$@" >>{self._folder}/log\n{self._real} "$@" || exit\n'
+            f'case "$*" in *" up "*) {command};; esac\n'
+        )
+        script.chmod(0o755)
+
+    def started(self) -> dict[str, str]:
+        """Return the service of each project."""
+        log = (self._folder / "log").read_text()
+        return dict(re.findall(r"-p (distjob-pytest-\w+) up -d (\w+)", log))
+
+    def leftovers(self) -> str:
+        return "".join(
+            output(["docker", *listing, "-qf", f"label=com.docker.compose.project={name}"])
+            for name in self.started()
+            for listing in (("ps", "-a"), ("network", "ls"), ("volume", "ls"))
+        )
+
+
+@pytest.fixture
+def projects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Projects]:
+    """Select this machine's images, and check that the test leaves nothing in Docker."""
+    for kind in KINDS:
+        if (plan := prepared(kind)).origin != "docker":
+            skip_missing(f"the pytest plugin needs Docker, but the tests use {plan}")
+        monkeypatch.setenv(f"DISTJOB_{kind.upper()}_IMAGE", plan.target)
+    projects = Projects(tmp_path / "bin")
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    yield projects
+    assert projects.started()
+    assert not projects.leftovers()
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("kind", KINDS)
+def test_fixture_works_on_a_server_with_xdist(projects, kind):
+    assert "12 passed" in run_tests(SUITE, "-p", "xdist", "-n2", f"--distjob-store={kind}")
+    assert list(projects.started().values()) == [kind, kind]
+
+
+@pytest.mark.third_tier
+def test_own_docker_services_run_beside_the_store(projects):
+    service = {"image": "${DISTJOB_REDIS_IMAGE}", "ports": ["127.0.0.1::6379"]}
+    Path("tests").mkdir()
+    Path("tests/docker-compose.yml").write_text(yaml.safe_dump({"services": {"redis": service}}))
+    source = f"""
+import distjob, pytest, redis
+@pytest.fixture(scope="session")
+def docker_compose_command(): return {compose_command()!r}
+@pytest.fixture(scope="session")
+def docker_setup(): return "up -d"
+def test(docker_services, distjob_store):
+    with distjob.connect(), distjob_store.outage():
+        with redis.Redis("127.0.0.1", docker_services.port_for("redis", 6379)) as own:
+            assert own.dbsize() == 0
+"""
+    run_tests(source, "-p", "pytest_docker", "--distjob-store=redis")
+
+
+@pytest.mark.third_tier
+def test_failed_start_is_reported_and_not_repeated(projects):
+    projects.after_up("echo no space left; exit 1")
+    report = run_tests(SUITE, "--distjob-store=redis", status=1)
+    assert "no space left" in report
+    assert "12 errors" in report
+    assert len(projects.started()) == 1
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("moment", ["start", "test"])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["ctrl-c", "kill"])
+def test_interrupted_run_leaves_no_container(projects, start, moment, number):
+    if moment == "start":
+        projects.after_up(": >ready; exec sleep 600")
+    Path("test_user.py").write_text(
+        "import time\ndef test(distjob_store):\n"
+        "    open('ready', 'w').close()\n    while True: time.sleep(0.1)"
+    )
+    process = start([*PYTEST, "--distjob-store=redis"], start_new_session=True)
+    until(Path("ready").exists, 300)
+    assert projects.leftovers()
+    os.killpg(process.pid, number)
+    process.wait()
+    if number == signal.SIGKILL:
+        until(lambda: not projects.leftovers(), 300)
+
+
+# -- the wheel ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Build the wheel, and let pytest find plugins as it does for a user."""
+    monkeypatch.delenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD")
+    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path / "dist"]
+    subprocess.run(build, cwd=ROOT, check=True)
+    return next((tmp_path / "dist").glob("*.whl"))
+
+
+@pytest.mark.third_tier
+def test_wheel_without_the_extra_imports_and_rewrites_nothing(wheel):
+    run(sys.executable, "-m", "venv", ".venv")
+    run(".venv/bin/pip", "-q", "install", wheel, "pytest")
+    Path("test_user.py").write_text(f"""
+import sys
+def test_unused():
+    assert not sys.modules.keys() & {{"distjob", "msgspec", "yaml"}}
+    import distjob.client, distjob_sqlite.paths
+    for module in (distjob.client, distjob_sqlite.paths):
+        assert type(module.__loader__).__name__ == "SourceFileLoader"
+{ONE_TEST}""")
+    report = run(".venv/bin/pytest", "-W", "error", "--distjob-store=sqlite,redis", status=1)
+    assert "2 passed, 1 error" in report
+    assert "needs the extra distjob-vm[pytest,redis]" in report
+
+
+@pytest.mark.third_tier
+def test_flask_example_passes_on_all_stores_as_its_readme_says(projects, wheel, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(EXAMPLE, "example", ignore=shutil.ignore_patterns(".*")))
+    monkeypatch.setenv("DISTJOB_SOURCE", str(wheel))
+    (commands,) = blocks(EXAMPLE / "README.md", "sh")
+    assert re.findall(r"= (\d+) passed in ", run("sh", "-ec", commands)) == ["4", "16"]
+    assert sorted(projects.started().values()) == sorted(KINDS)
