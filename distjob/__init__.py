@@ -61,6 +61,8 @@ resource, permit
     A resource is a name with a limit on its holders, each of which has a permit.
 placement, claim
     The placement of a VM lists the hosts that run it, each with a claim.
+
+.. PYTEST_DONT_REWRITE, or pytest warns if this package was imported before pytest started.
 """
 
 from __future__ import annotations

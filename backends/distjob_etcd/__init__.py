@@ -8,6 +8,8 @@ the store operations.
 The guarantees hold as long as a majority of the members keeps its disks. A cluster that is restored
 from a snapshot loses all later writes. Versions, and therefore fencing tokens, then go backwards
 until ``distjob init`` has raised them.
+
+.. PYTEST_DONT_REWRITE, or pytest warns if this package was imported before pytest started.
 """
 
 from __future__ import annotations

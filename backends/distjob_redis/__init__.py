@@ -11,6 +11,8 @@ before its writes are on disk, or a promoted replica, may have lost grants. New 
 for the longest TTL in use. Record versions, and so fencing tokens, keep increasing, so a guard (a
 check of those tokens at the resource) still works. Across a fail-over this requires that the new
 primary's clock is not behind the old primary's by more than the duration of the fail-over.
+
+.. PYTEST_DONT_REWRITE, or pytest warns if this package was imported before pytest started.
 """
 
 from __future__ import annotations

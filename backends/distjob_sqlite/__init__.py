@@ -2,6 +2,8 @@
 
 Start with ``source.py``, which implements the store's operations. ``database.py`` has the tables,
 and ``subscription.py`` and ``notify.py`` deliver wake-ups (notices that a VM's record has changed).
+
+.. PYTEST_DONT_REWRITE, or pytest warns if this package was imported before pytest started.
 """
 
 from __future__ import annotations

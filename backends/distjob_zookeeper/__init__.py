@@ -6,6 +6,8 @@ of which is its heartbeat; other clients end the session when the heartbeat stop
 the store operations.
 
 No acknowledged write is lost as long as a majority of the servers keeps its disks.
+
+.. PYTEST_DONT_REWRITE, or pytest warns if this package was imported before pytest started.
 """
 
 from __future__ import annotations

@@ -121,6 +121,12 @@ def test_wheel_entry_points_can_be_imported(wheel: zipfile.ZipFile) -> None:
             assert hasattr(import_module(module), name or "__name__"), target
 
 
+@pytest.mark.parametrize("package", ["distjob", *BACKENDS])
+def test_package_can_be_imported_before_pytest_starts(package: str) -> None:
+    """pytest otherwise warns of each imported package of a distribution that has a plugin."""
+    assert "PYTEST_DONT_REWRITE" in import_module(package).__doc__
+
+
 def _version() -> str:
     found = re.search(r'^version = "(.+)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     assert found

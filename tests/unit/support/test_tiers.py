@@ -63,8 +63,8 @@ def test_unknown_part_is_refused_with_the_names_of_all_parts():
 
 
 @pytest.mark.second_tier
-def test_only_two_files_that_pytest_does_not_collect_have_tests():
-    """The release checklist runs the first, and the part "versions" the second."""
+def test_only_three_files_that_pytest_does_not_collect_have_tests():
+    """The release checklist, the part "versions" and test_pytest_plugin.py each run one."""
     found = {
         file_of(path)
         for path in TESTS.rglob("*.py")
@@ -72,4 +72,4 @@ def test_only_two_files_that_pytest_does_not_collect_have_tests():
         for node in ast.parse(path.read_text()).body
         if getattr(node, "name", "").startswith(("test_", "Test"))
     }
-    assert found == {"compat/data/record.py", "contract/with_etcd3.py"}
+    assert found == {"compat/data/record.py", "contract/with_etcd3.py", "scripts/plugin_suite.py"}
