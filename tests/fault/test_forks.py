@@ -65,8 +65,9 @@ def test_exit_of_a_child_or_grandchild_ends_only_its_own_jobs(run, kind):
     run("exit_without_close", kind)
 
 
-def test_child_in_another_directory_uses_the_file_of_its_parent(run):
-    run("change_directory", {"sqlite": {"path": "jobs.db"}})
+@pytest.mark.parametrize("path", ["jobs.db", "~/jobs.db"])
+def test_child_with_another_directory_and_home_uses_the_file_of_its_parent(run, path):
+    run("change_directory", {"sqlite": {"path": path}})
 
 
 def test_child_refuses_a_store_that_has_replaced_that_of_its_parent(run):

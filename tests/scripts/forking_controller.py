@@ -181,12 +181,14 @@ def exit_without_close():
 
 
 def change_directory():
+    os.environ["HOME"] = str(Path.cwd())
     jobs = connect()
     lease = jobs.begin("parent", "modify")
 
     def work():
         Path("other").mkdir()
         os.chdir("other")
+        os.environ["HOME"] = str(Path.cwd())
         assert jobs.try_begin("parent", "modify") is None
 
     join(start(work))
