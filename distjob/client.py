@@ -14,6 +14,7 @@ from functools import partial
 from os import PathLike
 from types import TracebackType
 from typing import Any, Literal, Never, Self, cast
+from weakref import WeakSet
 
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob._forks import ProcessRouters, Router, settings_for_children
@@ -57,6 +58,9 @@ from distjob.rules.status import JobStatus, VMStatus
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
 
+_connected: WeakSet[Client] = WeakSet()
+"""The clients from `connect`, which the pytest plugin points at the store of each test."""
+
 
 class Client(BaseClient):
     """Begins, inspects and manages the jobs of all VMs in one namespace.
@@ -68,6 +72,9 @@ class Client(BaseClient):
     session of its own on first use. The child holds none of its parent's leases. A client on a
     store or a gRPC channel that you have opened, or on the memory store, raises ClientClosed there.
     """
+
+    _settings: Settings
+    """Exists only in a client from `connect`."""
 
     @property
     def _router(self) -> Router:  # type: ignore[override]
@@ -980,6 +987,8 @@ def connect(
         if inherited := settings_for_children(settings):
             # With the parent's identities, a child refuses a store that the parent would refuse.
             jobs._routers.allow_forks(_openers(inherited, identities), _connection_options(options))
+        jobs._settings = settings
+        _connected.add(jobs)
         return jobs
 
 

@@ -63,7 +63,7 @@ def test_fixture_works_on_sqlite_and_leaves_the_configured_store_alone():
 def test_examples_of_the_guide_pass():
     Path("service.py").write_text("import distjob\njobs = distjob.connect()\n")
     examples = blocks(ROOT / "docs/howto/testing.md", "python")
-    assert "6 passed" in run_tests("".join(text for text in examples if "distjob_store" in text))
+    assert "5 passed" in run_tests("".join(text for text in examples if "distjob_store" in text))
 
 
 def test_option_takes_commas_and_repeats_and_refuses_other_names():
@@ -84,9 +84,53 @@ def test_unparametrized_test_refuses_several_stores():
     assert "cannot repeat this test" in run_tests(source, "--distjob-store=all", status=1)
 
 
-def test_client_from_an_import_is_refused():
-    source = f"import distjob\njobs = distjob.connect()\n{ONE_TEST}"
-    assert "ConfigError: a client was opened before" in run_tests(source, status=1)
+GLOBAL_CLIENT = """
+import distjob, pytest
+
+@pytest.fixture
+def distjob_store_settings(): return {"job": {"wait": 0}}
+
+@pytest.mark.parametrize("number", range(3))
+def test(distjob_store, number):
+    from service import jobs, events, kept
+    events.clear()
+    kept.append(jobs.begin("kept", "modify"))  # each test has an empty store
+    lease = jobs.begin("vm", "modify")
+    distjob_store.revoke("vm")
+    assert lease.lost and events
+    with distjob_store.outage(), pytest.raises(distjob.BackendUnavailable):
+        jobs.begin("vm", "modify")
+    assert jobs._state.wait == 0
+"""
+SERVICE = "import distjob\nevents, kept = [], []\njobs = distjob.connect(hooks=[events.append])\n"
+
+
+def test_global_client_uses_the_store_of_each_test_and_keeps_its_other_settings():
+    Path("real.yaml").write_text("{sqlite: {path: real.db}, limits: {pool: 7}, history: true}")
+    Path("service.py").write_text(SERVICE)
+    source = f"""import service{GLOBAL_CLIENT}
+    with jobs.acquire("pool", shared=True) as permit:
+        assert permit.limit == 7
+
+def test_own_store_has_had_no_job():
+    with service.jobs as jobs:
+        assert not jobs.list() and not jobs.history("vm").entries
+"""
+    assert "4 passed" in run_tests(source)
+
+
+def test_global_client_that_the_first_test_imports_works_in_later_tests():
+    Path("service.py").write_text(SERVICE)
+    assert "3 passed" in run_tests(GLOBAL_CLIENT)
+    assert not Path("real.db").exists()
+
+
+def test_older_client_that_cannot_be_redirected_is_refused():
+    source = f"""
+from distjob import Client, config
+jobs = Client(config.open_backend(config.load("real.yaml")))
+{ONE_TEST}"""
+    assert "was opened before distjob_store" in run_tests(source, status=1)
 
 
 def test_server_without_docker_is_an_error(monkeypatch, tmp_path):

@@ -62,11 +62,12 @@ LEFT_OPEN = []
 
 
 @pytest.mark.parametrize("repeat", range(2))
-def test_no_job_or_client_outlives_its_test(distjob_store, repeat):
+def test_no_job_or_session_outlives_its_test(distjob_store, repeat):
     for old in LEFT_OPEN:
         with pytest.raises(distjob.ClientClosed):
-            old.status("vm")
-    LEFT_OPEN.append(jobs := distjob.connect())
+            old.end()
+    jobs = distjob.connect()
+    LEFT_OPEN.append(jobs.begin("kept", "modify"))
     assert not jobs.status("vm").holders
     jobs.begin_async("vm", "backup").detach()
     with pytest.raises(BadRequest, match="no client holds"):

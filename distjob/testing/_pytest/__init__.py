@@ -2,6 +2,7 @@
 
     _distjob_pytest.py  the option and the fixtures; the wheel installs it as a top-level module
     store.py            `StoreFixture`, the value of the fixture ``distjob_store``
+    clients.py          points a program's global clients at the test's store
     routes.py           one test's route to its store, which an outage cuts
     containers.py       starts the servers of compose.yaml with pytest-docker
 

@@ -94,9 +94,10 @@ def distjob_store(
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[StoreFixture]:
-    """Provide a store with a new namespace, and point DISTJOB_CONFIG at its settings."""
+    """Provide a store with a new namespace, and point DISTJOB_CONFIG and open clients at it."""
+    from distjob.testing._pytest.clients import redirected_clients
     from distjob.testing._pytest.routes import FileRoute, ServerRoute
-    from distjob.testing._pytest.store import StoreFixture, only_new_clients
+    from distjob.testing._pytest.store import StoreFixture
 
     folder = tmp_path_factory.mktemp("distjob")
     route: FileRoute | ServerRoute
@@ -104,7 +105,8 @@ def distjob_store(
         route = FileRoute(folder)
     else:
         route = ServerRoute(_distjob_backend, _distjob_containers.port_of(_distjob_backend))
-    with closing(route), only_new_clients():
+    with closing(route):
         store = StoreFixture(route, folder, distjob_store_settings)
         monkeypatch.setenv("DISTJOB_CONFIG", str(store.path))
-        yield store
+        with redirected_clients(store.settings, distjob_store_settings):
+            yield store

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,10 +17,10 @@ import msgspec
 import distjob
 from distjob._util import clock
 from distjob.config import Settings, backends, load
-from distjob.drivers.common import _open_clients
 from distjob.errors import BadRequest, ConfigError
 from distjob.rules.keys import Key
 from distjob.rules.vm import VM
+from distjob.testing._pytest.clients import open_connections
 
 if TYPE_CHECKING:
     from distjob.protocol.state import ClientState
@@ -122,7 +121,7 @@ class StoreFixture:
             blocking: list[_Holder] = []
             on_asyncio: list[_Holder] = []
             if confirm:
-                for state, close in _clients().items():
+                for state, close in open_connections().items():
                     group = blocking if close else on_asyncio
                     group += [_Holder(state, vm, ticket) for ticket in tickets]
             operator.evict(vm, tickets)
@@ -184,7 +183,7 @@ async def _wait_in_loop(holders: list[_Holder]) -> None:
 def _wait_for_sessions() -> None:
     """Wait until the clients of this process have recovered, so that ``wait=0`` succeeds."""
     deadline = clock.monotonic() + _NOTICE_TIMEOUT
-    for state, close in _clients().items():
+    for state, close in open_connections().items():
         if close is None and _in_event_loop():
             continue  # a plain `with` blocks the loop that this client needs
         while not (state.closing or _has_healthy_session(state)):
@@ -216,32 +215,3 @@ def _without_store(settings: object) -> dict[str, Any]:
     replaced = {"backend", "namespace", "store_id", *backends.installed()}
     replaced |= {f"{key}_file" for key in replaced}
     return {key: value for key, value in settings.items() if key not in replaced}
-
-
-def _clients() -> dict[ClientState, Callable[[], None] | None]:
-    """Return the open clients of this process, each with its ``close``, or None on asyncio."""
-    clients = _open_clients.copy().items()
-    return {state: close for state, close in clients if not (state.closing or state.dropped)}
-
-
-@contextmanager
-def only_new_clients() -> Iterator[None]:
-    """Refuse to run beside an older client, and close the blocking clients that the block leaves.
-
-    An older client is connected to another store, perhaps the developer's real one. A test that
-    used it would take jobs there, and pass without touching the store that it names.
-    """
-    if _clients():
-        gc.collect()  # an unreachable client cannot be used
-    if _clients():
-        raise ConfigError(
-            "a client was opened before distjob_store, and uses another store; close it, or"
-            " import your application in a fixture that requests distjob_store"
-        )
-    try:
-        yield
-    finally:
-        with ExitStack() as stack:
-            for close in filter(None, _clients().values()):
-                # `close` is for the interpreter's exit, and leaves the sockets of its connection.
-                stack.callback(close.__self__.close)  # type: ignore[attr-defined]
