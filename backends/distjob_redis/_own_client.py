@@ -154,11 +154,14 @@ def _arguments(
 
     ttl = own.settings.session.ttl
     for name in ("socket_timeout", "socket_connect_timeout"):
-        if not 0 < arguments.get(name, ttl) <= ttl:
+        if 0 < arguments.get(name, ttl) <= ttl:
+            continue
+        if name in named:
             raise ConfigError(
                 f"client: {name}={arguments[name]:g} must be above 0 and at most session.ttl"
                 f" ({ttl:g} s), or one lost reply could expire the session"
             )
+        del arguments[name]  # in an existing client, it serves the application's commands
     return arguments
 
 

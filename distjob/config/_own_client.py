@@ -94,7 +94,7 @@ def _section_for(settings: Settings, client: object, *, asyncio: bool) -> Any:
         if keywords.get(argument):
             raise ConfigError(f"client: distjob must control {argument}; remove that argument")
 
-    if callable(client):
+    if callable(client) and not backend_of_client(client):
         try:
             client = client()
         except TypeError as error:

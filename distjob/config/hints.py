@@ -28,7 +28,7 @@ BACKEND_BY_LIBRARY = {
 
 def backend_of_client(client: object) -> str:
     """Return the backend whose library ``client`` comes from, or "" if there is none."""
-    for base in type(client).__mro__:
+    for base in client.__class__.__mro__:  # a proxy, such as Flask's, reports its target's class
         if backend := BACKEND_BY_LIBRARY.get(base.__module__.partition(".")[0]):
             return backend
     return ""

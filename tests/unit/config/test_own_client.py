@@ -146,3 +146,16 @@ def test_only_an_etcd_recipe_with_grpcio_uses_a_supplied_connection():
     assert EtcdRecipe(make=print)._uses_supplied_connection
     assert EtcdRecipe(client=object())._uses_supplied_connection
     assert not EtcdRecipe()._uses_supplied_connection
+
+
+def test_long_timeout_of_an_existing_client_leaves_the_setting_in_force():
+    options = redis_options(REDIS, redis.Redis(socket_timeout=30), db=2, socket_timeout=2)
+    assert options["socket_timeout"] == 2
+
+
+@pytest.mark.second_tier
+def test_proxy_of_a_client_is_not_taken_for_a_factory():
+    from werkzeug.local import LocalProxy
+
+    client = redis.Redis(client_name="api")
+    assert redis_options(REDIS, LocalProxy(lambda: client), db=2)["client_name"] == "api"
