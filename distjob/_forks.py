@@ -46,7 +46,7 @@ def settings_for_children(settings: Settings) -> Settings | None:
     return settings
 
 
-def _is_uwsgi_master() -> bool:
+def is_uwsgi_master() -> bool:
     """Return whether uWSGI is loading the application, and has not forked its workers yet."""
     worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
     return worker_id is not None and worker_id() == 0
@@ -72,7 +72,7 @@ class ProcessRouters:
     def allow_forks(self, openers: Sequence[Callable[[], Store]], options: dict[str, Any]) -> None:
         """Let children connect. The arguments are those of `ShardRouter`."""
         self._openers, self._options = openers, options
-        if _is_uwsgi_master():
+        if is_uwsgi_master():
             # uWSGI forks without holding the GIL, and a worker hangs for ever if another thread had
             # it. The connection has checked the settings, so its threads can stop.
             router = self.current()

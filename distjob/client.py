@@ -17,7 +17,7 @@ from typing import Any, Literal, Never, Self, cast
 from weakref import WeakSet
 
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
-from distjob._forks import ProcessRouters, Router, settings_for_children
+from distjob._forks import ProcessRouters, Router, is_uwsgi_master, settings_for_children
 from distjob._util import clock
 from distjob._util.exhaustion import naming_limits
 from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
@@ -60,6 +60,8 @@ from distjob.store import Store
 
 _connected: WeakSet[Client] = WeakSet()
 """The clients from `connect`, which the pytest plugin points at the store of each test."""
+_redirections: list[Callable[[Settings], Settings]] = []
+"""While the pytest plugin runs a test, the function that selects the store of that test."""
 
 
 class Client(BaseClient):
@@ -74,7 +76,7 @@ class Client(BaseClient):
     """
 
     _settings: Settings
-    """Exists only in a client from `connect`."""
+    """The settings that the program has named. Only a client from `connect` has them."""
 
     @property
     def _router(self) -> Router:  # type: ignore[override]
@@ -970,11 +972,8 @@ def connect(
         refuse_keywords(unknown)
     with naming_limits():
         try:
-            settings = load(source)
-            if client is not None:
-                from distjob.config._own_client import with_client
-
-                settings = with_client(settings, client, asyncio=False)
+            loaded = load(source)
+            settings = _settings_to_use(loaded, client, asyncio=False)
         finally:
             del source, client  # error trackers record variables, and these may have a password
         options = client_options(settings, hooks)
@@ -986,10 +985,27 @@ def connect(
             jobs = Client._from_shards(openers, **options)
         if inherited := settings_for_children(settings):
             # With the parent's identities, a child refuses a store that the parent would refuse.
+            # But uWSGI's master disconnects, and would never learn of a replaced store.
+            if is_uwsgi_master():
+                identities = identities_of(settings)
             jobs._routers.allow_forks(_openers(inherited, identities), _connection_options(options))
-        jobs._settings = settings
+        jobs._settings = loaded
         _connected.add(jobs)
         return jobs
+
+
+def _settings_to_use(settings: Settings, client: object, *, asyncio: bool) -> Settings:
+    """Apply the argument ``client`` of `connect`, or else the pytest plugin's redirection."""
+    if _redirections:  # the program's client leads to its real store
+        return _redirections[-1](settings)
+    if client is None:
+        return settings
+    from distjob.config._own_client import with_client
+
+    try:
+        return with_client(settings, client, asyncio=asyncio)
+    finally:
+        del client  # error trackers record variables, and this one may show a password
 
 
 def _openers(settings: Settings, identities: Sequence[Identity]) -> list[Callable[[], Store]]:

@@ -519,11 +519,7 @@ async def connect(
         refuse_keywords(unknown)
     with naming_limits():
         try:
-            settings = load(source)
-            if client is not None:
-                from distjob.config._own_client import with_client
-
-                settings = with_client(settings, client, asyncio=True)
+            settings = blocking._settings_to_use(load(source), client, asyncio=True)
         finally:
             del source, client  # error trackers record variables, and these may have a password
         options = blocking.client_options(settings, hooks)

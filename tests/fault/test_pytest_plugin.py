@@ -125,6 +125,36 @@ def test_global_client_that_the_first_test_imports_works_in_later_tests():
     assert not Path("real.db").exists()
 
 
+def test_connect_during_a_test_replaces_only_the_store_and_the_own_client():
+    Path("real.yaml").write_text("{sqlite: {path: real.db}, limits: {pool: 7}}")
+    Path("service.py").write_text(SERVICE.replace("connect(", "connect('real.yaml', client=dict, "))
+    source = f"""import asyncio{GLOBAL_CLIENT}
+    with jobs.acquire("pool", shared=True) as permit:
+        assert permit.limit == 7
+    async def main():
+        async with distjob.aio.connect("real.yaml") as other:
+            assert (await other.status("kept")).holders
+    asyncio.run(main())
+"""
+    assert "3 passed" in run_tests(source)
+    assert not Path("real.db").exists()
+
+
+def test_store_is_set_up_before_the_other_fixtures_of_a_test():
+    source = """
+import distjob, pytest
+@pytest.fixture
+def busy():
+    with distjob.connect() as jobs, jobs.begin("vm", "modify"):
+        yield
+def test(busy, distjob_store):
+    with distjob.connect() as jobs:
+        assert jobs.status("vm").holders
+"""
+    assert "1 passed" in run_tests(source)
+    assert not Path("real.db").exists()
+
+
 def test_older_client_that_cannot_be_redirected_is_refused():
     source = f"""
 from distjob import Client, config

@@ -80,6 +80,13 @@ def _distjob_containers() -> Iterator[Containers]:
         yield containers
 
 
+@pytest.fixture(autouse=True)
+def _distjob_store_first(request: pytest.FixtureRequest) -> None:
+    """Set up the store before a test's other fixtures, which could take jobs in the real one."""
+    if "_distjob_backend" in request.fixturenames:
+        request.getfixturevalue("distjob_store")
+
+
 @pytest.fixture
 def distjob_store_settings() -> Mapping[str, Any]:
     """Override this fixture to add your own settings, such as limits, to distjob_store."""

@@ -1,8 +1,11 @@
-"""Point a program's global clients at the store of the running test.
+"""Point a program's clients at the store of the running test.
 
 A module with ``jobs = connect()`` is imported once, usually before any fixture. Its client is then
 connected to another store, perhaps the developer's real one. For each test, such a client borrows
 the connections of a new client. Its own stay open, but get no job.
+
+During the test, `connect` replaces the store in any settings. Django, for example, imports a module
+with ``connect("distjob.yaml")`` only at the first request.
 """
 # ruff: noqa: SLF001
 
@@ -16,7 +19,7 @@ from weakref import WeakSet
 
 from msgspec.structs import asdict, replace
 
-from distjob.client import Client, _connected, connect
+from distjob.client import Client, _connected, _redirections, connect
 from distjob.config import Settings
 from distjob.drivers.common import _open_clients
 from distjob.errors import ConfigError
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from distjob.protocol.state import ClientState
 
 _STORE_KEYS = ("backend", "section", "namespace", "store_id", "templates")
+_test_namespaces: set[str] = set()
 _left_open: WeakSet[Client] = WeakSet()
 """The clients that tests have left open, for example by importing a module, as Django does."""
 
@@ -37,9 +41,9 @@ def open_connections() -> dict[ClientState, Callable[[], None] | None]:
 
 @contextmanager
 def redirected_clients(settings: Settings, own_keys: Collection[str]) -> Iterator[None]:
-    """Make all older clients use the store of ``settings``, and close the new ones afterwards.
+    """Make all clients use the store of ``settings``, and close the new ones afterwards.
 
-    An older client keeps its hooks, and its settings except for the store and ``own_keys``.
+    A client keeps its hooks, and its settings except for the store and ``own_keys``.
 
     Raises:
         ConfigError: An older client cannot be redirected.
@@ -53,11 +57,21 @@ def redirected_clients(settings: Settings, own_keys: Collection[str]) -> Iterato
         )
     keys = {*_STORE_KEYS, *own_keys}
     changes = {key: value for key, value in asdict(settings).items() if key in keys}
+    _test_namespaces.add(settings.namespace)
+
+    def redirect(named: Settings) -> Settings:
+        if named.section == settings.section:  # the test may have varied its settings
+            return named
+        return replace(named, **changes)
+
     with ExitStack() as stack:
-        for client in _open_blocking_clients():
-            stack.enter_context(_redirected(client, replace(client._settings, **changes)))
-        for client in list(_left_open):  # its settings were those of another test
-            stack.enter_context(_redirected(client, settings))
+        _redirections.append(redirect)
+        stack.callback(_redirections.remove, redirect)
+        for client in {*_open_blocking_clients(), *_left_open}:
+            # The settings of an earlier test must not affect this one.
+            is_from_test = client._settings.namespace in _test_namespaces
+            named = settings if is_from_test else client._settings
+            stack.enter_context(_redirected(client, named))
         older = _open_blocking_clients()
         try:
             yield
