@@ -5,6 +5,7 @@ Arguments: a function of this module, the way to fork, and the settings as JSON.
 """
 # ruff: noqa: E402  monkey patches come before other imports
 
+import os
 import sys
 
 SCENARIO, WAY = sys.argv[1:3]
@@ -13,6 +14,7 @@ if WAY == "gevent":
 
     monkey.patch_all()
 elif WAY == "eventlet":
+    os.environ["EVENTLET_HUB"] = "poll"  # parent and child would share an epoll object
     import eventlet
 
     eventlet.monkey_patch()
@@ -20,13 +22,13 @@ elif WAY == "eventlet":
 import ctypes
 import gc
 import json
-import os
 import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import distjob
 from distjob import BackendUnavailable, ClientClosed, hooks
@@ -37,6 +39,8 @@ SETTINGS = json.loads(sys.argv[3])
 FORKS.TIMEOUT = 60  # a busy machine must not look like a stuck transaction
 OLD, NEW = (distjob.Fence.parse(f"sync:sync={n},agent={n},async={n}") for n in (1, 2))
 events = []
+kept = []
+"""Leases that stay referenced, with their client, until the interpreter exits."""
 
 
 def connect():
@@ -167,7 +171,7 @@ def stay_closed():
 
 
 def exit_without_close():
-    jobs, kept = connect(), []
+    jobs = connect()
 
     def hold_and_fork():
         kept.append(jobs.begin("child", "modify"))
@@ -205,6 +209,14 @@ def replace_store():
         assert raises(BackendUnavailable, partial(jobs.try_begin, "vm", "modify"), "no identity")
 
     join(start(work))
+
+
+def replace_store_under_uwsgi():
+    sys.modules["uwsgi"] = SimpleNamespace(worker_id=lambda: 0)
+    jobs = connect()
+    for file in Path().glob("jobs.db*"):
+        file.unlink()
+    join(start(lambda: jobs.try_begin("vm", "modify").end()))
 
 
 def refuse():

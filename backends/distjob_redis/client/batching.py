@@ -12,6 +12,7 @@ an exception from a signal handler has prevented the start of a worker.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -29,6 +30,7 @@ from redis.exceptions import (
 
 from distjob._util import clock
 from distjob._util.deadline import left, suspended
+from distjob.backend._inherited import halt_if_forked
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob_redis.client.attempts import Attempts
@@ -46,7 +48,12 @@ MAX_RECHECK_INTERVAL = 1.0
 
 def run_in_thread(function: Callable[[], None]) -> bool:
     """Start a thread. Return False if there are too many, or the interpreter is exiting."""
-    target = partial(copy_context().run, function)
+    context, pid = copy_context(), os.getpid()
+
+    def target() -> None:
+        context.run(function)
+        halt_if_forked(pid)
+
     try:
         start_thread(threading.Thread(target=target, name="distjob-redis", daemon=True))
     except RuntimeError:
