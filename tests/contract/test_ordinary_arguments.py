@@ -83,7 +83,7 @@ def test_settings_workers_and_guards_accept_subclasses_of_str(tmp_path, text):
     with (
         distjob.connect(settings, hooks=[events.append]) as jobs,
         distjob.connect(file) as other,
-        Guard(text(str(tmp_path / "guard.db"))) as guard,
+        Guard(text(str(tmp_path / "guard.db")), volatile=True) as guard,
     ):
         with jobs.begin(vm, "modify") as lease:
             guard.admit(vm, Fence.parse(text(str(lease.fence))))

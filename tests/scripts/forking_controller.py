@@ -47,6 +47,10 @@ def connect():
     return distjob.connect(SETTINGS, hooks=[events.append])
 
 
+def open_guard():
+    return Guard("guard.db", volatile=True)  # the folder may be on tmpfs
+
+
 def count(kind):
     return sum(isinstance(event, kind) for event in events)
 
@@ -243,7 +247,7 @@ def start_in_outage():
 
 def inherit_guard(use=True):
     """While the child is idle, the parent closes the guard, and a writer is killed."""
-    guard, (ready, go) = Guard("guard.db"), os.pipe()
+    guard, (ready, go) = open_guard(), os.pipe()
 
     def work():
         os.close(go)
@@ -253,12 +257,12 @@ def inherit_guard(use=True):
 
     child = start(work)
     guard.close()
-    write = f"guard = Guard('guard.db'); guard.admit('vm', Fence.parse('{NEW}')); os._exit(0)"
-    program = f"import os; from distjob import Fence; from distjob.fencing import Guard; {write}"
+    write = f"(guard := Guard('guard.db', volatile=True)).admit('vm', Fence.parse('{NEW}'))"
+    program = f"import os; from distjob.fencing import Fence, Guard; {write}; os._exit(0)"
     subprocess.run([sys.executable, "-c", program], check=True)
     os.write(go, b".")
     join(child)
-    with Guard("guard.db") as reopened:
+    with open_guard() as reopened:
         assert raises(distjob.StaleToken, partial(reopened.admit, "vm", OLD))
 
 
@@ -267,9 +271,9 @@ def leave_guard_unused():
 
 
 def fork_inside_guard():
-    guard = Guard("guard.db")
+    guard = open_guard()
     with guard.exclusively("vm", OLD):
-        join(start(lambda: os._exit(not raises(ClientClosed, partial(Guard, "guard.db"), "fork"))))
+        join(start(lambda: os._exit(not raises(ClientClosed, open_guard, "fork"))))
     guard.close()
 
 
