@@ -13,7 +13,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Generic, NoReturn, Protocol, Self, TypeVar
 
 from distjob.drivers.arguments import check_callback
 from distjob.errors import BadRequest, JobCancelled, LeaseLost
@@ -90,6 +90,8 @@ class BaseLease:
 
     __slots__ = ("_blocks", "_held", "_parent", "_runner")
 
+    _outlives_blocks: ClassVar[bool] = False
+    """Whether the job stays held after a block without an error, because its provider ends it."""
     _blocks: OpenBlocks
     _held: HeldJob
     """The protocol's state of the job. This attribute does not exist until the job is granted."""
@@ -127,9 +129,12 @@ class BaseLease:
         is_outermost = self._blocks.leave()
         if self.ended:
             return False
-        if not is_outermost and error is None:
-            BaseLease.check(self)
-        return is_outermost
+        if error is not None:
+            return is_outermost
+        if is_outermost and not self._outlives_blocks:
+            return True
+        BaseLease.check(self)
+        return False
 
     def _note_failure(self, error: BaseException) -> None:
         """Record that ``error`` leaves the job's block, and decide whether to detach the job.

@@ -110,6 +110,7 @@ class _HandlerLease(AsyncJobLease):
     """The lease of a handler, whose waits for permits are known to its worker."""
 
     __slots__ = ("_attempt", "_task")
+    _outlives_blocks = True
     _attempt: Attempt
     _parent: AsyncClient
     _task: asyncio.Task[BaseException | None]

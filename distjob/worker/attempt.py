@@ -144,8 +144,6 @@ class Attempt:
         lease, call = self._lease, self._context.call
         await self._perform(self._start_timer())
         self._is_in_handler = True
-        # The attempt ends the job, so a handler's ``with job:`` is an inner block.
-        lease._blocks.enter()  # noqa: SLF001
         try:
             lease.check()
             error = await call(handler, lease)

@@ -259,6 +259,7 @@ class _HandlerLease(AsyncJobLease):
     """
 
     __slots__ = ("_attempt", "_stop")
+    _outlives_blocks = True
     _attempt: Attempt
     _parent: Client
 

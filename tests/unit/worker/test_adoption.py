@@ -113,6 +113,20 @@ def test_job_with_an_owner_does_not_wait_for_a_worker(jobs, stepped):
     assert found.waiting == []
 
 
+def test_job_stays_held_after_a_block_until_the_handler_returns(jobs, stepped):
+    seen = []
+
+    def handler(job):
+        with job:
+            pass
+        seen.append(jobs.status("vm").idle)
+
+    stepped.handler = handler
+    stepped.adopt()
+    stepped.finish()
+    assert [*seen, jobs.status("vm").idle] == [False, True]
+
+
 def test_error_in_a_block_of_the_handlers_lease_does_not_end_the_job(jobs, stepped):
     def handler(job):
         with suppress(OSError), job:

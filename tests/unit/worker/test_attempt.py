@@ -104,15 +104,6 @@ def test_handler_does_not_start_after_an_abort_during_the_first_write(
     assert (run(), state()) == (False, "aborted")
 
 
-def test_block_in_a_handler_does_not_end_the_job(jobs, run, state):
-    def handler(job):
-        with job:
-            pass
-        assert jobs.status("vm").long
-
-    assert (run(handler), state()) == (True, "done")
-
-
 def test_handler_does_not_start_after_a_stop(jobs, run, stop, ticket):
     stop.set()
     assert not run()
