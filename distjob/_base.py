@@ -91,7 +91,7 @@ class BaseLease:
     __slots__ = ("_blocks", "_held", "_parent", "_runner")
 
     _outlives_blocks: ClassVar[bool] = False
-    """Whether the job stays held after a block without an error, because its provider ends it."""
+    """Whether the job stays held after a block without an error, because a worker ends it."""
     _blocks: OpenBlocks
     _held: HeldJob
     """The protocol's state of the job. This attribute does not exist until the job is granted."""

@@ -70,7 +70,10 @@ class ProcessRouters:
         self._options: dict[str, Any] = {}
 
     def allow_forks(self, openers: Sequence[Callable[[], Store]], options: dict[str, Any]) -> None:
-        """Let children connect. The arguments are those of `ShardRouter`."""
+        """Let children connect, with the arguments of `ShardRouter`.
+
+        In uWSGI's master, also disconnect until the next use.
+        """
         self._openers, self._options = openers, options
         if is_uwsgi_master():
             # uWSGI forks without holding the GIL, and a worker hangs for ever if another thread had

@@ -35,8 +35,8 @@ def run(request, tmp_path, fresh_namespace):
         )
         assert result.returncode == 0, result.stderr
         # In a child, gevent reports each thread that was just starting at the fork.
-        expected = result.stderr.count("del _limbo[self]")
-        assert expected or "Traceback" not in result.stderr, result.stderr
+        had_starting_thread = way == "gevent" and "del _limbo[self]" in result.stderr
+        assert had_starting_thread or "Traceback" not in result.stderr, result.stderr
 
     return run
 
