@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Generic, NoReturn, Protocol, Self, TypeVar
 
+from distjob._owner import PROGRAM, Owner
 from distjob.drivers.arguments import check_callback
 from distjob.errors import BadRequest, JobCancelled, LeaseLost
 from distjob.history.protocol import create_extension
@@ -353,6 +354,10 @@ class BaseAsyncJobLease(BaseLease):
     """The additional attributes and local checks of an async job's lease."""
 
     __slots__ = ("__weakref__",)
+
+    @property
+    def _owner(self) -> Owner:
+        return PROGRAM
 
     @property
     def kind(self) -> AsyncJob:

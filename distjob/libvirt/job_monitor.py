@@ -9,14 +9,15 @@ libvirt's job may now belong to another controller that adopted it or started a 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 import libvirt
 
-from distjob.errors import DistjobError
+from distjob._owner import Owner
+from distjob.errors import DistjobError, JobCancelled
 from distjob.libvirt import effects, polls
 from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import completed_job, has_backup, is_active, state_of
@@ -95,6 +96,9 @@ class JobMonitor:
         self.wakeup: Final = wakeup
         self.wait: Final = wait
         """Seconds for which a resumed call waits for a libvirt job that is not its own."""
+        self.owner: Final[Owner] = held.long._owner  # noqa: SLF001
+        self.calls = 0
+        """The number of long calls for which a task or a thread is waiting."""
         self._held = held
         self._admit = admit
         self._domain = domain
@@ -152,15 +156,30 @@ class JobMonitor:
         """Note that an interrupted call has left work running, for which ``await_end`` waits."""
         self._await_interrupted = await_end
 
+    @property
+    def has_interrupted_call(self) -> bool:
+        """Whether an interrupted call has left work running."""
+        return self._await_interrupted is not None
+
+    async def await_interrupted(self) -> None:
+        """Wait for the work that an interrupted call has left running."""
+        await_end, self._await_interrupted = self._await_interrupted, None
+        if await_end is not None:
+            await await_end()
+
     async def abort_interrupted(self) -> None:
         """Abort the work that an interrupted call has left running, and wait for its end."""
-        await_end, self._await_interrupted = self._await_interrupted, None
-        if await_end is None:
-            return
+        if self.has_interrupted_call:
+            with self.aborting():
+                await self.await_interrupted()
+
+    @contextmanager
+    def aborting(self) -> Iterator[None]:
+        """Make the polls during the block abort libvirt's job."""
         self.state.abort_one_call()
         self.wakeup.set()
         try:
-            await await_end()
+            yield
         finally:
             self.state.one_call_aborted()
             if self._held.long.abort_requested:  # its callback can race with both transitions
@@ -207,6 +226,14 @@ class JobMonitor:
         except DistjobError:
             return False
         return True
+
+    def must_leave(self) -> bool:
+        """Return whether a call must end its wait, and leave its work to the next owner."""
+        try:
+            self.owner.check_stop()
+        except JobCancelled:
+            return True
+        return self.state.leaving or (self.taken_over and not self.still_held())
 
     def _abort(self, domain: Direct) -> None:
         if _Note.NO_ABORT in self._noted:

@@ -8,6 +8,9 @@ of the process or a timeout that the block handles. So it leaves its work runnin
 aborted when the block turns out to go on, at its next change of the guest or at its exit.
 
 A migration that is not peer to peer cannot continue without its controller, and is always aborted.
+
+A worker's job is never ended by its block, so there its `Owner` decides: a handler's own timeout or
+failure aborts the work, and a stop aborts nothing, not even for the calls of a cleanup.
 """
 
 from __future__ import annotations
@@ -38,6 +41,9 @@ from distjob.libvirt.plan import Held, LongHeld, LongLease
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
 from distjob.rules.labels import CALL, evidence_in, has_call, own_labels
+
+_CAPTURES = ("virDomainSnapshotCreate", "virDomainBackupBegin")
+"""The calls that capture a guest's disks at one point in time."""
 
 
 class LongJob:
@@ -125,18 +131,15 @@ class LongJob:
             monitor_of(held).state.observe(is_running=await self.is_working(held))
             async with self._finishing(held):
                 yield held
-            if not await self._is_over(held):
-                held.check()
-                raise libvirt.libvirtError(
-                    f"VM {self.vm!r}: libvirt may still be working on"
-                    f" {own_labels(lease.labels)[CALL]}. Detach the job, and adopt it again"
-                )
+            await self.require_over(held)
         except BaseException as error:
             is_over = False
             try:
+                if monitor_of(held).owner.abandons_work(error):
+                    await self.abort(held)
                 # After WrongHost, the recorded migration may have succeeded.
                 is_open = is_interruption(error) or isinstance(error, WrongHost)
-                is_over = not is_open and await self._is_over(held)
+                is_over = not is_open and await self.is_over(held)
             finally:
                 if not is_over and has_call(lease.labels):
                     lease._held.detaches_on_error = True  # noqa: SLF001
@@ -175,7 +178,7 @@ class LongJob:
         running = await self.runtime.query(operation_of, domain)
         return expected is None or running in (expected, None)
 
-    async def _is_over(self, held: LongHeld) -> bool:
+    async def is_over(self, held: LongHeld) -> bool:
         """Return whether the work of the recorded call is certainly over, and record it if so."""
         if held.long.ended or not has_call(held.long.labels):
             return True
@@ -185,6 +188,15 @@ class LongJob:
                 await tracking.forget_call(held)
                 return True
         return False
+
+    async def require_over(self, held: LongHeld) -> None:
+        """Raise libvirtError unless `is_over`."""
+        if not await self.is_over(held):
+            held.check()
+            raise libvirt.libvirtError(
+                f"VM {self.vm!r}: libvirt may still be working on"
+                f" {own_labels(held.long.labels)[CALL]}. Detach the job, and adopt it again"
+            )
 
     # -- leaving ----------------------------------------------------------------------------------
 
@@ -206,7 +218,8 @@ class LongJob:
         error = KeyboardInterrupt() if error is None else error
         monitor = monitor_of(self._own)
         is_outage = self._orphans and isinstance(error, BackendUnavailable | OutcomeUnknown)
-        is_detached = monitor.may_leave and self._detaches(self._own, error)
+        is_kept = self._detaches(self._own, error) and not monitor.owner.abandons_work(error)
+        is_detached = monitor.may_leave and is_kept
         aborts = not (is_outage or is_detached or self._is_adopted)
         if aborts:
             monitor.stop()
@@ -226,6 +239,10 @@ class LongJob:
             if aborts:
                 await self.await_background(held)
             raise
+        await self.finish(held)
+
+    async def finish(self, held: LongHeld) -> None:
+        """Abort the work of an interrupted call, wait for any other, and raise its error."""
         await self.abort_interrupted(held)
         if await self.await_background(held):
             await self.runtime.query(monitor_of(held).raise_if_failed)
@@ -242,8 +259,31 @@ class LongJob:
 
     async def abort_interrupted(self, held: Held) -> None:
         """Abort the work that an interrupted call has left running, and wait for its end."""
-        if held.watch is not None:
-            await held.watch.abort_interrupted()
+        if (monitor := held.watch) is None:
+            return
+        if monitor.state.stopping or not monitor.owner.is_handing_on:
+            await monitor.abort_interrupted()
+
+    async def await_capture(self, held: Held) -> None:
+        """Wait for a snapshot that a stop has interrupted, because a thaw would spoil it."""
+        if (monitor := held.watch) is None or not monitor.owner.is_handing_on:
+            return
+        if own_labels(held.long.labels).get(CALL, "").startswith(_CAPTURES):
+            await monitor.await_interrupted()
+
+    async def abort(self, held: LongHeld) -> None:
+        """Abort the work of the recorded call, also in another task, and wait for its end.
+
+        The call stays recorded unless its work is certainly over.
+        """
+        monitor = monitor_of(held)
+        with monitor.aborting(), suppress(libvirt.libvirtError):
+            await monitor.await_interrupted()
+            while monitor.calls and monitor.still_held():
+                await self.runtime.wait(self.runtime.create_event(), monitor.interval)
+            await self.await_background(held)
+        if monitor.conn is not None:  # otherwise the block has ended in another task
+            await self.is_over(held)
 
     async def await_background(self, held: LongHeld) -> bool:
         """Wait for libvirt's background job. Return whether it was there and has ended."""
@@ -257,6 +297,7 @@ class LongJob:
             return True
         since_failure: list[Progress | None] = []
         while not await has_ended():  # an interruption ends only this wait
+            monitor.owner.check_stop()
             if monitor.state.leaving or await tracking.abort_needs_the_source(self.runtime, held):
                 return False
             progress = await self.poll_once(held)
@@ -271,6 +312,13 @@ class LongJob:
 
     async def run(self, call: PlannedCall, held: LongHeld, invoke: Callable[[], Any]) -> Any:
         """Make a long call in another thread. Report its progress, and forward an abort request."""
+        monitor_of(held).calls += 1
+        try:
+            return await self._run(call, held, invoke)
+        finally:
+            monitor_of(held).calls -= 1
+
+    async def _run(self, call: PlannedCall, held: LongHeld, invoke: Callable[[], Any]) -> Any:
         lease, monitor = held.long, monitor_of(held)
         before, is_repeated = own_labels(lease.labels), monitor.state.repeating
         await tracking.before_call(self.settings, self.vm, call, held)
@@ -285,8 +333,7 @@ class LongJob:
 
         async def poll() -> None:
             await self.poll_once(held, worker.is_done)
-            is_given_up = monitor.taken_over and not monitor.still_held()
-            if continues_alone and (monitor.state.leaving or is_given_up):
+            if continues_alone and worker.running and monitor.must_leave():
                 worker.abandon()
 
         try:
@@ -333,6 +380,7 @@ class LongJob:
         """Return the error for a call that no longer waits for its work."""
         try:
             held.check()
+            monitor_of(held).owner.check_stop()
         except DistjobError as error:
             return error
         return NotOwner(f"VM {self.vm!r}: the job is being detached; {call.label} continues")

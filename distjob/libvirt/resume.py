@@ -26,6 +26,7 @@ from distjob.libvirt.evidence import State, has_arrived
 from distjob.libvirt.hosts import find_domain, host_of, operation_of, postcopy_has_failed, state_of
 from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
 from distjob.libvirt.job_state import Background
+from distjob.libvirt.left_calls import LeftCall
 from distjob.libvirt.long_jobs import LongJob
 from distjob.libvirt.plan import LongHeld, LongLease
 from distjob.libvirt.proxy import PlannedCall
@@ -64,18 +65,26 @@ async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
     """
     monitor = monitor_of(held)
     held.check()
+    monitor.owner.check_stop()
     await job.abort_interrupted(held)
+    if monitor.has_interrupted_call:  # a stop has left its work to the next owner
+        raise job.not_held(held, call)
+    monitor.owner.note_long_call(LeftCall(job.settings, call, held))
     if call.resumes_postcopy and await job.runtime.query(postcopy_has_failed, job.domain):
         return START  # even after an abort request: libvirt cannot abort a post-copy migration
     if monitor.state.resuming:
         monitor.state.begin_call()
         if (result := await _earlier_result(job, call, held)) is not START:
             return result
+    if _reruns(held.long) and not own_labels(held.long.labels).keys() & {CALL, CALL_ID}:
+        _caught_up.add(held.long)  # a step that has ended has made the last call
     if _reruns(held.long):
         monitor.state.lack_evidence()
     if not monitor.state.may_be_working:
         await _await_other_job(job, call, held)
-    if held.long.abort_requested and operation_for(held.long.kind, call.label) is not None:
+    is_cleanup = call.label == "virDomainSnapshotDelete"
+    can_abort = operation_for(held.long.kind, call.label) is not None and not is_cleanup
+    if held.long.abort_requested and can_abort:
         raise _aborted(call)
     return START
 
@@ -201,6 +210,7 @@ async def _await_other_job(job: LongJob, call: PlannedCall, held: LongHeld) -> N
     deadline = clock.monotonic() + monitor.wait
     while await job.runtime.query(state_of, job.domain) is State.BUSY:
         held.check()
+        monitor.owner.check_stop()
         if held.long.abort_requested:
             raise _aborted(call)
         if monitor.state.leaving:

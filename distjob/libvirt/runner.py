@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
+    AbstractContextManager,
     AsyncExitStack,
     asynccontextmanager,
     nullcontext,
@@ -135,6 +136,10 @@ class CallRunner:
 
     async def call(self, call: PlannedCall) -> Any:
         """Acquire the jobs that ``call`` needs, make the call, and return libvirt's result."""
+        with _uninterrupted(call, blocks.held_now(self._settings, self._vm)):
+            return await self._call(call)
+
+    async def _call(self, call: PlannedCall) -> Any:
         if call.needs == proxy.NO_JOB:
             (held := blocks.held_now(self._settings, self._vm)).check(ended_ok=True)
             if call.read_flags is None:
@@ -169,6 +174,7 @@ class CallRunner:
             await self.reconcile(call)
             return result, block
         known = definitions.of_client(self._settings.jobs)
+        stack.enter_context(_uninterrupted(call, block))
         checked = await definitions.prepare(self._runtime, known, self._vm, call)
         held = await stack.enter_async_context(self.hold(call, block))
         async with checked(held):
@@ -297,6 +303,8 @@ class CallRunner:
         held.check()
         if call.is_for_the_guest:
             await self._long.abort_interrupted(held)
+        if call.is_for_the_guest or call.needs.agent is not None:
+            await self._long.await_capture(held)
         is_checked = self._domain is not None and call.is_for_the_guest
         if not requests:
             yield await self._covered(call, held, is_checked=is_checked)
@@ -439,7 +447,7 @@ class CallRunner:
         if outer.lease is not None:
             raise BadRequest(f"VM {self._vm!r}: dom.job(lease) must be the outermost block")
         await self._require_keepalive()
-        lease.check()
+        BaseAsyncJobLease.check(lease)  # the check of a handler's lease would report a stop
         async with self._long.borrowed(lease, self._seconds) as held:
             if limits:
                 await result_of(lease.add_limits(limits, self._wait, **self._options))
@@ -466,6 +474,13 @@ class CallRunner:
             self._settings, self._vm, lambda _: nullcontext(held), lambda *_: None
         ):
             return await self._long.run(call, held, invoke)
+
+
+def _uninterrupted(call: PlannedCall, block: Held) -> AbstractContextManager[None]:
+    """Keep a worker's stop from interrupting ``call``, if it is a short call under its job."""
+    if block.watch is None or call.needs.kind is not None:
+        return nullcontext()
+    return block.watch.owner.short_call()
 
 
 def _connections_of(call: PlannedCall) -> list[Direct]:
