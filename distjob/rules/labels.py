@@ -147,6 +147,15 @@ def has_call(labels: Mapping[str, str]) -> bool:
     return CALL in own_labels(labels)
 
 
+def without_last_call(more: msgspec.Raw) -> msgspec.Raw:
+    """Return a ticket's extension data with which no new call counts as a repetition."""
+    own = own_labels(labels := decode_labels(more))
+    if CALL in own or CALL_ID not in own:
+        return more
+    kept = {key: value for key, value in own.items() if key not in (CALL_ID, EVIDENCE)}
+    return _with_labels(more, with_own_labels(labels, kept))
+
+
 def callers_phase(labels: Mapping[str, str], phase: str) -> str:
     """Return the ``phase`` of a job with these labels, or "" if the libvirt wrapper has set it."""
     may_be_wrappers = is_tracked(labels) and _CALL_NAME.fullmatch(phase)

@@ -11,7 +11,7 @@ Example::
 An accepted job is an async job without an owner, so its VM is reserved from then on. Workers scan
 the busy VMs, and adopt such jobs. The job itself has its arguments and counts its attempts, and the
 history has its outcome. Only one worker holds a job at a time, but a handler can be started again
-after any of its lines, and must be safe to repeat.
+after any of its lines. A *step* is a part of a handler whose result is stored, and is not repeated.
 
     rules.py      tickets, outcomes, and the decisions of a worker, as pure functions
     protocol.py   accept a job, change its state, write and read its outcome (sans-IO)
@@ -20,15 +20,19 @@ after any of its lines, and must be safe to repeat.
     retry.py      give new attempts to a job that was given up (sans-IO)
     scan.py       read the jobs that wait, and the permits that are taken (sans-IO)
     pool.py       the bounds on the handlers that work, and on those that wait for permits
+    results.py    what a job stores about its steps
+    steps.py      run and replay steps, and decide whether a cleanup may start
+    work.py       end the libvirt calls and delegated jobs that a step or a handler leaves
+    stop.py       decide when a stop interrupts a handler
     attempt.py    what a worker does with one job that it has adopted
     loop.py       chooses and adopts jobs
-    executor.py   finds the steps that an asyncio handler runs in threads
+    executor.py   finds the calls that an asyncio handler runs in threads
     blocking.py   the functions for threads
     aio.py        the functions for asyncio
 """
 
 from distjob.errors import JobFailed
-from distjob.worker.blocking import accept, delegate, outcome, run
+from distjob.worker.blocking import accept, delegate, outcome, run, step
 from distjob.worker.rules import JobOutcome
 
-__all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run"]
+__all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run", "step"]

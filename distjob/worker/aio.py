@@ -7,9 +7,11 @@ import inspect
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple, overload
 
+from distjob._owner import Owner
 from distjob._validation import Limits, Seconds, check_wait
 from distjob.aio import AsyncClient, AsyncJobLease
 from distjob.aio.opening import copy_doc
@@ -18,20 +20,27 @@ from distjob.errors import BadRequest, JobFailed
 from distjob.limits.protocol import add_free_limits
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
-from distjob.worker import blocking, protocol
-from distjob.worker.attempt import Attempt, Handler
+from distjob.worker import blocking, protocol, rules, steps
+from distjob.worker.attempt import Attempt, Handler, result_of
 from distjob.worker.blocking import K
 from distjob.worker.delegation import Delegation
-from distjob.worker.executor import Steps, watching_executors
+from distjob.worker.executor import ThreadCalls, watching_executors
 from distjob.worker.loop import Worker, check_handlers, check_result
 from distjob.worker.rules import JobOutcome
 
-__all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run"]
+__all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run", "step"]
 
+T = TypeVar("T")
+A = TypeVarTuple("A")
 log = logging.getLogger("distjob")
 
 STEP_POLL_INTERVAL = 0.02
-"""Seconds between two looks at the steps that a finished handler has left in threads."""
+"""Seconds between two looks at the steps and threads for which a worker waits."""
+RETURN_GRACE = 1.0
+"""Seconds that a step gets to return, after a call that has outlasted its grace period."""
+
+_step: ContextVar[str] = ContextVar("distjob_step", default="")
+"""The step that has made the current call, or has created the current task."""
 
 
 @copy_doc(blocking.accept)
@@ -79,6 +88,33 @@ async def outcome(jobs: AsyncClient, vm: str, ticket: str, *, wait: Seconds = 0)
     return await shard.runner.run(protocol.outcome(shard.state, vm, ticket, rest or 0))
 
 
+@overload
+def step(
+    job: AsyncJobLease, name: str, function: Callable[[*A], Awaitable[T]], *args: *A
+) -> Coroutine[Any, Any, T]: ...
+
+
+@overload
+def step(
+    job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A
+) -> Coroutine[Any, Any, T]: ...
+
+
+@copy_doc(blocking.step)
+def step(
+    job: AsyncJobLease, name: str, function: Callable[[*A], Any], *args: *A
+) -> Coroutine[Any, Any, Any]:
+    """In a handler, call ``function(*args)``, unless the job has stored a result for ``name``."""
+    name = steps.check_arguments(name, function)
+    if not isinstance(job, _HandlerLease):
+        raise BadRequest(
+            "step needs the job that distjob.worker.aio.run has given to a handler;"
+            " in a thread, use distjob.worker"
+        )
+    # Under `asyncio.shield`, a coroutine function would not see the caller's exception.
+    return job._run_step(name, partial(function, *args), sys.exception())  # noqa: SLF001
+
+
 @copy_doc(blocking.delegate)
 async def delegate(
     job: AsyncJobLease,
@@ -109,11 +145,36 @@ def _checked(jobs: object) -> AsyncClient:
 class _HandlerLease(AsyncJobLease):
     """The lease of a handler, whose waits for permits are known to its worker."""
 
-    __slots__ = ("_attempt", "_task")
+    __slots__ = ("_attempt", "_call")
     _outlives_blocks = True
     _attempt: Attempt
     _parent: AsyncClient
-    _task: asyncio.Task[BaseException | None]
+    _call: _HandlerCall
+
+    @property
+    def _owner(self) -> Owner:
+        return self._attempt.work
+
+    def _step_of_caller(self) -> str:
+        return name if (name := _step.get()) == self._attempt.steps.running else ""
+
+    def _check_stop(self) -> None:
+        """Do nothing, because a stop cancels the handler's task."""
+
+    async def _run_step(
+        self, name: str, function: Callable[[], Any], handling: BaseException | None
+    ) -> Any:
+        async def call() -> object:
+            _step.set(name)
+            result = await result_of(function())
+            check_result(result, f"the step {name!r}")
+            return result
+
+        if handling is self._call.outer_error:
+            handling = None
+        if not self._attempt.steps.running:
+            self._call.step_task = asyncio.current_task()
+        return await self._attempt.steps.run(name, call, handling)
 
     async def _run(self, operation: Op[None]) -> None:
         await self._runner.run(operation)
@@ -144,9 +205,85 @@ class _HandlerLease(AsyncJobLease):
             await self._interrupt()
 
     async def _interrupt(self) -> None:
-        self._task.cancel()
+        self._call.cancel()
         await asyncio.sleep(0)
-        raise asyncio.CancelledError  # in a task that the handler has created
+        raise asyncio.CancelledError  # in a cleanup, or in a task that the handler has created
+
+
+class _HandlerCall:
+    """One call of a handler in its own task. A stop cancels only that task, and only once."""
+
+    def __init__(self, handler: Handler, lease: _HandlerLease, threads: ThreadCalls) -> None:
+        self.lease, self.threads, self.attempt = lease, threads, lease._attempt  # noqa: SLF001
+        self.outer_error: BaseException | None = None
+        """The exception in whose ``except`` block the event loop runs."""
+        self.step_task: asyncio.Task[Any] | None = None
+        self._is_cancelled = False
+        self._stopper: asyncio.Task[None] | None = None
+        lease._call = self  # noqa: SLF001
+        self._task = asyncio.create_task(self._run(handler), name="distjob-handler")
+
+    async def _run(self, handler: Handler) -> BaseException | None:
+        self.outer_error = sys.exception()
+        self.threads.collect()
+        try:
+            async with self.lease.cancel_if_lost():
+                if not inspect.isawaitable(result := handler(self.lease)):
+                    raise BadRequest("a handler of an asyncio worker must be an async function")
+                check_result(await result)
+        except (SystemExit, GeneratorExit) as error:  # they would end the loop or the attempt
+            return error
+        return None
+
+    async def error(self) -> BaseException | None:
+        """Wait for the handler, and return its exception."""
+        try:
+            return await self._task
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001  a handler must not end its worker
+            return error
+        finally:
+            if self._stopper is not None:
+                self._stopper.cancel()
+
+    def cancel_left_step(self) -> None:
+        """Cancel a step that the handler has left in another task, as `asyncio.gather` does."""
+        if self.step_task and not self.step_task.cancelling():
+            self.step_task.cancel()
+
+    def cancel(self) -> None:
+        """Interrupt the handler, unless that was done."""
+        if not self._is_cancelled:
+            self._is_cancelled = True
+            self._task.cancel()
+
+    def stop(self) -> None:
+        """Interrupt the handler, as soon as that loses no result."""
+        if self._stopper is None and not self._task.done():
+            self._stopper = asyncio.create_task(self._stop(), name="distjob-stop")
+
+    async def _stop(self) -> None:
+        stop, now = self.attempt.stop, asyncio.get_running_loop().time
+
+        def calls() -> set[object]:
+            return self.threads.running | stop.short_calls
+
+        await _wait_while(lambda: not stop.is_due())
+        # The worker waits for these calls anyway, and a cancellation would only drop their result.
+        if late := calls():
+            await _wait_while(lambda: stop.is_in_step and late & calls())
+            deadline = now() + RETURN_GRACE
+            await _wait_while(lambda: stop.is_in_step and now() < deadline)
+        # A task that is being cancelled already is in its cleanup.
+        await _wait_while(lambda: stop.short_calls or self._task.cancelling())
+        stop.interrupts_at_once()
+        self.cancel()
+
+
+async def _wait_while(condition: Callable[[], object]) -> None:
+    while condition():
+        await asyncio.sleep(STEP_POLL_INTERVAL)
 
 
 class _Tasks:
@@ -159,8 +296,7 @@ class _Tasks:
         self._stopped = False
         self._wakeup = asyncio.Event()
         self._attempts: set[asyncio.Task[None]] = set()
-        self._handlers: set[asyncio.Task[Any]] = set()
-        self._steps: dict[Steps, AsyncJobLease] = {}
+        self._handlers: set[_HandlerCall] = set()
 
     def is_stopping(self) -> bool:
         return self._stopped
@@ -173,45 +309,29 @@ class _Tasks:
         task.add_done_callback(self._attempts.discard)
 
     async def call(self, handler: Handler, lease: _HandlerLease) -> BaseException | None:
-        async def call() -> BaseException | None:
-            steps.collect()
-            try:
-                async with lease.cancel_if_lost():
-                    if not inspect.isawaitable(result := handler(lease)):
-                        raise BadRequest("a handler of an asyncio worker must be an async function")
-                    check_result(await result)
-            except (SystemExit, GeneratorExit) as error:  # they would end the loop or the attempt
-                return error
-            return None
-
-        if self._stopped:
+        attempt, caller = lease._attempt, asyncio.current_task()  # noqa: SLF001
+        if attempt.stop.interrupts():
             return asyncio.CancelledError()
-        self._steps[steps := Steps(has_own_threads=self._has_time_limit)] = lease
-        with watching_executors():
-            # A stop cancels only this task, and not the writes before and after it.
-            task = lease._task = asyncio.create_task(call(), name="distjob-handler")  # noqa: SLF001
-            self._handlers.add(task)
-            task.add_done_callback(self._handlers.discard)
-            try:
-                error = await task
-            except GeneratorExit:
-                raise
-            except BaseException as raised:  # noqa: BLE001  a handler must not end its worker
-                error = raised
         # `asyncio.run` cancels all tasks at its end, in any order.
+        attempt.stop.is_forced = lambda: caller is not None and caller.cancelling() > 0
+        threads = ThreadCalls(has_own_threads=self._has_time_limit)
+        with watching_executors():
+            self._handlers.add(call := _HandlerCall(handler, lease, threads))
+            error = await call.error()
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
-        # A handler that returns or times out has left its step on purpose.
-        has_failed = error is not None and not any(
-            isinstance(each, TimeoutError) for each in (error, error.__context__)
-        )
-        is_interrupted = self.is_stopping() or lease.lost or lease._attempt.deferred_for  # noqa: SLF001
+        if left := attempt.steps.running:
+            error = error or steps.left_running(left)
+            call.cancel_left_step()
+        # A handler that returns or times out has left its thread on purpose.
+        has_failed = error is not None and not rules.is_timeout(error)
+        is_interrupted = self.is_stopping() or lease.lost or attempt.deferred_for
         try:
-            while (is_interrupted or has_failed) and steps.are_running:
-                await asyncio.sleep(STEP_POLL_INTERVAL)
+            if is_interrupted or has_failed:
+                await _wait_while(lambda: threads.running)
         finally:
-            del self._steps[steps]
-            steps.close()
+            self._handlers.remove(call)
+            threads.close()
         return error
 
     def wake(self) -> None:
@@ -232,17 +352,17 @@ class _Tasks:
         # Python joins these threads at its exit, so an earlier return would only cause an overlap.
         if names := self._vms_with_steps():
             log.warning("the worker stops once the threads for %s have ended", ", ".join(names))
-            while self._vms_with_steps():
-                await asyncio.sleep(STEP_POLL_INTERVAL)
+            await _wait_while(self._vms_with_steps)
             if self._attempts:
                 await asyncio.wait(self._attempts, timeout=seconds)
 
     def _vms_with_steps(self) -> list[str]:
-        jobs = (job for steps, job in self._steps.items() if steps.are_running)
-        return sorted(repr(job.vm) for job in jobs if job.remaining)
+        busy = (
+            each for each in self._handlers if each.threads.running or each.attempt.steps.running
+        )
+        return sorted(repr(each.lease.vm) for each in busy if each.lease.remaining)
 
     def _stop_handlers(self) -> None:
         self._stopped = True
-        for task in self._handlers:
-            if not task.cancelling():
-                task.cancel()
+        for call in self._handlers:
+            call.stop()

@@ -1,4 +1,4 @@
-"""The steps of a worker for one job that it has adopted.
+"""What a worker does with one job that it has adopted.
 
 The attempt is counted in the job before the handler starts, so that a crash counts too. It is taken
 back after a stop or the loss of the lease, and for the time of a wait for permits.
@@ -19,12 +19,14 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
-from distjob._base import is_interruption
+from distjob._base import BaseLease, is_interruption
 from distjob.errors import ClientClosed, ConfigError, DistjobError, LeaseLost, RecordError
 from distjob.history.rules import Outcome, error_fields
 from distjob.limits.binding import binding_of
+from distjob.protocol import async_job
 from distjob.protocol.aborts import cancelled
 from distjob.protocol.effects import Op
+from distjob.protocol.retry import GRACE
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.labels import callers_phase, has_call
 from distjob.rules.ownerless import Acceptance
@@ -33,6 +35,9 @@ from distjob.worker import protocol, rules
 from distjob.worker.delegation import Delegation, abort_if_unwanted
 from distjob.worker.pool import Pool
 from distjob.worker.rules import Step
+from distjob.worker.steps import Steps, left_running
+from distjob.worker.stop import Stop
+from distjob.worker.work import Work
 
 T = TypeVar("T")
 log = logging.getLogger("distjob")
@@ -92,7 +97,9 @@ class Attempt:
         self._pauses = 1
         """The time limit runs while this is 0: during the handler, except for its waits."""
         self._has_reported_timeout = self._is_in_handler = self.is_finished = False
-        self.delegation = Delegation(self._state, self._held, context.is_stopping)
+        self.stop = Stop(context.is_stopping, self._state.clock.monotonic)
+        self.delegation = Delegation(self._state, self._held, self.stop.interrupts_at_once)
+        self.steps, self.work = Steps(self, self._held), Work(self, lease)
         self.deferred_for: Mapping[str, int] = {}
         """The permits for which the handler must not wait, each with the capacity it asked for."""
 
@@ -125,7 +132,7 @@ class Attempt:
         in_progress = _in_progress(lease)
         is_idle = not rules.may_be_working(accepted, in_progress=in_progress)
         if is_idle or accepted.waits_for:
-            await self._persist(partial(abort_if_unwanted, self._state, self._held))
+            await self.persist(partial(abort_if_unwanted, self._state, self._held))
         aborting = lease.abort_requested is not None
         step = rules.next_step(accepted, attempts, aborting=aborting, in_progress=in_progress)
         if step != "run":
@@ -140,13 +147,14 @@ class Attempt:
                 await self._conclude(ending)
 
     async def _call(self, handler: Handler) -> rules.Ending:
-        """Run the handler, and then wait for the delegated jobs that it has left behind."""
+        """Run the handler, and then end the work that it has left behind."""
         lease, call = self._lease, self._context.call
         await self._perform(self._start_timer())
         self._is_in_handler = True
         try:
             lease.check()
             error = await call(handler, lease)
+            error = await self._after_handler(error)
             step, _ = self._decide(self._ending(error))
             if step in ("done", "abort") and self.has_unanswered_calls:
                 error = await call(lambda job: job._run(self.before_end()), lease) or error  # noqa: SLF001
@@ -155,6 +163,19 @@ class Attempt:
         self._is_in_handler = False
         await self._perform(self._pause_timer())
         return self._ending(error)
+
+    async def _after_handler(self, error: BaseException | None) -> BaseException | None:
+        """Return the error of the attempt, once its steps and its unwanted work have ended."""
+        if error is None and self.steps.running:
+            error = left_running(self.steps.running)
+        while self.steps.running and self._lease.remaining:
+            await self._perform(protocol.sleep(POOL_INTERVAL))
+        await self.steps.save()  # the handler's timeout may have cancelled the write
+        if error is None:
+            return self.steps.refusal
+        if self.steps.refusal is None:
+            await self.work.after_error(error)
+        return error
 
     def _ending(self, error: BaseException | None) -> rules.Ending:
         lease = self._lease
@@ -171,12 +192,27 @@ class Attempt:
             deferred_for=tuple(self.deferred_for),
             aborting=lease.abort_requested is not None,
             has_call=has_call(lease.labels),
-            in_progress=_in_progress(lease),
+            in_progress=self._is_in_progress(),
+            has_refused_step=self.steps.refusal is not None,
         )
 
-    def _decide(self, ending: rules.Ending) -> tuple[Step, Acceptance]:
+    def _is_in_progress(self) -> bool:
+        """Return whether the job has unfinished work, or a cleanup that has not run."""
+        steps = self.steps
+        if steps.refusal is not None:
+            return True
+        if not steps.has_caught_up:
+            return _in_progress(self._lease)
+        if steps.has_failed_cleanup and self._number < self._context.attempts:
+            return True  # it is tried again even after an abort request
+        # The phase only names the latest step, and the handler's cleanups have run.
+        return has_call(self._lease.labels) or self.delegation.has_open_calls
+
+    def _decide(self, ending: rules.Ending, *, is_last: bool = False) -> tuple[Step, Acceptance]:
         accepted, wall = replace(self.accepted, attempts=self._number), self._state.clock.wall()
-        return rules.after_attempt(accepted, self._context.attempts, ending, wall)
+        is_last = is_last or (self.steps.is_stored(ending.error) and not ending.in_progress)
+        attempts = self._number if is_last else self._context.attempts
+        return rules.after_attempt(accepted, attempts, ending, wall)
 
     async def _conclude(self, ending: rules.Ending) -> None:
         (step, accepted), error = self._decide(ending), ending.error
@@ -217,13 +253,37 @@ class Attempt:
                 accepted.error,
             )
 
+    # -- steps ---------------------------------------------------------------------------------
+
+    async def check_next_step(self) -> None:
+        """Raise if the job is no longer held, or is being left to another attempt."""
+        BaseLease.check(self._lease)
+        if self.stop.interrupts_at_once() or self.work.is_handing_on:
+            await self._lease._interrupt()  # noqa: SLF001
+
+    def would_end_job(self, error: BaseException) -> bool:
+        """Return whether no attempt would follow if the handler raised ``error`` now."""
+        # The handler's own timeout has aborted its work, which no attempt could then continue.
+        step, _ = self._decide(self._ending(error), is_last=rules.is_cancellation(error))
+        return step in ("fail", "abort")
+
+    async def show_step(self, name: str) -> None:
+        """Make ``name`` the phase, which also keeps other workers from ending the job."""
+        state, held = self._state, self._held
+        await self.persist(partial(async_job.update_job, state, held, phase=name, timeout=GRACE))
+
     # -- delegated jobs ------------------------------------------------------------------------
 
     def delegate(
         self, kind: object, vms: object, name: object, error: BaseException | None
     ) -> Op[None]:
         """Make a `delegate` call of the handler."""
-        return self._untimed(self.delegation.delegate(kind, vms, name, error))
+        step = self._lease._step_of_caller()  # noqa: SLF001
+        return self._untimed(self.delegation.delegate(kind, vms, name, error, step))
+
+    async def wait_for(self, operation: Op[None]) -> None:
+        """Run an operation that waits for delegated jobs, outside of the time limit."""
+        await self._perform(self._untimed(operation))
 
     @property
     def has_unanswered_calls(self) -> bool:
@@ -268,7 +328,7 @@ class Attempt:
             await self._check_after_wait()
 
     async def _check_after_wait(self) -> None:
-        await self._persist(partial(abort_if_unwanted, self._state, self._held))
+        await self.persist(partial(abort_if_unwanted, self._state, self._held))
         if abort := self._held.abort:
             raise cancelled(self._held.key, "aborted", abort.by, abort.reason)
         self._lease.check()
@@ -348,7 +408,7 @@ class Attempt:
             return protocol.write_outcome(self._state, self._held, age, outcome, fields)
 
         try:
-            await self._persist(write)
+            await self.persist(write)
         except (RecordError, ConfigError) as error:  # a retry would fail too
             log.warning("%s: its outcome is not recorded: %s", self._name, error)
         if not self._lease.ended:
@@ -357,19 +417,19 @@ class Attempt:
     async def _has_outcome(self) -> bool:
         vm, ticket = self._lease.vm, self.accepted.ticket
         with suppress(RecordError):  # `_end` reports an unreadable history
-            return await self._persist(lambda: protocol.has_outcome(self._state, vm, ticket))
+            return await self.persist(lambda: protocol.has_outcome(self._state, vm, ticket))
         return False
 
     async def _store(self, accepted: Acceptance) -> None:
-        await self._persist(lambda: protocol.update(self._state, self._held, accepted))
+        await self.persist(lambda: protocol.update(self._state, self._held, accepted))
 
-    async def _persist(self, operation: Callable[[], Op[T]]) -> T:
+    async def persist(self, operation: Callable[[], Op[T]]) -> T:
         """Run an operation, and repeat it during an outage until the worker is stopped."""
         while True:
             try:
                 return await self._perform(operation())
             except protocol.OUTAGE:
-                if self._context.is_stopping():
+                if self.stop.is_due():
                     raise
             await self._perform(protocol.sleep(RETRY_INTERVAL))
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import secrets
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, TypeVarTuple, cast
 
+from distjob._owner import Owner
 from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_wait
 from distjob.backend.interrupts import ThreadEvent, start_thread
@@ -24,14 +26,17 @@ from distjob.protocol import async_job as async_job_ops
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.worker import protocol
+from distjob.worker import protocol, rules, steps
 from distjob.worker.attempt import Attempt, Handler
 from distjob.worker.delegation import Delegation
 from distjob.worker.loop import Worker, check_handlers, check_result
 from distjob.worker.rules import JobOutcome
+from distjob.worker.stop import Stop
 
 T = TypeVar("T")
+A = TypeVarTuple("A")
 K = TypeVar("K", bound=AsyncJobLike | str)
+log = logging.getLogger("distjob")
 
 STOP_POLL_INTERVAL = 0.1
 """Seconds between two looks at the caller's ``stop`` event, which cannot wake the worker."""
@@ -96,20 +101,22 @@ def run(
     """Carry out accepted jobs, oldest first, until the worker is stopped.
 
     The worker adopts new and interrupted jobs, and survives outages of the store. A handler gets
-    the job's lease, and need not end it. It must be safe to start again after any of its lines.
+    the job's lease, and need not end it. Each attempt starts at its first line; see `step`.
 
     - If the handler returns, the job is done, even after an abort request.
     - If it raises `JobFailed`, the job has failed. After an abort request, `JobFailed` and
       `~distjob.JobEvicted` mean that the job is aborted.
     - After another exception or a crash, the job is tried again in 1, 4, 16 and then 60 seconds.
     - After the last attempt, the job has failed. But it is *given up*, and kept for an operator, if
-      its work may continue: its worker died, or it has a phase or an unfinished libvirt call.
+      its work may continue: its worker died, or it has an unfinished libvirt call, a cleanup that
+      the last attempt has not reached, or a phase that is not the name of a step.
 
     A stop interrupts the handlers, waits up to 10 seconds for them, and detaches their jobs. In a
     thread, the lease's ``check``, ``set_progress`` and waiting methods raise
     `~distjob.JobCancelled`, and so do the functions of this module. On asyncio, cancel and await
     this call's task; that cancels the handlers, as a lost lease does. A job then stays held for as
-    long as a step of its handler runs in `asyncio.to_thread` or ``run_in_executor``.
+    long as its handler has a call in `asyncio.to_thread` or ``run_in_executor``. In both APIs, a
+    stop waits for a running `step`, and interrupts no short libvirt call under ``dom.job(job)``.
 
     Args:
         jobs: The client.
@@ -171,6 +178,49 @@ def outcome(jobs: Client, vm: str, ticket: str, *, wait: Seconds = 0) -> JobOutc
     return _run(shard.runner, protocol.outcome(shard.state, vm, ticket, rest or 0))
 
 
+def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) -> T:
+    """In a handler, call ``function(*args)``, unless the job has stored a result for ``name``.
+
+    The result or the `JobFailed` of the function is stored in the job, and later attempts get it
+    without a call. **A kill can still repeat the step that it interrupts**, and after a lost lease
+    two workers can run that step at once.
+
+    A stop gives the step 5 seconds, and then interrupts its waits and long libvirt calls. No step
+    starts after a stop, or after an error that will be retried. So a step in ``finally`` runs at
+    the job's end: after success, a failure, an abort or the last attempt's error. Around a step,
+    catch only `JobFailed` and your own timeout. Catch other errors inside it.
+
+    Args:
+        job: The handler's job.
+        name: A name that no other step of the job has, of at most 255 printable characters. It
+            becomes the job's phase.
+        function: The work. On asyncio, its result is awaited if it is awaitable.
+        *args: The arguments of ``function``. For keyword arguments, use `functools.partial`.
+
+    Returns:
+        The result as JSON restores it, so a tuple becomes a list. The names and results of one job
+        can have 200,000 bytes.
+
+    Raises:
+        JobFailed: The function has raised it, in this attempt or in an earlier one.
+        BadRequest: The name is repeated, another step is running, or the result is not JSON or is
+            too large.
+        LeaseLost: ``job`` was lost.
+    """
+    name = steps.check_arguments(name, function)
+    if not isinstance(job, _HandlerLease):
+        raise BadRequest(
+            "step needs the job that distjob.worker.run has given to a handler;"
+            " on asyncio, use distjob.worker.aio"
+        )
+
+    async def call() -> object:
+        check_result(result := function(*args), f"the step {name!r}")
+        return result
+
+    return cast("T", run_sync(job._attempt.steps.run(name, call, sys.exception())))  # noqa: SLF001
+
+
 def delegate(
     job: AsyncJobLease,
     kind: AsyncJobLike,
@@ -187,7 +237,9 @@ def delegate(
     ``job`` stores the VMs before any of them gets its job. The same call of a later attempt answers
     for all of them, whichever it lists. If the handler returns without that call, the worker makes
     it. Once a VM's job has ended, only other labels, or another type or name, give a new one.
-    For calls in a loop, keep the loop's position in the phase, by which a call is recognised.
+    Each `step` has its own jobs, so make each call a step.
+
+    If the handler fails or times out during the call, the jobs are aborted. A stop aborts none.
 
     Args:
         job: The handler's job, such as the drain of a host.
@@ -251,6 +303,13 @@ class _AnyEvent:
         return any(event.is_set() for event in self._events)
 
 
+class _StopEvent:
+    """Is set if the stop of a worker must interrupt one handler."""
+
+    def __init__(self, stop: Stop) -> None:
+        self.is_set = stop.interrupts
+
+
 class _HandlerLease(AsyncJobLease):
     """The lease of a handler. A thread cannot be cancelled, so it learns of a stop from this.
 
@@ -258,14 +317,17 @@ class _HandlerLease(AsyncJobLease):
     handler could run at the same time.
     """
 
-    __slots__ = ("_attempt", "_stop")
+    __slots__ = ("_attempt",)
     _outlives_blocks = True
     _attempt: Attempt
     _parent: Client
 
-    def __init__(self, runner: Runner, keeps: object, stop: _AnyEvent) -> None:
-        super().__init__(runner, keeps)
-        self._stop = stop
+    @property
+    def _owner(self) -> Owner:
+        return self._attempt.work
+
+    def _step_of_caller(self) -> str:
+        return self._attempt.steps.running
 
     def cancellation(self) -> Cancellation:
         message = f"{self._held.key}: the worker is stopping, and will detach {self.job}"
@@ -275,19 +337,32 @@ class _HandlerLease(AsyncJobLease):
         return self._runner.run(operation, self.cancellation())
 
     def _or_stop(self, cancel: threading.Event | None) -> threading.Event:
-        return cast("threading.Event", _AnyEvent(self._stop, cancel))
+        return cast("threading.Event", _AnyEvent(_StopEvent(self._attempt.stop), cancel))
 
     def check(self, *, ask: bool = False) -> None:
         super().check(ask=ask)
+        if not self._is_cleaning_up():
+            self._check_stop()
+
+    def _check_stop(self) -> None:
         self.cancellation().check()
 
-    def _check_in_any_thread(self) -> None:
-        super()._check_in_any_thread()
-        self.cancellation().check()
+    def _is_cleaning_up(self) -> bool:
+        """Return whether the handler is handling the exception of a stop."""
+        error = sys.exception()
+        return (
+            self._attempt.stop.was_interrupted() and error is not None and rules.follows_stop(error)
+        )
+
+    async def _interrupt(self) -> None:
+        self._check_stop()
+        message = f"{self._held.key}: {self.job} waits for permits, and starts again later"
+        raise JobCancelled(message, job=self.job, vm=self.vm)
 
     def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
         super().set_progress(done, total, unit)
-        self.cancellation().check()
+        if not self._is_cleaning_up():
+            self._check_stop()
 
     def nested(
         self,
@@ -297,7 +372,9 @@ class _HandlerLease(AsyncJobLease):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> Lease:
-        return super().nested(api=api, wait=wait, hold=hold, cancel=self._or_stop(cancel))
+        if not (self._attempt.stop.short_calls or self._is_cleaning_up()):
+            cancel = self._or_stop(cancel)
+        return super().nested(api=api, wait=wait, hold=hold, cancel=cancel)
 
     def set_phase(self, phase: str) -> None:
         self._runner.run(self._attempt.delegation.before_phase(sys.exception()))
@@ -327,8 +404,7 @@ class _HandlerLease(AsyncJobLease):
         if not missing:
             run_sync(self._attempt.after_free_permits(item.name for _, item in permits))
         elif not run_sync(self._attempt.wait_for_permits(missing, take)):
-            message = f"{self._held.key}: {self.job} waits for permits, and starts again later"
-            raise JobCancelled(message, job=self.job, vm=self.vm)
+            run_sync(self._interrupt())
 
     def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
         seconds = None if timeout is None else check_wait(timeout)
@@ -344,12 +420,13 @@ class _Threads:
         self._stopped, self._wakeup = ThreadEvent(), ThreadEvent()
         self._stop = _AnyEvent(self._stopped, stop)
         self._threads: list[threading.Thread] = []
+        self._leases: set[_HandlerLease] = set()
 
     def is_stopping(self) -> bool:
         return self._stop.is_set()
 
     def new_lease(self, runner: Runner) -> AsyncJobLease:
-        return _HandlerLease(runner, self._client, self._stop)
+        return _HandlerLease(runner, self._client)
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         # A daemon, so that a handler that hangs does not keep the process from exiting.
@@ -361,10 +438,13 @@ class _Threads:
 
     async def call(self, handler: Handler, lease: _HandlerLease) -> BaseException | None:
         _handled.set(lease)
+        self._leases.add(lease)
         try:
             check_result(handler(lease))
         except BaseException as error:  # noqa: BLE001  a handler must not end its worker
             return error
+        finally:
+            self._leases.remove(lease)
         return None
 
     def wake(self) -> None:
@@ -376,6 +456,19 @@ class _Threads:
 
     async def stop(self, seconds: float) -> None:
         self._stopped.set()
+        self._join(seconds)
+        # Closing the client now would let the next worker run these steps a second time.
+        if names := self._vms_with_steps():
+            log.warning("the worker stops once the steps for %s have ended", ", ".join(names))
+            while self._vms_with_steps():
+                await self.wait(STOP_POLL_INTERVAL)
+            self._join(seconds)
+
+    def _vms_with_steps(self) -> list[str]:
+        jobs = (job for job in self._leases.copy() if job._step_of_caller())  # noqa: SLF001
+        return sorted(repr(job.vm) for job in jobs if job.remaining)
+
+    def _join(self, seconds: float) -> None:
         deadline = clock.monotonic() + seconds
         for thread in filter(threading.Thread.is_alive, self._threads):
             thread.join(max(0.0, deadline - clock.monotonic()))

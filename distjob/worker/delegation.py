@@ -11,14 +11,14 @@ free, a background operation joins its queue.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import cast
 
 from msgspec.structs import replace
 
-from distjob._validation import parse_enum
+from distjob._validation import parse_enum, plain_text
 from distjob.errors import (
     BadRequest,
     ConfigError,
@@ -49,7 +49,7 @@ from distjob.rules.ticket import Progress
 from distjob.rules.vm import VM
 from distjob.worker import parts, protocol
 from distjob.worker.parts import Call, Part
-from distjob.worker.rules import DETAILS, check_name, have_same_key
+from distjob.worker.rules import DETAILS, check_name, have_same_key, is_cancellation
 
 MAX_STORED = 700_000
 """The most bytes for the calls of one job. A record has at most 1,000,000 on some stores."""
@@ -67,11 +67,17 @@ class Delegation:
         self, state: ClientState, held: HeldJob, is_stopping: Callable[[], bool] = lambda: False
     ) -> None:
         self._state, self._held, self._is_stopping = state, held, is_stopping
-        self._numbers: Counter[tuple[str, str, str]] = Counter()
+        self._numbers: Counter[tuple[str, ...]] = Counter()
+        self.has_steps = False
+        """The phase is the name of a step, and is not the same when the handler is replayed."""
         self._own: set[Call] = set()
         """The calls for which this attempt's handler waits, or whose result it has received."""
         self._running: set[Call] = set()
         """The calls for which a task or a thread is waiting now."""
+        self._cancelled: set[Call] = set()
+        """The calls whose wait was cancelled in this attempt."""
+        self._unwanted: set[Call] = set()
+        """The calls whose jobs are aborted, although the parent has no abort request."""
         self._queued: set[str] = set()
         self._blockers: dict[str, str] = {}
         """The ticket of the sync job that each busy VM had in the last round."""
@@ -82,13 +88,13 @@ class Delegation:
         return parts.decode(self._held.more) or []
 
     def delegate(
-        self, kind: object, vms: object, name: object, error: BaseException | None
+        self, kind: object, vms: object, name: object, error: BaseException | None, step: str = ""
     ) -> Op[None]:
         """Accept a job on each of ``vms``, and wait until all have ended.
 
         ``error`` is the exception that the handler is handling; see `before_phase`.
         """
-        call, held = self._new_call(kind, vms, name), self._held
+        call, held = self._new_call(kind, vms, name, step), self._held
         if held.phase == _PHASES[call.kind] and held.progress and parts.decode(held.more) is None:
             call.done = max(0, int(held.progress.total or 0) - len(call.parts))  # begun by 0.5.0
         for earlier in self._calls.copy():
@@ -114,24 +120,60 @@ class Delegation:
                 call.is_handled = True
             yield from self._persist(partial(self._save, failed[0]))
 
-    def unanswered(self) -> list[Call]:
-        """Return the calls whose result no handler has acted on."""
+    def unanswered(self, step: str | None = None) -> list[Call]:
+        """Return the calls whose result no handler has acted on, or only those of one ``step``."""
         received = self._own - self._running
-        return [call for call in self._calls if call not in received and not call.is_handled]
+        calls = [call for call in self._calls if call not in received and not call.is_handled]
+        return [call for call in calls if step in (None, call.step)]
 
-    def finish(self) -> Op[None]:
+    def cancelled(self, step: str | None) -> list[Call]:
+        """Return the `unanswered` calls that the handler has cancelled, and has not repeated."""
+        return [call for call in self.unanswered(step) if call in self._cancelled]
+
+    @property
+    def has_open_calls(self) -> bool:
+        """Whether a delegated job may be running."""
+        return any(call.is_open for call in self._calls)
+
+    def finish(self, step: str | None = None) -> Op[None]:
         """Wait for the `unanswered` calls, and raise the first error."""
-        for call in (calls := self.unanswered()):
+        yield from self._join(calls := self.unanswered(step))
+        for call in calls:
+            if call.parts:
+                raise call.error()
+
+    def abort(self, calls: Sequence[Call]) -> Op[None]:
+        """Abort the jobs of ``calls``, and wait for their end."""
+        self._unwanted.update(calls)
+        for call in calls[1:]:  # their jobs must not go on during the wait for the first call
+            yield from self._round(call)
+        yield from self._join(calls)
+
+    def _join(self, calls: Sequence[Call]) -> Op[None]:
+        for call in calls:
             while call in self._running:  # in a task that the handler has left behind
                 lease.require_held(self._state, self._held)
                 yield from protocol.sleep(protocol.FIRST_INTERVAL)
             if call in self._calls:
                 yield from self._run(call)
-        for call in calls:
-            if call.parts:
-                raise call.error()
 
-    def _new_call(self, kind: object, vms: object, name: object) -> Call:
+    def store_steps(self, steps: str, ended: Container[str], *, ends_call: bool) -> Op[None]:
+        """Store the field ``steps``, and remove the calls of the ``ended`` steps in that write."""
+        yield from self._start_saving()
+        try:
+            fields = {"steps": steps}
+            if answered := [call for call in self._calls if call.step in ended]:
+                kept = [call for call in self._calls if call.parts and call not in answered]
+                fields["delegated"] = parts.encode(kept)
+            state, held = self._state, self._held
+            yield from protocol.update(state, held, _accepted(held), ends_call=ends_call, **fields)
+            for call in answered:
+                self._calls.remove(call)
+                self._own.discard(call)
+        finally:
+            self._is_saving = False
+
+    def _new_call(self, kind: object, vms: object, name: object, step: str) -> Call:
         key = self._held.key
         if acceptance_of(self._held.more) is None:
             raise BadRequest(f"{key}: delegate needs the job that a worker has given to a handler")
@@ -142,11 +184,13 @@ class Delegation:
         if history.buffer_of(self._state) is None:
             raise ConfigError("delegate reads outcomes from the history; set 'history: true'")
         kind = parse_enum(AsyncJob, kind, key.name)
-        position = str(kind), "" if name is None else check_name(name, kind), self._handlers_phase()
-        call = Call(*position, self._numbers[position], [])
+        name = "" if name is None else check_name(name, kind)
+        phase = "" if self.has_steps else self._handlers_phase()
+        position = str(kind), name, phase, step
+        call = Call(str(kind), name, phase, self._numbers[position], [], step=step)
         for vm, labels in vms.items():
             checked = decode_labels(self._request(call, vm, labels).more)
-            call.parts.append(Part(str.__str__(vm), dict(checked)))
+            call.parts.append(Part(plain_text(vm), dict(checked)))
         others = [each for each in self._calls if each in self._own or not call.continues(each)]
         if len(parts.encode([*others, call])) > MAX_STORED:
             raise BadRequest(
@@ -159,6 +203,8 @@ class Delegation:
     def _request(self, call: Call, vm: str, labels: object) -> JobRequest:
         parent = self._held.key.name, _accepted(self._held).ticket
         key = "/".join(filter(None, (*parent, call.kind, call.name)))
+        if call.step:
+            key += f"\n{call.step}"  # no name has a line break
         name = call.name or None
         return protocol.request_for(vm, call.kind, labels, key, "", name=name, parent=parent)
 
@@ -179,8 +225,10 @@ class Delegation:
             call.drop_finished()
             yield from self._persist(partial(self._save, call))
             yield from self._persist(self._show_phase)
-        except BaseException:
+        except BaseException as error:
             self._own.remove(call)
+            if is_cancellation(error):
+                self._cancelled.add(call)
             raise
         finally:
             self._running.discard(call)
@@ -193,18 +241,7 @@ class Delegation:
         saved = [(part.ticket, part.state) for part in call.parts]
         while True:
             started_at = state.clock.monotonic()
-            for part in call.parts:
-                lease.require_held(state, held)
-                if self._is_stopping():  # a thread would otherwise notice that only after the round
-                    raise JobCancelled(f"{held.key}: the worker is stopping", vm=held.key.name)
-                if part.state and not self._may_be_retried(call, part):
-                    continue
-                try:
-                    yield from on_shard(state, part.vm, partial(self._advance, call, part))
-                except (JobTimeout, QueueFull, *protocol.OUTAGE):
-                    continue  # the next round tries again
-                except RecordError as error:
-                    part.state, part.details = "unreadable", str(error)
+            yield from self._round(call)
             if call.is_open and saved != (now := [(p.ticket, p.state) for p in call.parts]):
                 with suppress(*protocol.OUTAGE):
                     yield from self._save(call)
@@ -220,10 +257,28 @@ class Delegation:
             yield from protocol.sleep(max(interval, min(state.clock.monotonic() - started_at, 2.0)))
             interval = min(2 * interval, protocol.MAX_INTERVAL)
 
-    def _save(self, current: Call) -> Op[None]:
+    def _round(self, call: Call) -> Op[None]:
+        state, held = self._state, self._held
+        for part in call.parts:
+            lease.require_held(state, held)
+            if self._is_stopping():  # a thread would otherwise notice that only after the round
+                raise JobCancelled(f"{held.key}: the worker is stopping", vm=held.key.name)
+            if part.state and not self._may_be_retried(call, part):
+                continue
+            try:
+                yield from on_shard(state, part.vm, partial(self._advance, call, part))
+            except (JobTimeout, QueueFull, *protocol.OUTAGE):
+                continue  # the next round tries again
+            except RecordError as error:
+                part.state, part.details = "unreadable", str(error)
+
+    def _start_saving(self) -> Op[None]:
         while self._is_saving:  # an older list must not overwrite a newer one
             yield from protocol.sleep(protocol.FIRST_INTERVAL)
         self._is_saving = True
+
+    def _save(self, current: Call) -> Op[None]:
+        yield from self._start_saving()
         try:
             lease.require_held(self._state, self._held)
             accepted = replace(_accepted(self._held), failed_parts=len(current.failed()))
@@ -256,10 +311,21 @@ class Delegation:
         """Return whether an operator can still make the job of ``part`` succeed."""
         return part.state == "given up" and part.ticket == self._ticket(call, part)
 
+    def _abort_reason(self, call: Call) -> str | None:
+        """Return why the jobs of ``call`` must be aborted, or None."""
+        if self._held.abort is not None:
+            return self._held.abort.reason
+        if call in self._unwanted:
+            return f"the job of {self._held.key.name!r:.100} that delegated it has failed"
+        return None
+
     def _advance(self, call: Call, part: Part, state: ClientState) -> Op[None]:
         """Accept the job if its VM allows that, forward an abort request, or note the outcome."""
-        abort = self._held.abort
-        if not part.ticket and (abort or part.is_replaced):  # it may have been accepted earlier
+        reason = self._abort_reason(call)
+        is_aborted = reason is not None
+        if not part.ticket and (
+            is_aborted or part.is_replaced
+        ):  # it may have been accepted earlier
             ticket = yield from self._find(call, state, part.vm, self._ticket(call, part))
             part.ticket, part.state = (ticket, "") if ticket else ("", "aborted")
         elif not part.ticket and part.vm not in self._queued:
@@ -267,7 +333,7 @@ class Delegation:
         if not part.ticket:
             return
         # An aborted job must end without the replicas.
-        look_up = protocol.look_up if abort is None else protocol.read_outcome
+        look_up = protocol.read_outcome if is_aborted else protocol.look_up
         try:
             found = yield from look_up(state, part.vm, part.ticket)
         except (WrongJob, OutcomeUnknown):
@@ -275,11 +341,9 @@ class Delegation:
             return
         if found.state in ("waiting", "running"):
             part.state = ""
-            if abort is not None and found.status is not None and found.status.abort is None:
+            if reason is not None and found.status is not None and found.status.abort is None:
                 with suppress(WrongJob):
-                    yield from admin.abort(
-                        state, part.vm, abort.reason, part.ticket, replicated=False
-                    )
+                    yield from admin.abort(state, part.vm, reason, part.ticket, replicated=False)
         else:
             public, text = found.public()["reason"], (found.error and found.reason) or ""
             part.state, part.cause = found.state, public or found.error or ""
@@ -303,7 +367,8 @@ class Delegation:
 
         def is_needed() -> bool:
             is_held = self._held.is_valid(state.clock.monotonic())
-            return is_held and call in self._own and not (part.ticket or self._held.abort)
+            is_wanted = call in self._own and self._abort_reason(call) is None
+            return is_held and is_wanted and not part.ticket
 
         if part.vm in self._queued or len(self._queued) >= MAX_QUEUED:
             return

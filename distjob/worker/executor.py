@@ -1,4 +1,4 @@
-"""Find the steps that an asyncio handler runs in threads, which a cancellation does not stop.
+"""Find the calls that an asyncio handler runs in threads, which a cancellation does not stop.
 
 `asyncio.to_thread` cancels only its future, and asyncio has no way to wait for the thread. So while
 a handler runs, its loop's ``run_in_executor`` is wrapped. Calls of other tasks pass unchanged.
@@ -16,10 +16,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-_steps: ContextVar[Steps | None] = ContextVar("distjob_steps", default=None)
+_calls: ContextVar[ThreadCalls | None] = ContextVar("distjob_thread_calls", default=None)
 
 
-class Steps:
+class ThreadCalls:
     """The calls of one handler, and of its tasks, that an executor has not finished."""
 
     def __init__(self, *, has_own_threads: bool) -> None:
@@ -35,7 +35,7 @@ class Steps:
 
     def collect(self) -> None:
         """Collect the calls of the current task, and of the tasks that it creates."""
-        _steps.set(self)
+        _calls.set(self)
 
     def add(self, future: Future[Any]) -> None:
         """Keep ``future`` until it is done."""
@@ -43,9 +43,9 @@ class Steps:
         future.add_done_callback(self._futures.discard)
 
     @property
-    def are_running(self) -> bool:
-        """Whether a call has not finished."""
-        return bool(self._futures)
+    def running(self) -> set[object]:
+        """The calls that have not finished."""
+        return set(self._futures)
 
 
 class _Wrapper:
@@ -57,30 +57,30 @@ class _Wrapper:
         self._loop = loop
 
     def __call__(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> Any:
-        if (steps := _steps.get()) is None:
+        if (calls := _calls.get()) is None:
             return self.original(executor, func, *args)
         if not (executor is None or isinstance(executor, ThreadPoolExecutor)):
-            steps.add(submitted := executor.submit(func, *args))
+            calls.add(submitted := executor.submit(func, *args))
             return asyncio.wrap_future(submitted, loop=self._loop)
-        step: Future[None] = Future()
+        call: Future[None] = Future()
 
         def run() -> Any:
-            if not step.set_running_or_notify_cancel():
+            if not call.set_running_or_notify_cancel():
                 return None
             try:
                 return func(*args)
             finally:
-                step.set_result(None)
+                call.set_result(None)
 
-        future = self.original(executor or steps.executor, run)
-        future.add_done_callback(lambda _: step.cancel())  # unless it has started
-        steps.add(step)
+        future = self.original(executor or calls.executor, run)
+        future.add_done_callback(lambda _: call.cancel())  # unless it has started
+        calls.add(call)
         return future
 
 
 @contextmanager
 def watching_executors() -> Iterator[None]:
-    """Let `Steps` find the calls in the running loop, during the block."""
+    """Let `ThreadCalls` find the calls in the running loop, during the block."""
     loop = asyncio.get_running_loop()
     present = vars(loop).get("run_in_executor")
     wrapper = present if isinstance(present, _Wrapper) else _Wrapper(loop)

@@ -91,14 +91,14 @@ def check_handlers(handlers: object) -> dict[str, Handler]:
     return {check_name(name): handler for name, handler in handlers.items()}
 
 
-def check_result(result: object) -> None:
-    """Raise `BadRequest` if a handler has returned code that it has not run."""
+def check_result(result: object, subject: str = "the handler") -> None:
+    """Raise `BadRequest` if a handler or a step has returned code that it has not run."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise BadRequest(f"the handler {_GENERATOR}")
+        raise BadRequest(f"{subject} {_GENERATOR}")
     if inspect.iscoroutine(result):
         result.close()
         raise BadRequest(
-            "the handler has returned a coroutine, which nothing would run;"
+            f"{subject} has returned a coroutine, which nothing would run;"
             " await it, in a handler of distjob.worker.aio"
         )
 

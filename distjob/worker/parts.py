@@ -5,7 +5,7 @@ removed when all parts are done, and otherwise keeps those that are not.
 
 A later attempt may list other VMs, so a call is recognised by its *position*: the handler's phase,
 and the number of earlier calls of that attempt with the same phase, type and name. A call that
-lists one of its parts continues it too.
+lists one of its parts continues it too. A call in a step continues only a call of that step.
 """
 
 from __future__ import annotations
@@ -64,6 +64,8 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
     """How many parts are done, and are no longer in `parts`."""
     is_handled: bool = False
     """The call has raised its error, and the handler has gone on to another call or phase."""
+    step: str = ""
+    """The step that has made the call. The call is removed when that step has a result."""
 
     @property
     def is_open(self) -> bool:
@@ -72,7 +74,7 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
 
     def continues(self, earlier: Call) -> bool:
         """Return whether this call repeats one of an earlier attempt."""
-        if (self.kind, self.name) != (earlier.kind, earlier.name):
+        if (self.kind, self.name, self.step) != (earlier.kind, earlier.name, earlier.step):
             return False
         if (self.phase, self.number) == (earlier.phase, earlier.number):
             # In a loop over the remaining VMs, the position of a handled call goes to other VMs.

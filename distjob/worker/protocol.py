@@ -45,6 +45,7 @@ from distjob.protocol.wait import NO_SUPERVISOR, Supervisor
 from distjob.rules.async_job import find_async_job
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.keys import Key
+from distjob.rules.labels import without_last_call
 from distjob.rules.ownerless import Acceptance, acceptance_of, with_acceptance
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
@@ -271,7 +272,7 @@ class _KeyWatch(Supervisor):
             raise _AcceptedMeanwhile(other)
 
 
-# -- a worker's steps --------------------------------------------------------------------------
+# -- a worker's writes -------------------------------------------------------------------------
 
 
 def is_unchanged(state: ClientState, vm: str, ticket: str) -> Op[bool]:
@@ -282,14 +283,23 @@ def is_unchanged(state: ClientState, vm: str, ticket: str) -> Op[bool]:
     return find_async_job(record, ticket) is not None
 
 
-def update(state: ClientState, held: HeldJob, accepted: Acceptance, **fields: object) -> Op[None]:
+def update(
+    state: ClientState,
+    held: HeldJob,
+    accepted: Acceptance,
+    *,
+    ends_call: bool = False,
+    **fields: object,
+) -> Op[None]:
     """Store ``accepted`` and ``fields``, even after a loss, unless the job has had a new owner.
 
     ``fields`` must reach the replicas. So must the start of an attempt, or a job could seem not to
     have started, except after an abort request: only the handler can stop the work.
+
+    ``ends_call`` says that no attempt will repeat the latest libvirt call; see `without_last_call`.
     """
     before = cast("Acceptance", acceptance_of(held.more))
-    more = yield from _store_acceptance(state, held, accepted, fields)
+    more = yield from _store_acceptance(state, held, accepted, fields, ends_call=ends_call)
     starts = accepted.attempts > before.attempts and held.abort is None
 
     def is_stored(record: JobRecord) -> bool:
@@ -305,17 +315,27 @@ def update(state: ClientState, held: HeldJob, accepted: Acceptance, **fields: ob
             yield from lease.check_in_store(state, held)  # no retry can succeed for a lost job
             raise
     held.more = more
+    if ends_call:
+        held.ticket = replace(held.ticket, more=without_last_call(held.ticket.more))
 
 
 def _store_acceptance(
-    state: ClientState, held: HeldJob, accepted: Acceptance, fields: Mapping[str, object]
+    state: ClientState,
+    held: HeldJob,
+    accepted: Acceptance,
+    fields: Mapping[str, object],
+    *,
+    ends_call: bool = False,
 ) -> Op[Any]:
     def edit(record: JobRecord) -> tuple[Record, Any]:
         if (job := find_async_job(record, held.ticket.id)) is None:
             return record, held.more
         if (more := with_acceptance(job.more, accepted, **fields)) == job.more:
             return record, more
-        return record.with_async_holder(job, replace(job, more=more)), more
+        ticket = job.ticket
+        if ends_call:
+            ticket = replace(ticket, more=without_last_call(ticket.more))
+        return record.with_async_holder(job, replace(job, more=more, ticket=ticket)), more
 
     return (yield from update_with_any_session(state, held.key, edit)).result
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from asyncio import CancelledError
 from collections.abc import Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -122,6 +123,8 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     """A libvirt call has begun under the job, and may not be over."""
     in_progress: bool = False
     """The job has such a call, or a phase that the libvirt wrapper has not set."""
+    has_refused_step: bool = False
+    """A step did not start or finish, because another attempt was to follow."""
 
 
 def after_attempt(
@@ -160,14 +163,16 @@ def answer_of(ending: Ending) -> Step | None:
     """Return how the handler says that its job has ended, if it does and that can be true."""
     if ending.lease in ("lost", "detached") or ending.has_call or ending.deferred_for:
         return None
+    if ending.has_refused_step:
+        return None
     if ending.error is None:
         return "done"
-    if ending.is_stopping and _follows_stop(ending.error):
+    if ending.is_stopping and follows_stop(ending.error):
         return None
-    errors = _leaves(ending.error)
+    errors = leaves(ending.error)
     if ending.aborting and all(isinstance(each, JobEvicted | JobFailed) for each in errors):
         return "abort"
-    return "fail" if all(isinstance(each, JobFailed) for each in errors) else None
+    return "fail" if is_failure(ending.error) else None
 
 
 def next_step(accepted: Acceptance, attempts: int, *, aborting: bool, in_progress: bool) -> Step:
@@ -228,8 +233,8 @@ def backoff(accepted: Acceptance) -> float:
 
 def describe(error: BaseException) -> str:
     """Return the type and the text of ``error``, in one line without control characters."""
-    errors = _leaves(error)
-    if len(errors) == 1 or all(isinstance(each, JobFailed) for each in errors):
+    errors = leaves(error)
+    if len(errors) == 1 or is_failure(error):
         error, text = errors[0], "; ".join(map(_text_of, errors))
     else:
         text = "; ".join(f"{type(each).__name__}: {_text_of(each)}" for each in errors)
@@ -250,22 +255,38 @@ def _text_of(error: BaseException) -> str:
         return f"(its __str__ has raised {type(failure).__name__})"
 
 
-def _leaves(error: BaseException) -> list[BaseException]:
+def is_failure(error: BaseException) -> bool:
+    """Return whether ``error`` is a `JobFailed`, or a group of them."""
+    return all(isinstance(each, JobFailed) for each in leaves(error))
+
+
+def is_cancellation(error: BaseException) -> bool:
+    """Return whether ``error`` cancels a task. Without a stop, the handler itself has done so."""
+    return isinstance(error, CancelledError)
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Return whether ``error`` is a TimeoutError, or was raised while one was handled."""
+    return any(isinstance(each, TimeoutError) for each in (*leaves(error), error.__context__))
+
+
+def leaves(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group, or else ``error`` itself."""
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+        return [leaf for each in error.exceptions for leaf in leaves(each)]
     return [error]
 
 
-def _follows_stop(error: BaseException) -> bool:
+def follows_stop(error: BaseException) -> bool:
     """Return whether the handler has raised ``error`` while it handled the exception of a stop."""
-    pending, seen = _leaves(error), set()
+    pending, seen = leaves(error), set()
     while pending:
         if isinstance(each := pending.pop(), JobCancelled) or not isinstance(each, Exception):
             return True
         if id(each) not in seen:
             seen.add(id(each))
             for earlier in each.__cause__, each.__context__:
-                pending += [] if earlier is None else _leaves(earlier)
+                pending += [] if earlier is None else leaves(earlier)
     return False
 
 

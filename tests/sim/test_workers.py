@@ -27,9 +27,9 @@ def test_stops_and_crashes_do_not_change_an_outcome(profile):
     [
         (parts, "decode", lambda _: []),
         (parts.Call, "inherit", lambda *_: None),
-        (delegation.Delegation, "unanswered", lambda _: []),
+        (delegation.Delegation, "unanswered", lambda *_: []),
         (delegation.Delegation, "_handlers_phase", lambda _: ""),
-        (rules, "_follows_stop", lambda _: False),
+        (rules, "follows_stop", lambda _: False),
     ],
 )
 def test_invariant_fails_for_a_planted_bug(monkeypatch, owner, name, bug):

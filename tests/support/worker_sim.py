@@ -45,6 +45,12 @@ class Lease(aio._HandlerLease):
         self._parent.sim.stats["deferred"] += 1
         raise JobCancelled("deferred")
 
+    def _step_of_caller(self):
+        return self._attempt.steps.running
+
+    def _run_step(self, name, function, handling):
+        return self._attempt.steps.run(name, function, handling)
+
     def __del__(self):
         """Do nothing: a crashed process runs no finalizer."""
 
@@ -104,6 +110,7 @@ class Process:
     async def call(self, handler, job):
         if self._is_stopping:
             return Cancelled()
+        job._attempt.stop.is_forced = self.is_stopping
         self._handlers.add(task := next(t for t in self._attempts if t.op.gi_running))
         try:
             await handler(job)
@@ -142,10 +149,12 @@ class WorkerSimulation(Simulation):
         self.handlers = {
             "drain": self.drain,
             "upgrade": self.upgrade,
+            "patch": self.patch,
             "move": self.move,
             "start": self.start,
         }
-        self.jobs = {host: rng.choice(("drain", "upgrade")) for host in "ab"[: rng.randint(1, 2)]}
+        names, self.disabled = ("drain", "upgrade", "patch"), set()
+        self.jobs = {host: rng.choice(names) for host in "ab"[: rng.randint(1, 2)]}
         self.guests = {h: [f"{h}{n}" for n in range(rng.randint(1, 5))] for h in self.jobs}
         self.on_host = {host: list(guests) for host, guests in self.guests.items()}
         everyone = [guest for guests in self.guests.values() for guest in guests]
@@ -166,7 +175,7 @@ class WorkerSimulation(Simulation):
             await aio.delegate(job, "migration out", dict.fromkeys(guests), name="move")
 
     async def upgrade(self, job):
-        """Succeed in three steps, even if a guest dies."""
+        """Succeed in three phases, even if a guest dies."""
         if not job.phase:
             await job.set_phase("drain")
         if job.phase == "drain":
@@ -182,6 +191,24 @@ class WorkerSimulation(Simulation):
             await job.set_phase("start")
         if job.phase == "start":
             await aio.delegate(job, "start", dict.fromkeys(self.guests[job.vm]))
+
+    async def patch(self, job):
+        """Drain a host in steps while it is disabled, and enable it again in any case."""
+
+        async def change(method):
+            await self.work(job)
+            method(job.vm)
+
+        async def drain():
+            if job.vm not in self.disabled:
+                self.fail(INVARIANT, f"{job.vm} is drained after its cleanup")
+            await self.drain(job)
+
+        await aio.step(job, "disable", change, self.disabled.add)
+        try:
+            await aio.step(job, "drain", drain)
+        finally:
+            await aio.step(job, "enable", change, self.disabled.discard)
 
     async def move(self, job):
         await job.add_limits({f"{job.vm[0]}/out": 1, "spare/in": 2}, wait=3600)
@@ -248,7 +275,7 @@ class WorkerSimulation(Simulation):
             is_right = found.state == "failed" and all(text in found.reason for text in texts)
         else:
             is_right = found.state == "done"
-        if not is_right or self.on_host[host]:
+        if not is_right or self.on_host[host] or host in self.disabled:
             self.fail(INVARIANT, f"{self.jobs[host]}: {found}; dead: {dead}, {self.on_host}")
         self.stats[found.state] += 1
 

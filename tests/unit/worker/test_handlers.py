@@ -38,7 +38,7 @@ def error_of(client, handler):
 
 CALLS = {
     "check": lambda job: job.check(),
-    "libvirt call": lambda job: job._check_in_any_thread(),
+    "long libvirt call": lambda job: (job._check_in_any_thread(), job._owner.check_stop()),
     "set_progress": lambda job: job.set_progress(1),
     "nested": lambda job: job.nested().end(),
     "add_limits": lambda job: job.add_limits({"host": 1}),

@@ -1,0 +1,58 @@
+"""Decide when the stop of a worker interrupts one handler.
+
+A handler that is in a step gets `STEP_GRACE` to finish it. A short libvirt call is never
+interrupted. Once a handler was interrupted, it aborts no work and stores no result.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+STEP_GRACE = 5.0
+"""Seconds for which a stop lets a step go on. Container runtimes kill a process after 10."""
+
+
+class Stop:
+    """The stop of a worker, as one attempt sees it."""
+
+    def __init__(self, is_requested: Callable[[], bool], now: Callable[[], float]) -> None:
+        self.is_requested, self._now = is_requested, now
+        self.is_in_step = self._has_interrupted = False
+        self.is_forced: Callable[[], bool] = lambda: False
+        """Whether all tasks were cancelled, as at the end of `asyncio.run`."""
+        self.short_calls: set[object] = set()
+        self._grace_until = math.inf
+
+    def is_due(self) -> bool:
+        """Return whether the handler's waits and long calls must end."""
+        if not self.is_requested():
+            return False
+        if self._has_interrupted or not self.is_in_step:
+            return True
+        self._grace_until = min(self._grace_until, self._now() + STEP_GRACE)
+        return self._now() >= self._grace_until
+
+    def interrupts(self) -> bool:
+        """Return `is_due`. If it is true, the caller must interrupt the handler."""
+        return self.is_due() and self.interrupts_at_once()
+
+    def interrupts_at_once(self) -> bool:
+        """Like `interrupts`, but without a grace period."""
+        if self.is_requested():
+            self._has_interrupted = True
+        return self._has_interrupted
+
+    def was_interrupted(self) -> bool:
+        """Return whether the handler has got the exception of a stop."""
+        return self._has_interrupted or self.is_forced()
+
+    @contextmanager
+    def short_call(self) -> Iterator[None]:
+        """Keep the handler's task from being cancelled during the block."""
+        self.short_calls.add(call := object())
+        try:
+            yield
+        finally:
+            self.short_calls.remove(call)
