@@ -76,7 +76,8 @@ def host_in_uri(uri: str) -> str:
 def find_domain(conn: Direct, vm: str) -> Direct | None:
     """Return the ``virDomain`` with the UUID ``vm``, or None if the host does not have it."""
     try:
-        domain: Direct = conn.lookupByUUIDString(vm)
+        with quietly(conn):
+            domain: Direct = conn.lookupByUUIDString(vm)
     except libvirt.libvirtError as error:
         if has_error_code(error, "VIR_ERR_NO_DOMAIN"):
             return None

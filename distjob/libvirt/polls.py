@@ -116,20 +116,22 @@ def quietly(conn: Direct) -> Iterator[None]:
 
     This applies to all threads, so use it only for a quick question that an error answers.
     """
-    if (raw := raw_of(conn))._o is None:  # noqa: SLF001  the program has closed it
+    if not (address := conn.c_pointer()):  # the program has closed it, and nothing keeps it open
         yield
         return
     # libvirt-python does not expose a connection's handler, so the program has set none.
-    pointer = ctypes.c_void_p(raw.c_pointer())
+    pointer, set_handler = ctypes.c_void_p(address), _library().virConnSetErrorFunc
+    questions = _quiet.setdefault(raw_of(conn), [])
     try:
         with _listed(_quiet, conn):
-            _library().virConnSetErrorFunc(pointer, None, _library().virGetLastErrorCode)  # a no-op
+            set_handler(pointer, None, _library().virGetLastErrorCode)  # a no-op
             yield
     finally:
-        if not _quiet.get(raw):
-            _library().virConnSetErrorFunc(pointer, None, None)
+        if not questions:
+            set_handler(pointer, None, None)
 
 
 @cache
 def _library() -> ctypes.CDLL:
-    return ctypes.CDLL(libvirt.libvirtmod.__file__)
+    # PyDLL keeps the GIL. Otherwise a thread could remove the handler that another has just set.
+    return ctypes.PyDLL(libvirt.libvirtmod.__file__)

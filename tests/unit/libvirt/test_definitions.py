@@ -406,6 +406,24 @@ def reported(libvirt):
     libvirt.registerErrorHandler(lambda *_: None, None)
 
 
+def test_missing_domain_is_detected_without_a_list_or_a_report(env, program, reported):
+    env.conn.listAllDomains = None
+    xml = program.call(env.raw, "XMLDesc", INACTIVE)
+    program.on_connection("defineXML", xml)
+    program.call(env.raw, "destroy")
+    program.call(env.raw, "undefine")
+    program.on_connection("defineXML", xml)
+    assert reported == []
+
+
+def test_undefine_on_a_closed_connection_reports_no_error(env, program, reported):
+    program.call(env.raw, "XMLDesc", INACTIVE)
+    program.call(env.raw, "destroy")
+    env.conn.close()
+    program.call(env.raw, "undefine")
+    assert reported == []
+
+
 def test_connections_with_one_uri_and_separate_domains_are_not_compared(env, program, libvirt):
     xml = program.call(env.raw, "XMLDesc", INACTIVE)
     file = Path(env.conn.getURI().removeprefix("test://"))
