@@ -2,6 +2,8 @@
 
 Only a job that the wrapper or ``distjob run`` has begun for one process is ended here. Any other
 job stands for a request that a program has accepted, and that program decides when it is done.
+
+A call that meets an orphan ends fewer jobs than ``sync`` and `reconcile`; see `_has_own_steps`.
 """
 
 from __future__ import annotations
@@ -47,6 +49,7 @@ from distjob.rules.labels import (
     SOURCE_STATE,
     TARGET_ID,
     as_label,
+    callers_phase,
     has_call,
     is_tracked,
     own_labels,
@@ -84,7 +87,8 @@ async def reconcile_vm(
 ) -> bool | None:
     """Reconcile the VM's orphan, if any, for a call that has met it.
 
-    Return True if the VM has no async job now, False if its orphan is kept, and otherwise None.
+    Return True if the VM has no async job now, False if its orphan was examined and is kept, and
+    otherwise None.
 
     The call reports its own errors, so a failure here only leaves the orphan to the next attempt.
     A call that returns empties ``conns``, so that a slow store does not keep them open.
@@ -93,11 +97,12 @@ async def reconcile_vm(
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return True if job is None else None
+        if _has_own_steps(job) and not job.abort:
+            return None  # there is nothing to end or to forward, so libvirt is not asked
         by_identity = await _by_identity(settings, conns)
         if await settings.runtime.call(_uses_monitor, by_identity.values(), vm):
             return False  # a query would wait, and occupy a slot of the program's connection
-        # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
-        return (await _reconcile_one(settings, vm, job, by_identity, progress=False)).ended
+        return (await _reconcile_one(settings, vm, job, by_identity, for_call=True)).ended
     except (DistjobError, libvirt.libvirtError) as error:
         log.info("VM %r: a call could not reconcile the VM's async job: %s", vm, error)
         return None
@@ -162,6 +167,14 @@ def _is_continued(job: JobStatus) -> bool:
     return CONTINUED in job.labels or was_handed_over or not is_tracked(job.labels)
 
 
+def _has_own_steps(job: JobStatus) -> bool:
+    """Return whether the job's owner may have left work half done that libvirt knows nothing of.
+
+    An example is the copy of a disk. A call that ended such a job could start the guest on it.
+    """
+    return kind_of(job) is AsyncJob.MAINTENANCE or bool(callers_phase(job.labels, job.phase))
+
+
 def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
     """Return whether the job has no owner, and libvirt may be working for it."""
     try:
@@ -184,7 +197,7 @@ async def _reconcile_one(
     job: JobStatus,
     conns: dict[str, native.Direct],
     *,
-    progress: bool = True,
+    for_call: bool = False,
 ) -> Orphan:
     source = job.labels.get(SOURCE_ID)
     seen: dict[str, State] = {}
@@ -195,7 +208,8 @@ async def _reconcile_one(
         may_work = seen[identity] is State.BUSY and source in (identity, None) and worker is None
         if may_work and await settings.runtime.call(_does_the_work, domain, job):
             worker = domain
-    if not (progress or job.abort):
+    if for_call and not job.abort:
+        # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
         worker = None
     labels = own_labels(job.labels)
     if _is_continued(job):
@@ -208,6 +222,9 @@ async def _reconcile_one(
         return Orphan(vm, job, ended=False, reason=str(error))
     reason = unfinished(kind_of(job), job.labels, seen, placed)
     if not reason:
+        # A status reads the job before its owner's session, so ``job`` can lack the last phase.
+        if for_call and _has_own_steps((await result_of(settings.jobs.status(vm))).long or job):
+            return Orphan(vm, job, ended=False, reason="its owner's steps may be unfinished")
         # The ticket makes this fail if the job has had another owner since it was listed.
         await result_of(settings.jobs.discard(vm, ticket=job.ticket))
         return Orphan(vm, job, ended=True, reason="libvirt's work is over")

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
 
-from distjob import JobTimeout
+from distjob import ClientClosed, JobTimeout
+from support.libvirt_guest import Stop
 from support.libvirt_install import open_program
 from support.libvirt_lab import TIMEOUT, Lab
 from support.wait import until
@@ -66,3 +67,27 @@ def test_program_that_stops_anothers_backup_ends_its_job(lab):
         with open_program("install", lab.server, lab.a) as program:
             program.call(lookup(lab), *call)
     assert lab.jobs.list() == []
+
+
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("left", ["orphaned", "detached"])
+@pytest.mark.parametrize(("kind", "phase"), [("maintenance", ""), ("snapshot", "copy")])
+def test_guest_of_an_unfinished_block_starts_only_after_an_adoption(lab, api, left, kind, phase):
+    dom = lab.owner.domains.domain(lookup(lab))
+    with suppress(Stop, ClientClosed), dom.job(kind) as held:
+        dom.destroy()
+        if phase:
+            held.lease.set_phase(phase)
+        if left == "orphaned":
+            lab.owner.jobs.close()
+        raise Stop
+    with (
+        open_program(api, lab.server, lab.a, wait=1) as program,
+        pytest.raises(JobTimeout, match=f"{left}: adopt or discard"),
+    ):
+        program.call(lab.guest, "create")
+    assert not lab.guest.isActive()
+    dom = lab.me.domains.domain(lab.guest)
+    with dom.adopt(kind) as held:
+        assert held.lease.phase == phase
+    assert dom.create() == 0

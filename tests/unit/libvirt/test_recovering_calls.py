@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from importlib import import_module
+from unittest.mock import Mock
 
 import pytest
 
-from distjob import JobTimeout
+from distjob import Client, DistjobError, JobTimeout
+from distjob.testing.memory import MemoryStore
 from support.libvirt_guest import TARGET_URI, TIMEOUT, crash_in_call, job_state
 from support.libvirt_install import open_program
 from support.wait import until
@@ -17,13 +20,18 @@ APIS = ["threads", "asyncio", "install"]
 
 
 @pytest.fixture
-def orphan(env, guest, monkeypatch):
-    """Leave the orphan of a dump. `install` finds the methods of ``guest`` on the class."""
+def reconciling(guest, monkeypatch):
+    """Let calls reconcile promptly. `install` finds the methods of ``guest`` on the class."""
     for name in ("abortJob", "jobInfo", "jobStats"):
         method = getattr(guest.raw, name)
         monkeypatch.setattr(type(guest.raw), name, lambda self, *args, m=method: m(*args))
     monkeypatch.setattr("distjob.libvirt.runner.RECONCILE_WAIT", TIMEOUT)
     monkeypatch.setattr("distjob.libvirt.periodic.INTERVAL", 0.01)
+
+
+@pytest.fixture
+def orphan(env, guest, reconciling):
+    """Leave the orphan of a dump."""
     crash_in_call(env, guest, "dump", "coreDump")
     return env.jobs.status(env.vm).long
 
@@ -159,3 +167,125 @@ def test_reconciliation_keeps_that_the_next_owner_runs_the_block_again(env, gues
     env.domains.reconcile(env.conn)
     job = env.jobs.status(env.vm).long
     assert (job.progress.done, job.labels["_continued"]) == (7, "rerun")
+
+
+# -- blocks with steps of their own ---------------------------------------------------------------
+
+
+def crash_in_block(env, guest, kind, phase, call, *args):
+    """Leave the orphan of a block that has set ``phase``, if any, and return its status."""
+    jobs = Client(MemoryStore(env.server))
+    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), jobs.close
+    with suppress(DistjobError), dom.job(kind) as held:
+        if phase:
+            held.lease.set_phase(phase)
+        getattr(dom, call)(*args)
+    guest.calls, guest.in_call = [], lambda: None
+    return env.jobs.status(env.vm).long
+
+
+@pytest.fixture(params=["maintenance:", "dump:copy", "dump:virDomainCoreDump"])
+def unfinished(request, env, guest, reconciling):
+    return crash_in_block(env, guest, *request.param.split(":"), "coreDump")
+
+
+@pytest.fixture
+def reconciliations(libvirt, monkeypatch):
+    """Collect the result of each reconciliation by a call."""
+    runner, results = import_module("distjob.libvirt.runner"), []
+    original = runner.reconcile_vm
+
+    async def reconcile_vm(*args):
+        results.append(result := await original(*args))
+        return result
+
+    monkeypatch.setattr(runner, "reconcile_vm", reconcile_vm)
+    return results
+
+
+def test_timeout_leaves_an_unfinished_block_and_names_the_remedies(env, unfinished, program):
+    with pytest.raises(JobTimeout, match="adopt or discard"):
+        program.call(env.raw, "suspend")
+    assert env.jobs.status(env.vm).long.ticket == unfinished.ticket
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_call_waits_until_an_unfinished_block_is_discarded(env, unfinished, reconciliations, api):
+    with ThreadPoolExecutor() as pool, open_program(api, env.server, env.conn, TIMEOUT) as program:
+        call = pool.submit(program.call, env.raw, "suspend")
+        until(lambda: reconciliations)
+        env.jobs.discard(env.vm, ticket=unfinished.ticket)
+        assert call.result() == 0
+
+
+def test_call_forwards_an_abort_but_leaves_the_unfinished_block(env, guest, unfinished, program):
+    guest.working = "coreDump"
+    env.jobs.abort(env.vm)
+    for _ in range(2):
+        with pytest.raises(JobTimeout, match="adopt or discard"):
+            program.call(env.raw, "suspend")
+    assert (guest.calls, env.jobs.status(env.vm).long.phase) == (["abortJob"], unfinished.phase)
+
+
+def test_destroy_does_not_wait_for_the_end_of_an_unfinished_block(env, unfinished, reconciliations):
+    with open_program("install", env.server, env.conn):
+        env.raw.destroy()
+    assert (set(reconciliations), job_state(env)) == ({None}, "orphaned")
+
+
+@pytest.mark.usefixtures("reconciling")
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize(
+    ("kind", "phase", "state"),
+    [
+        ("migration out", "", "ended"),
+        ("migration out", "move", "orphaned"),
+        ("maintenance", "", "orphaned"),
+    ],
+)
+def test_post_copy_recovery_leaves_an_unfinished_block(
+    env, libvirt, guest, api, kind, phase, state, monkeypatch
+):
+    crash_in_block(env, guest, kind, phase, "migrateToURI", TARGET_URI)
+    del env.raw.migrateToURI
+    monkeypatch.setattr(libvirt.libvirtmod, "virDomainMigrateToURI", lambda *_: 0)
+    with open_program(api, env.server, env.conn) as program:
+        program.call(env.raw, "migrateToURI", TARGET_URI, libvirt.VIR_MIGRATE_POSTCOPY_RESUME)
+    assert job_state(env) == state
+
+
+@pytest.mark.usefixtures("reconciling")
+def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(env, guest, monkeypatch):
+    statuses = import_module("distjob.protocol.status")
+    build, jobs = statuses._build_statuses, Client(MemoryStore(env.server))
+
+    def crash_and_build(*args):
+        monkeypatch.setattr(statuses, "_build_statuses", build)
+        held.lease.set_phase("copy")
+        jobs.close()
+        return build(*args)
+
+    with (
+        ThreadPoolExecutor() as pool,
+        suppress(DistjobError),
+        type(env.domains)(jobs).domain(env.raw).job("dump") as held,
+    ):
+        monkeypatch.setattr(statuses, "_build_statuses", crash_and_build)
+        dom = type(env.domains)(env.jobs, wait=1).domain(env.raw)
+        pool.submit(dom.setAutostart, 1).exception()
+    assert job_state(env) == "orphaned"
+
+
+def test_reconcile_ends_an_unfinished_block(env, unfinished):
+    assert [orphan.ended for orphan in env.domains.reconcile(env.conn)] == [True]
+
+
+def test_lookup_of_an_orphans_missing_guest_is_not_reported(env, libvirt, orphan, program):
+    raw = import_module("distjob.libvirt.native").Direct(env.raw)
+    xml = raw.XMLDesc()
+    raw.undefine()
+    raw.destroy()
+    del env.conn.lookupByUUIDString
+    libvirt.registerErrorHandler(handler := Mock(), None)
+    program.on_connection("defineXML", xml)
+    handler.assert_not_called()

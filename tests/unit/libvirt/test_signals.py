@@ -111,6 +111,29 @@ def test_handler_ends_the_wait_of_a_wrapped_call_and_can_replace_itself(run):
     assert run("Domains", script) == ["1", "SIG_IGN"]
 
 
+@pytest.mark.parametrize(("name", "is_made"), [("SIGTERM", True), ("SIGINT", False)])
+def test_only_the_default_handler_ends_the_wait_of_a_plain_call(run, name, is_made):
+    script = f"""
+        def send_when_waiting():
+            while not jobs.status(vm).waiters:
+                time.sleep(0.01)
+            send(signal.{name})
+            stopped.wait({1 if is_made else 60})
+            lease.end()
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        lease, stopped = jobs.begin(vm, "modify"), threading.Event()
+        threading.Thread(target=send_when_waiting).start()
+        try:
+            domain().suspend()
+        except (KeyboardInterrupt, SystemExit):
+            stopped.set()
+            print(raw.state()[0] == libvirt.VIR_DOMAIN_PAUSED)
+    """
+    assert run("install", script) == [str(is_made)]
+
+
 def test_child_that_is_forked_during_a_call_runs_its_handlers(run):
     script = """
         import os
