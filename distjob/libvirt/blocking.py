@@ -253,7 +253,8 @@ class Domains:
         connections of many hosts at once.
 
         Only jobs that the wrapper or ``distjob run`` has begun are ended, and not those that a
-        worker will continue. Operators' holds are left alone too.
+        worker will continue. Operators' holds are left alone too. Unlike a waiting call, this
+        also ends a ``maintenance`` block or one with a phase, unless it has ``on_error="detach"``.
 
         Args:
             *conns: The ``libvirt.virConnect`` of each host to ask.
@@ -365,6 +366,9 @@ class Domain(Part):
         is lost. In an async job, long calls of the same kind run under the job itself, and calls
         that need a sync job run as its nested steps. A ``maintenance`` job covers every call.
 
+        In a block, ``backupBegin`` returns at once. The exit of the outermost block waits for the
+        backup, and raises if it has failed. Use the backup's files only after that exit.
+
         A task that is started in the block, or a thread with a copy of its context, shares the
         job. The block's exit waits for their calls in progress; later calls take their own jobs.
 
@@ -399,6 +403,7 @@ class Domain(Part):
             BadRequest: An argument is invalid, or the job conflicts with an enclosing block.
             DistjobError: On entry, the job was not granted. See `Client.begin`.
             libvirt.libvirtError: On entry, the domain no longer exists. The job has been ended.
+                On exit, a backup has failed or was aborted.
         """
         block = open_block(
             self._settings,

@@ -74,7 +74,8 @@ def install(source: Source = None, *, keepalive: tuple[int, int] | None = None) 
     This patches the methods of libvirt's classes and the functions of ``libvirt_qemu``, so it also
     applies to objects that already exist, but not to a function that was imported by its name
     before. Queries take no job. A call that gets no job raises a DistjobError that is also a
-    ``libvirtError``, and does not reach libvirt.
+    ``libvirtError``, and does not reach libvirt. The exception is ``destroy``, which kills a guest
+    without its job if QEMU has hung throughout the wait.
 
     The first changing call reads the settings and connects, and so does the first one after a fork.
     It is refused if the settings are invalid or name no store. Calling `install` again replaces
