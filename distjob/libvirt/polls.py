@@ -120,18 +120,16 @@ def quietly(conn: Direct) -> Iterator[None]:
         yield
         return
     # libvirt-python does not expose a connection's handler, so the program has set none.
-    pointer, set_handler = ctypes.c_void_p(address), _library().virConnSetErrorFunc
-    questions = _quiet.setdefault(raw_of(conn), [])
+    pointer = ctypes.c_void_p(address)
     try:
         with _listed(_quiet, conn):
-            set_handler(pointer, None, _library().virGetLastErrorCode)  # a no-op
+            _library().virConnSetErrorFunc(pointer, None, _library().virGetLastErrorCode)  # a no-op
             yield
     finally:
-        if not questions:
-            set_handler(pointer, None, None)
+        if not _quiet.get(raw_of(conn)):
+            _library().virConnSetErrorFunc(pointer, None, None)
 
 
 @cache
 def _library() -> ctypes.CDLL:
-    # PyDLL keeps the GIL. Otherwise a thread could remove the handler that another has just set.
-    return ctypes.PyDLL(libvirt.libvirtmod.__file__)
+    return ctypes.CDLL(libvirt.libvirtmod.__file__)

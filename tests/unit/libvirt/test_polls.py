@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import weakref
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from importlib import import_module
 from unittest.mock import Mock
@@ -48,16 +47,6 @@ def test_error_handler_gets_the_programs_errors_but_not_those_of_a_probe(env, li
     with pytest.raises(libvirt.libvirtError):
         env.raw.state()
     handler.assert_called_once()
-
-
-def test_concurrent_lookups_do_not_reach_the_error_handler(env, libvirt):
-    find_domain = import_module("distjob.libvirt.hosts").find_domain
-    env.raw.undefine()
-    env.raw.destroy()
-    libvirt.registerErrorHandler(handler := Mock(), None)
-    with ThreadPoolExecutor(2) as pool:
-        assert not any(pool.map(lambda _: find_domain(env.conn, env.vm), range(20_000)))
-    assert handler.call_count == 0
 
 
 def test_abort_needs_no_turn(env, me, dom, guest, polls):

@@ -255,15 +255,18 @@ def test_post_copy_recovery_leaves_an_unfinished_block(
 
 
 @pytest.mark.usefixtures("reconciling")
-def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(env, guest, monkeypatch):
+def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(
+    env, reconciliations, monkeypatch
+):
     statuses = import_module("distjob.protocol.status")
     build, jobs = statuses._build_statuses, Client(MemoryStore(env.server))
 
-    def crash_and_build(*args):
-        monkeypatch.setattr(statuses, "_build_statuses", build)
-        held.lease.set_phase("copy")
-        jobs.close()
-        return build(*args)
+    def crash_and_build(state, records):
+        if records[0][0].kind is statuses.VM:
+            monkeypatch.setattr(statuses, "_build_statuses", build)
+            held.lease.set_phase("copy")
+            jobs.close()
+        return build(state, records)
 
     with (
         ThreadPoolExecutor() as pool,
@@ -271,9 +274,12 @@ def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(env, gu
         type(env.domains)(jobs).domain(env.raw).job("dump") as held,
     ):
         monkeypatch.setattr(statuses, "_build_statuses", crash_and_build)
-        dom = type(env.domains)(env.jobs, wait=1).domain(env.raw)
-        pool.submit(dom.setAutostart, 1).exception()
-    assert job_state(env) == "orphaned"
+        dom = type(env.domains)(env.jobs, wait=TIMEOUT).domain(env.raw)
+        call = pool.submit(dom.setAutostart, 1)
+        until(lambda: reconciliations, TIMEOUT)
+        state = job_state(env)
+        env.jobs.discard(env.vm)
+    assert (state, call.result()) == ("orphaned", 0)
 
 
 def test_reconcile_ends_an_unfinished_block(env, unfinished):
