@@ -269,14 +269,18 @@ class _HandlerCall:
         def calls() -> set[object]:
             return self.threads.running | stop.short_calls
 
+        def must_go_on() -> bool:
+            # The next worker repeats a step, but no other cleanup after the handler's own timeout.
+            is_cleaning_up = self._task.cancelling() and not stop.is_in_step
+            return bool(stop.short_calls or is_cleaning_up)
+
         await _wait_while(lambda: not stop.is_due())
         # The worker waits for these calls anyway, and a cancellation would only drop their result.
         if late := calls():
             await _wait_while(lambda: stop.is_in_step and late & calls())
             deadline = now() + RETURN_GRACE
             await _wait_while(lambda: stop.is_in_step and now() < deadline)
-        # A task that is being cancelled already is in its cleanup.
-        await _wait_while(lambda: stop.short_calls or self._task.cancelling())
+        await _wait_while(must_go_on)
         stop.interrupts_at_once()
         self.cancel()
 

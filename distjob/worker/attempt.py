@@ -36,7 +36,7 @@ from distjob.worker.delegation import Delegation, abort_if_unwanted
 from distjob.worker.pool import Pool
 from distjob.worker.rules import Step
 from distjob.worker.steps import Steps, left_running
-from distjob.worker.stop import Stop
+from distjob.worker.stop import Stop, is_cancellation
 from distjob.worker.work import Work
 
 T = TypeVar("T")
@@ -264,7 +264,7 @@ class Attempt:
     def would_end_job(self, error: BaseException) -> bool:
         """Return whether no attempt would follow if the handler raised ``error`` now."""
         # The handler's own timeout has aborted its work, which no attempt could then continue.
-        step, _ = self._decide(self._ending(error), is_last=rules.is_cancellation(error))
+        step, _ = self._decide(self._ending(error), is_last=is_cancellation(error))
         return step in ("fail", "abort")
 
     async def show_step(self, name: str) -> None:

@@ -49,7 +49,8 @@ from distjob.rules.ticket import Progress
 from distjob.rules.vm import VM
 from distjob.worker import parts, protocol
 from distjob.worker.parts import Call, Part
-from distjob.worker.rules import DETAILS, check_name, have_same_key, is_cancellation
+from distjob.worker.rules import DETAILS, check_name, have_same_key
+from distjob.worker.stop import is_cancellation
 
 MAX_STORED = 700_000
 """The most bytes for the calls of one job. A record has at most 1,000,000 on some stores."""

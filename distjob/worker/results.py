@@ -16,6 +16,7 @@ import msgspec
 
 from distjob.errors import BadRequest, JobFailed, RecordError
 from distjob.worker import rules
+from distjob.worker.stop import is_cancellation
 
 MAX_STORED = 200_000
 """The most bytes for the names and results of one job. Its delegated jobs can have 700,000."""
@@ -36,7 +37,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     def of(cls, error: BaseException) -> Failure:
         """Return the failure that stands for ``error``."""
         described = rules.describe(error)
-        if rules.is_cancellation(error):
+        if is_cancellation(error):
             return cls("timeout", "the handler has cancelled a step")
         if not rules.is_failure(error):  # its text is not meant for customers
             return cls("failed", f"a step has failed{rules.DETAILS}{described}")

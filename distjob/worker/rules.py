@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-from asyncio import CancelledError
 from collections.abc import Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -258,11 +257,6 @@ def _text_of(error: BaseException) -> str:
 def is_failure(error: BaseException) -> bool:
     """Return whether ``error`` is a `JobFailed`, or a group of them."""
     return all(isinstance(each, JobFailed) for each in leaves(error))
-
-
-def is_cancellation(error: BaseException) -> bool:
-    """Return whether ``error`` cancels a task. Without a stop, the handler itself has done so."""
-    return isinstance(error, CancelledError)
 
 
 def is_timeout(error: BaseException) -> bool:

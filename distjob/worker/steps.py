@@ -29,6 +29,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob
 from distjob.worker import results, rules
 from distjob.worker.results import Failure, Results
+from distjob.worker.stop import is_cancellation
 
 if TYPE_CHECKING:
     from distjob.worker.attempt import Attempt
@@ -172,7 +173,7 @@ class Steps:
             # An earlier attempt has already admitted the step that it has started.
             return None if name == self._resumed else handling
         error = self._unfinished.error
-        if handling is not None and rules.is_failure(handling) and not rules.is_cancellation(error):
+        if handling is not None and rules.is_failure(handling) and not is_cancellation(error):
             return handling  # the handler has converted the step's error
         return error
 

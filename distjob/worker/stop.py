@@ -7,11 +7,17 @@ interrupted. Once a handler was interrupted, it aborts no work and stores no res
 from __future__ import annotations
 
 import math
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 STEP_GRACE = 5.0
 """Seconds for which a stop lets a step go on. Container runtimes kill a process after 10."""
+
+
+def is_cancellation(error: BaseException) -> bool:
+    """Return whether ``error`` cancels a task. Without a stop, the handler itself has done so."""
+    return isinstance(error, CancelledError)
 
 
 class Stop:

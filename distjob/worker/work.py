@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from distjob._owner import LongCall, Owner
 from distjob.rules.labels import has_call
 from distjob.worker import rules
+from distjob.worker.stop import is_cancellation
 
 if TYPE_CHECKING:
     from distjob.worker.attempt import Attempt
@@ -40,7 +41,7 @@ class Work(Owner):
         return bool(attempt.stop.was_interrupted() or attempt.deferred_for or self._lease.lost)
 
     def abandons_work(self, error: BaseException) -> bool:
-        return not self.is_handing_on and (rules.is_failure(error) or rules.is_cancellation(error))
+        return not self.is_handing_on and (rules.is_failure(error) or is_cancellation(error))
 
     def check_stop(self) -> None:
         self._lease._check_stop()  # noqa: SLF001
