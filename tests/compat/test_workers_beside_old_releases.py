@@ -10,7 +10,8 @@ import pytest
 import distjob
 from compat.releases import RELEASES, WITH_MARKERS, environment_for
 from distjob import worker
-from support.workers import Worker, do, ending, module_for, nothing
+from support.wait import until
+from support.workers import Worker, do, ending, module_for, nothing, running, step, until_aborted
 
 with_0_5_0 = pytest.mark.parametrize("version", ["0.5.0"], indirect=True)
 
@@ -172,3 +173,50 @@ def test_old_worker_runs_a_named_job_and_reads_the_outcome_of_its_delegated_one(
         state, _, reason = ending(jobs, "host", ticket)
     assert state == "failed"
     assert "the pool is full" in reason
+
+
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"], indirect=True)
+def test_steps_survive_an_adoption_by_an_old_release(settings, old):
+    calls = []
+
+    async def handler(job, then):
+        await step(job, "snapshot", calls.append, "snapshot")
+        await then(job)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": lambda job: handler(job, until_aborted)}):
+            until(lambda: running(jobs))
+        old("""
+            jobs.begin("vm", "query").end()
+            jobs.adopt("vm", "backup").detach()
+        """)
+        with Worker("blocking", settings, {"backup": lambda job: handler(job, nothing)}):
+            assert ending(jobs, "vm", ticket)[0] == "done"
+    assert calls == ["snapshot"]
+
+
+@pytest.mark.parametrize("version", ["0.6.0"], indirect=True)
+def test_handler_with_phases_continues_the_job_of_an_old_release(settings, old):
+    saved = []
+
+    async def drain(job):
+        assert job.phase == "move"
+        await do(module_for(job).delegate(job, "save", dict.fromkeys("ab")))
+
+    async def save(job):
+        saved.append(job.vm)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "host", "maintenance")
+        old(f"""{OLD_WORKER}
+            def drain(job):
+                job.set_phase("move")
+                worker.delegate(job, "save", dict.fromkeys("ab"))
+            handlers = dict(maintenance=drain, save=lambda job: job.vm == "b" and job.wait_abort())
+            stop = when(lambda: jobs.status("host").long.progress == distjob.Progress(1, 2, "jobs"))
+            worker.run(jobs, handlers, stop=stop)
+        """)
+        with Worker("blocking", settings, {"maintenance": drain, "save": save}):
+            assert ending(jobs, "host", ticket)[0] == "done"
+    assert saved == ["b"]

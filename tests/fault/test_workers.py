@@ -7,6 +7,7 @@ number of its jobs.
 from __future__ import annotations
 
 import os
+import secrets
 import statistics
 import sys
 import threading
@@ -22,7 +23,7 @@ from distjob.worker import loop
 from support.fixtures.stores import settings_of
 from support.fleet import add_guests
 from support.servers import wait_for
-from support.workers import APIS, Worker, do, module_for, running, until_aborted
+from support.workers import APIS, Worker, do, ending, module_for, running, step, until_aborted
 
 JOBS = int(os.environ.get("DISTJOB_TEST_JOBS", "100"))
 WORKER = """
@@ -139,3 +140,23 @@ def test_five_drains_with_a_limit_of_two_run_ten_migrations(
             worker.accept(jobs, host, "maintenance", name="drain")
         wait_for(lambda: len(running(jobs)) >= 10, "ten migrations")
         assert [vm[0] for vm in running(jobs)] == list("aabbccddee")
+
+
+@pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper", "sqlite"])
+def test_largest_result_of_a_step_survives_a_deploy(kind, request, tmp_path, fresh_namespace):
+    settings = settings_of(kind, request, tmp_path, fresh_namespace)
+    settings |= {"history": True, "session": {"ttl": 30}}
+    results = []
+
+    async def handler(job):
+        results.append(await step(job, "read", secrets.token_urlsafe, 149_990))
+        if len(results) == 1:
+            await until_aborted(job)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": handler}):
+            wait_for(lambda: running(jobs), "the step")
+        with Worker("asyncio", settings, {"backup": handler}):
+            assert ending(jobs, "vm", ticket)[0] == "done"
+    assert results[0] == results[1]

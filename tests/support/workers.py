@@ -32,6 +32,23 @@ def module_for(job):
     return worker if isinstance(job, distjob.AsyncJobLease) else aio
 
 
+def step(job, name, function, *args):
+    """Run a step whose function may be a coroutine function, in the API of ``job``."""
+    if module_for(job) is aio:
+        return aio.step(job, name, function, *args)
+    return do(worker.step(job, name, lambda: run_sync(do(function(*args)))))
+
+
+def in_thread(job, function, *args):
+    """Call a function that blocks, in the API of ``job``."""
+    return asyncio.to_thread(function, *args) if module_for(job) is aio else do(function(*args))
+
+
+def is_stopping(job):
+    """Return whether the worker of a handler's job has seen the request to stop."""
+    return job._attempt.stop.is_requested()
+
+
 class InterruptedStore(MemoryStore):
     """Raises KeyboardInterrupt after it has applied this many commits of the main thread."""
 
@@ -55,7 +72,7 @@ class Worker:
         self._ready, self._stop = threading.Event(), threading.Event()
         self._loop = None
         self._pool = ThreadPoolExecutor(1)
-        main = self._blocking if api == "blocking" else lambda *a: asyncio.run(self._asyncio(*a))
+        main = self._blocking if api != "asyncio" else lambda *a: asyncio.run(self._asyncio(*a))
         self.result = self._pool.submit(main, settings, handlers, options)
         self.result.add_done_callback(lambda _: self._ready.set())
         assert self._ready.wait(TIMEOUT)

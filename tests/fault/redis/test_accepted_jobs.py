@@ -24,7 +24,7 @@ from distjob.worker.retry import retry as retry_job
 from fault.redis import test_lost_writes as lost_writes
 from support.accepted import store_job
 from support.servers import wait_for
-from support.workers import Worker, do, module_for, until_aborted
+from support.workers import Worker, do, in_thread, module_for, step, until_aborted
 
 stack, start, server = lost_writes.stack, lost_writes.start, lost_writes.server
 replica, stall_replica = lost_writes.replica, lost_writes.stall_replica
@@ -217,9 +217,13 @@ def test_unconfirmed_abort_raises_and_takes_effect(ctl, api, settings, stall_rep
         ctl.outcome(ticket)
 
 
-def test_unconfirmed_abort_of_a_parent_ends_it_and_its_jobs(ctl, api, settings, stall_replica):
+@pytest.mark.parametrize("is_step", [False, True])
+def test_unconfirmed_abort_of_a_parent_ends_it_and_its_jobs(
+    ctl, api, settings, stall_replica, is_step
+):
     async def parent(job):
-        await do(module_for(job).delegate(job, "save", dict.fromkeys("ab")))
+        delegate = partial(module_for(job).delegate, job, "save", dict.fromkeys("ab"))
+        await (step(job, "save", delegate) if is_step else do(delegate()))
 
     ctl.accept()
     with Worker(api, settings, {"backup": parent, "save": until_aborted}, concurrency=1):
@@ -318,3 +322,54 @@ def test_fields_and_the_start_of_an_attempt_need_the_replicas(ctl, stall_replica
     fail_over()
     with pytest.raises(LeaseLost):
         update(lease.accepted, example=["web-1"])
+
+
+def test_stored_step_survives_a_fail_over(stack, api, settings, stall_replica, fail_over):
+    settings["session"] = {"ttl": 15}  # a fail-over pauses adoptions for this long
+    ctl = Controller(stack, api, settings)
+    calls, results, has_failed_over = [], [], threading.Event()
+
+    async def handler(job):
+        results.append(await step(job, "snapshot", lambda: calls.append(1) or len(calls)))
+        if len(results) == 1:
+            await in_thread(job, has_failed_over.wait, 60)
+            raise OSError("the next attempt reads the job from the new primary")
+
+    ticket = ctl.accept()
+    with Worker(api, settings, {"backup": handler}):
+        wait_for(lambda: results, "the step")
+        stall_replica()
+        fail_over()
+        has_failed_over.set()
+        assert ctl.outcome(ticket, wait=90).state == "done"
+    assert results == [1, 1]
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_no_step_follows_one_that_the_replica_lacks(
+    ctl, api, settings, stall_replica, fail_over, monkeypatch, is_aborted
+):
+    events, confirmations, confirm = [], [], protocol.confirm
+
+    def counted(*args):
+        confirmations.append(len(events))
+        return confirm(*args)
+
+    def copy():
+        if is_aborted:
+            ctl(ctl.jobs.abort, "vm")
+        stall_replica()
+        events.append("copy")
+
+    async def handler(job):
+        await step(job, "copy", in_thread, job, copy)
+        await step(job, "delete", events.append, "delete")
+
+    monkeypatch.setattr(protocol, "confirm", counted)
+    ticket = ctl.accept()
+    with Worker(api, settings, {"backup": handler}):
+        wait_for(lambda: confirmations.count(1) > 2 or "delete" in events, "a repeated write")
+        events.append("fail-over")
+        fail_over()
+        assert ctl.outcome(ticket, wait=90).state == "done"
+    assert events == ["copy", "fail-over", "delete"]

@@ -1,0 +1,268 @@
+"""A step in ``finally`` runs at the job's end, and no attempt continues the work after it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+import distjob
+from distjob import JobFailed, worker
+from distjob.worker import aio, loop, stop
+from support.store_requests import raises
+from support.wait import until
+from support.workers import TIMEOUT, do, ending, nothing, running, step, until_aborted
+
+on_asyncio = pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def end(jobs, monkeypatch):
+    """Accept a job, and return a function that waits for its end."""
+    monkeypatch.setattr(stop, "STEP_GRACE", 0.0)
+    return partial(ending, jobs, "vm", worker.accept(jobs, "vm", "backup"))
+
+
+class Backup:
+    """A handler whose points run the next of their ``actions``: a function or an exception."""
+
+    def __init__(self, **actions):
+        self.actions, self.calls, self.is_parked = actions, [], threading.Event()
+
+    async def at(self, job, point):
+        if not self.actions.get(point):
+            return
+        if (action := self.actions[point].pop(0)) == "park":
+            self.is_parked.set()
+            await do(job.wait_abort())
+        elif isinstance(action, BaseException):
+            raise action
+        else:
+            await action(job)
+
+    def step(self, job, name):
+        return step(job, name, lambda: self.calls.append(name) or self.at(job, name))
+
+    async def __call__(self, job):
+        await self.at(job, "top")
+        await self.step(job, "snapshot")
+        try:
+            await self.at(job, "before_copy")
+            await self.step(job, "copy")
+            await self.at(job, "after_copy")
+        finally:
+            await self.step(job, "delete")
+
+
+@pytest.mark.parametrize("point", ["before_copy", "copy", "after_copy"])
+@pytest.mark.parametrize("event", ["error", "stop", "kill"])
+def test_cleanup_waits_for_the_next_attempt(start, end, point, event):
+    backup = Backup(**{point: [OSError() if event == "error" else "park"]})
+    first = start({"backup": backup})
+    if event != "error":
+        assert backup.is_parked.wait(TIMEOUT)
+        getattr(first, event)()
+        start({"backup": backup})
+    assert end()[0] == "done"
+    assert backup.calls == ["snapshot", *["copy"] * (1 + (point == "copy")), "delete"]
+
+
+def test_cleanup_follows_the_last_attempts_error(start, end):
+    start({"backup": (backup := Backup(copy=[OSError("a"), OSError("b")]))}, attempts=2)
+    assert end() == ("failed", "OSError", "b")
+    assert backup.calls == ["snapshot", "copy", "copy", "delete"]
+
+
+@pytest.mark.parametrize("point", ["before_copy", "copy", "after_copy"])
+@pytest.mark.parametrize("error", [JobFailed, OSError])
+@pytest.mark.parametrize("event", ["stop", "kill"])
+def test_error_returns_after_an_interrupted_cleanup(jobs, start, end, point, error, event):
+    backup = Backup(**{point: [error("full")]}, delete=["park"])
+    first = start({"backup": backup}, attempts=1)
+    assert backup.is_parked.wait(TIMEOUT)
+    getattr(first, event)()
+    backup.calls.clear()
+    start({"backup": backup})
+    assert (end()[0], end()[2][-4:], backup.calls) == ("failed", "full", ["delete"])
+    public = worker.outcome(jobs, *end.args[1:]).public_reason
+    assert public == ("full" if error is JobFailed else "a step has failed")
+
+
+def test_job_is_given_up_if_its_last_attempt_does_not_reach_the_cleanup(start, end):
+    start({"backup": (backup := Backup(top=[nothing, OSError()], copy=[OSError()]))}, attempts=2)
+    assert (end()[0], backup.calls) == ("given up", ["snapshot", "copy"])
+
+
+def test_last_error_after_the_replayed_steps_runs_the_cleanup(start, end):
+    start({"backup": (backup := Backup(after_copy=[OSError(), OSError()]))}, attempts=2)
+    assert (end()[0], backup.calls) == ("failed", ["snapshot", "copy", "delete"])
+
+
+def test_error_of_the_store_in_the_last_attempt_runs_no_cleanup(start, end):
+    start({"backup": (backup := Backup(copy=[distjob.BackendUnavailable("down")]))}, attempts=1)
+    assert (end()[0], backup.calls) == ("given up", ["snapshot", "copy"])
+
+
+def test_abort_retries_a_cleanup_that_has_failed(jobs, start, end):
+    start({"backup": (backup := Backup(copy=[until_aborted], delete=[OSError()]))})
+    until(lambda: running(jobs))
+    jobs.abort("vm")
+    assert (end()[0], backup.calls) == ("aborted", ["snapshot", "copy", "delete", "delete"])
+
+
+def test_abort_between_two_attempts_runs_the_cleanup(jobs, start, end, monkeypatch):
+    backup = Backup(copy=[OSError(), OSError()])
+
+    async def handler(job):
+        await do(job.add_limits({"pool": 1}))
+        await backup(job)
+
+    monkeypatch.setattr(loop, "backoff", lambda accepted: 3600 * accepted.attempts)
+    with start({"backup": handler}):
+        until(lambda: jobs.status("vm").long.accepted.error)
+    jobs.abort("vm")
+    monkeypatch.setattr(loop, "backoff", lambda _: 0)
+    start({"backup": handler})
+    assert (end()[0], backup.calls[-1]) == ("aborted", "delete")
+
+
+def test_abort_just_after_a_refused_cleanup_does_not_skip_it(jobs, start, end):
+    backup = Backup(copy=[OSError(), OSError()])
+
+    async def handler(job):
+        try:
+            await backup(job)
+        finally:
+            await backup.at(job, "exit")
+
+    backup.actions["exit"] = ["park"]
+    start({"backup": handler})
+    assert backup.is_parked.wait(TIMEOUT)
+    jobs.abort("vm")
+    assert (end()[0], backup.calls[-1]) == ("aborted", "delete")
+
+
+@pytest.mark.parametrize("answer", [bool, raises(JobFailed()), "a step"])
+def test_handler_cannot_go_on_after_a_refused_cleanup(start, end, answer):
+    backup = Backup(before_copy=[OSError()])
+
+    async def handler(job):
+        with suppress(OSError):
+            return await backup(job)
+        return await backup.step(job, "report") if answer == "a step" else answer()
+
+    start({"backup": handler})
+    assert (end()[0], backup.calls) == ("done", ["snapshot", "copy", "delete"])
+
+
+def test_no_step_follows_a_caught_error_of_a_step(start, end, caplog):
+    backup = Backup(copy=[OSError()])
+
+    async def handler(job):
+        with suppress(OSError):
+            await backup.step(job, "copy")
+        await backup.step(job, "delete")
+
+    start({"backup": handler})
+    assert (end()[0], backup.calls) == ("done", ["copy", "copy", "delete"])
+    assert "catch it inside a step" in caplog.text
+
+
+def test_error_that_the_handler_makes_a_failure_is_not_retried(start, end):
+    backup = Backup(copy=[OSError()])
+
+    async def handler(job):
+        try:
+            await backup.step(job, "copy")
+        except OSError as error:
+            raise JobFailed("full") from error
+        finally:
+            await backup.step(job, "delete")
+
+    start({"backup": handler})
+    assert (end(), backup.calls) == (("failed", "JobFailed", "full"), ["copy", "delete"])
+
+
+@on_asyncio
+def test_shielded_cleanup_waits_for_the_next_attempt(start, end):
+    backup = Backup(top=[OSError()])
+
+    async def handler(job):
+        try:
+            await backup.at(job, "top")
+            await backup.step(job, "copy")
+        finally:
+            await asyncio.shield(backup.step(job, "delete"))
+
+    start({"backup": handler})
+    assert (end()[0], backup.calls) == ("done", ["copy", "delete"])
+
+
+@on_asyncio
+@pytest.mark.parametrize("point", ["before_copy", "copy"])
+@pytest.mark.parametrize("stopped_in", [None, "delete", "report"])
+def test_own_timeout_runs_the_cleanup_and_a_fallback(start, end, point, stopped_in):
+    timeouts = []
+
+    async def expire(job):
+        timeouts[0].reschedule(0)
+        await job.wait_abort()
+
+    async def handler(job):
+        try:
+            async with asyncio.timeout(None) as timeout:
+                timeouts.append(timeout)
+                await backup(job)
+        except TimeoutError:
+            await backup.step(job, "report")
+            raise
+
+    backup = Backup(**{point: [expire], str(stopped_in): ["park"]})
+    if stopped_in:
+        with start({"backup": handler}):
+            assert backup.is_parked.wait(TIMEOUT)
+        backup.calls.pop()
+    start({"backup": handler})
+    assert (end()[:2], len(timeouts)) == (("failed", "TimeoutError"), 1 + bool(stopped_in))
+    assert backup.calls == ["snapshot", *["copy"] * (point == "copy"), "delete", "report"]
+
+
+def run_until(settings, handler, condition):
+    """Run a worker until ``condition`` returns, and then let `asyncio.run` cancel all tasks."""
+
+    async def serve():
+        async with distjob.aio.connect(settings) as client:
+            await aio.run(client, {"backup": handler})
+
+    async def main():
+        task = asyncio.create_task(serve())
+        await asyncio.to_thread(condition)
+        return task
+
+    asyncio.run(main())
+
+
+def test_end_of_the_event_loop_is_no_timeout_of_the_handler(jobs, settings):
+    seen = []
+
+    async def copy(job):
+        try:
+            await backup.at(job, "exit")
+        finally:
+            seen.append(job._owner.is_handing_on)
+
+    backup = Backup(copy=[copy], exit=["park"])
+    run_until(settings, backup, partial(backup.is_parked.wait, TIMEOUT))
+    assert (backup.calls, seen) == (["snapshot", "copy"], [True])
+    assert jobs.status("vm").long.awaits_worker
+
+
+def test_error_around_the_event_loop_is_not_the_handlers(settings, end):
+    try:
+        raise ImportError("no uvloop")
+    except ImportError:
+        run_until(settings, Backup(), end)
+    assert end()[0] == "done"
