@@ -251,7 +251,8 @@ def test_cancel_stops_a_waiting_a_running_and_an_orphaned_migration(service):
     wait_for(lambda: service.jobs.resource("host-a/out").waiters, "a wait for a permit")
     status, body = api("POST", "vm-3/resize?add=1")
     assert (status, body["error"]) == (409, "JobTimeout")
-    assert [(job["job"], job["phase"]) for job in body["jobs"]] == [("async migration out", None)]
+    [job] = body["jobs"]
+    assert (job["job"], job["phase"]) == ("async migration out", "prepare")
     assert api("GET", "vm-1")[1]["jobs"][0]["phase"] == "copy"
 
     for vm in ("vm-3", "vm-2", "vm-1"):

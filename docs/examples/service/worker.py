@@ -7,34 +7,45 @@ from contextlib import suppress
 import hypervisor
 from database import fenced
 
-from distjob import JobEvicted, JobFailed, aio
+from distjob import JobFailed, aio
 from distjob.worker import aio as worker
 
 
-async def migrate(job: aio.AsyncJobLease) -> None:
-    """Carry out a migration, or continue it from wherever its last owner stopped."""
-    target, done = job.labels["target"], 0.0
+async def read_host(job: aio.AsyncJobLease) -> str:
     async with fenced(job) as db:  # the fence comes before the first read
         await db.execute("SELECT host FROM vms WHERE name = %s", (job.vm,))
         row = await db.fetchone()
     if row is None:
         raise JobFailed("the VM was deleted")
-    if (source := row.host) == target:
-        return
-    with suppress(JobEvicted):  # the migration was cancelled
-        await job.add_limits([f"{source}/out", f"{target}/in"], wait=3600)
-        await job.set_phase("copy")
+    return row.host
+
+
+async def transfer(job: aio.AsyncJobLease, source: str, target: str) -> None:
+    """Move the guest, or follow the transfer that an earlier attempt has started."""
+    done = 0.0
+    if not job.abort_requested:
         await hypervisor.start(job, source, target)
-        while done < 100 and not await job.wait_abort(timeout=0.5):
-            await job.set_progress(done, 100, "%")
-            done = await hypervisor.progress(job.vm, target)
+    while done < 100 and not await job.wait_abort(timeout=0.5):
+        await job.set_progress(done, 100, "%")
+        done = await hypervisor.progress(job.vm, target)
     if done < 100:
         await hypervisor.cancel(job)
         done = await hypervisor.progress(job.vm, target)  # the cancel may have come too late
     if done < 100:
         raise JobFailed("the transfer was cancelled")
+
+
+async def write_host(job: aio.AsyncJobLease, host: str) -> None:
     async with fenced(job) as db:
-        await db.execute("UPDATE vms SET host = %s WHERE name = %s", (target, job.vm))
+        await db.execute("UPDATE vms SET host = %s WHERE name = %s", (host, job.vm))
+
+
+async def migrate(job: aio.AsyncJobLease) -> None:
+    source, target = await worker.step(job, "prepare", read_host, job), job.labels["target"]
+    if source != target:
+        await job.add_limits([f"{source}/out", f"{target}/in"], wait=3600)
+        await worker.step(job, "copy", transfer, job, source, target)
+        await worker.step(job, "finish", write_host, job, target)
 
 
 async def main() -> None:
