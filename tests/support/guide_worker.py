@@ -1,12 +1,14 @@
 """A worker process with all handlers of docs/examples/drain. SIGTERM stops it.
 
 With the argument ``crash``, it crashes and starts again before the first execution of each line of
-the handlers in recipes.py, and before their first return. It prints the handler's name each time.
+the coroutines in recipes.py, and before a handler's first return. It prints the function's name
+each time. With ``crash FUNCTION``, it does so only in that function, and a job has one attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import runpy
 import signal
 import sys
@@ -34,13 +36,13 @@ async def work():
         await worker.run(jobs, handlers, attempts=3)
 
 
-async def work_until_new_line(seen):
+async def work_until_new_line(seen, only=None):
     jobs, crashes = await distjob.aio.connect(), []
     handlers = handlers_in("recipes.py", jobs)
-    traced = {handler.func.__code__ for handler in handlers.values()}
+    file, attempts = str(EXAMPLE / "recipes.py"), 1 if only else 1000
 
     def reach(name, line):
-        if not crashes and (name, line) not in seen:
+        if not crashes and (name, line) not in seen and only in (None, name):
             seen.add((name, line))
             print(name, flush=True)
             crashes.append(crash(jobs))
@@ -49,7 +51,8 @@ async def work_until_new_line(seen):
     def trace(frame, event, _):
         if event == "line":
             reach(frame.f_code.co_name, frame.f_lineno)
-        return trace if frame.f_code in traced else None
+        code = frame.f_code
+        return trace if code.co_filename == file and code.co_flags & inspect.CO_COROUTINE else None
 
     async def call(name, job):
         await handlers[name](job)
@@ -57,16 +60,16 @@ async def work_until_new_line(seen):
 
     sys.settrace(trace)
     with suppress(distjob.ClientClosed):
-        await worker.run(jobs, {name: partial(call, name) for name in handlers}, attempts=1000)
+        await worker.run(jobs, {name: partial(call, name) for name in handlers}, attempts=attempts)
     await crashes[0]
 
 
 if __name__ == "__main__":
     sys.path.insert(0, str(EXAMPLE))
-    if sys.argv[1:] == ["crash"]:
+    if sys.argv[1:2] == ["crash"]:
         lines = set()
         with patch("distjob.worker.rules.MAX_BACKOFF", 0.0):
             while True:
-                asyncio.run(work_until_new_line(lines))
+                asyncio.run(work_until_new_line(lines, *sys.argv[2:]))
     with suppress(asyncio.CancelledError):
         asyncio.run(work())

@@ -40,28 +40,38 @@ async def check_target(jobs: AsyncClient, host: str) -> None:
         raise JobFailed("the target is under maintenance")
 
 
-async def drain(jobs: AsyncClient, job: AsyncJobLease) -> None:
+async def must_move(jobs: AsyncClient, job: AsyncJobLease) -> bool:
+    if "call" in job.labels:  # an earlier version of this example, without steps, has begun it
+        return True
+    if is_there := job.vm in await asyncio.to_thread(guests_of, job.labels["source"]):
+        await check_target(jobs, job.labels["target"])
+    return is_there
+
+
+async def list_guests(jobs: AsyncClient, job: AsyncJobLease) -> dict[str, str]:
     while (await jobs.resource(f"{job.vm}/in")).holders:  # guests are arriving
         if await job.wait_abort(1):
-            break
-    guests = await asyncio.to_thread(guests_of, job.vm)
+            raise JobFailed("the drain was cancelled")
+    return await asyncio.to_thread(guests_of, job.vm)
+
+
+async def drain(jobs: AsyncClient, job: AsyncJobLease) -> None:
+    guests = await worker.step(job, "list", list_guests, jobs, job)
     route = {"source": job.vm, "target": job.labels["target"]}
     labels = {vm: {"name": name, **route} for vm, name in guests.items()}
-    await worker.delegate(job, "migration out", labels)
-    if job.abort_requested or await asyncio.to_thread(guests_of, job.vm):
+    await worker.step(job, "move", worker.delegate, job, "migration out", labels)
+    if await worker.step(job, "list again", list_guests, jobs, job):
         raise JobFailed("the host has new guests; drain it again")
 
 
 async def migrate(jobs: AsyncClient, job: AsyncJobLease) -> None:
     source, target = job.labels["source"], job.labels["target"]
     await job.add_limits([f"{source}/out", f"{target}/in"], wait=86_400)
-    if not job.phase:  # the libvirt call sets one
-        if job.vm not in await asyncio.to_thread(guests_of, source):
-            return  # it has stopped or left
-        await check_target(jobs, target)
-    dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, source, target))
-    async with dom.job(job):
-        await dom.migrateToURI3(HOSTS[target]["uri"], HOSTS[target]["params"], FLAGS)
+    if await worker.step(job, "check", must_move, jobs, job):  # it may have stopped or left
+        dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, source, target))
+        uri, params = HOSTS[target]["uri"], HOSTS[target]["params"]
+        async with dom.job(job):
+            await worker.step(job, "migrate", dom.migrateToURI3, uri, params, FLAGS)
 
 
 # The example of 0.5.0 has accepted its drains without a name, so they have that of their type.

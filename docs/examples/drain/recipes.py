@@ -1,20 +1,33 @@
-"""Further handlers: resize a guest, and restart the guests of a dead host.
+"""Further handlers: resize or back up a guest, and restart the guests of a dead host.
 
+The backup needs a running guest with one disk, vda, whose file the worker can reach.
 The restart needs hosts with distjob's hook, and each guest's XML in $GUEST_DEFINITIONS/UUID.xml.
 """
 
 import asyncio
 import os
+import shutil
+from functools import partial
 from pathlib import Path
+from xml.etree import ElementTree
+from xml.sax.saxutils import quoteattr
 
 import libvirt
-from handlers import HOSTS, check_target, find, guests_of
+from handlers import HOSTS, check_target, drain, find, guests_of
 
+from distjob import JobFailed
 from distjob.aio import AsyncClient, AsyncJobLease
-from distjob.libvirt.aio import AsyncDomains
+from distjob.libvirt.aio import AsyncDomain, AsyncDomains
 from distjob.worker import aio as worker
 
 RUNNING = libvirt.VIR_CONNECT_LIST_DOMAINS_RUNNING
+CONFIG = libvirt.VIR_DOMAIN_AFFECT_CONFIG
+EXTERNAL = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_DISK_ONLY
+EXTERNAL |= libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
+TOP_LAYER = libvirt.VIR_DOMAIN_BLOCK_COMMIT_ACTIVE | libvirt.VIR_DOMAIN_BLOCK_COMMIT_SHALLOW
+SNAPSHOT = """<domainsnapshot>
+  <disks><disk name="vda"><source file={}/></disk></disks>
+</domainsnapshot>"""
 
 
 def define(vm: str, host: str) -> libvirt.virDomain:
@@ -22,16 +35,62 @@ def define(vm: str, host: str) -> libvirt.virDomain:
     return libvirt.open(HOSTS[host]["uri"]).defineXML(xml)
 
 
+async def power_off(dom: AsyncDomain) -> None:
+    if await dom.isActive():  # a killed worker may have done it
+        await dom.destroy()  # a real service tries shutdown() first
+
+
 async def resize(jobs: AsyncClient, job: AsyncJobLease) -> None:
     dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, job.labels["host"]))
-    if not job.phase:
-        await job.set_phase("snapshot")
     async with dom.job(job):
-        if job.phase == "snapshot":
-            name = job.accepted.ticket
-            await dom.snapshotCreateXML(f"<domainsnapshot><name>{name}</name></domainsnapshot>")
-            await job.set_phase("resize")
-        await dom.setMemoryFlags(int(job.labels["KiB"]), libvirt.VIR_DOMAIN_AFFECT_CONFIG)
+        was_running = await worker.step(job, "check", dom.isActive)
+        await worker.step(job, "stop", power_off, dom)
+        try:
+            await worker.step(job, "change", dom.setMemoryFlags, int(job.labels["KiB"]), CONFIG)
+        finally:
+            if was_running:
+                await worker.step(job, "start", dom.create)
+
+
+async def disk_of(dom: AsyncDomain) -> str:
+    """Return the file to which the guest writes."""
+    xml = ElementTree.fromstring(await dom.XMLDesc())  # noqa: S314  libvirt has written it
+    return xml.find("devices/disk/target[@dev='vda']/../source").get("file")
+
+
+async def add_overlay(dom: AsyncDomain, overlay: str) -> None:
+    if await disk_of(dom) != overlay:
+        await dom.snapshotCreateXML(SNAPSHOT.format(quoteattr(overlay)), EXTERNAL)
+
+
+async def merge(dom: AsyncDomain, overlay: str) -> None:
+    if await disk_of(dom) == overlay:
+        if not await dom.blockJobInfo("vda"):
+            await dom.blockCommit("vda", None, None, 0, TOP_LAYER)
+        while await dom.blockJobInfo("vda") and "ready='yes'" not in await dom.XMLDesc():
+            await asyncio.sleep(0.1)  # a cleanup goes on after an abort request
+        await dom.blockJobAbort("vda", libvirt.VIR_DOMAIN_BLOCK_JOB_ABORT_PIVOT)
+    await asyncio.to_thread(Path(overlay).unlink, missing_ok=True)
+
+
+async def back_up(jobs: AsyncClient, job: AsyncJobLease) -> None:
+    dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, job.labels["host"]))
+    async with dom.job(job):
+        disk = await worker.step(job, "find disk", disk_of, dom)
+        overlay, copy = f"{disk}.overlay", job.labels["file"]
+        try:
+            await worker.step(job, "snapshot", add_overlay, dom, overlay)
+            await worker.step(job, "copy", asyncio.to_thread, shutil.copyfile, disk, copy)
+        finally:
+            await worker.step(job, "merge", merge, dom, overlay)
+
+
+async def drain_in_time(jobs: AsyncClient, job: AsyncJobLease) -> None:
+    try:
+        async with asyncio.timeout(3600):
+            await drain(jobs, job)
+    except TimeoutError:
+        raise JobFailed("the drain has taken more than an hour") from None
 
 
 async def discard_given_up_migration(jobs: AsyncClient, vm: str) -> None:
@@ -41,27 +100,47 @@ async def discard_given_up_migration(jobs: AsyncClient, vm: str) -> None:
         await jobs.discard(vm, ticket=job.ticket)
 
 
-async def recover(jobs: AsyncClient, job: AsyncJobLease) -> None:
-    route = {"source": job.vm, "target": job.labels["target"]}
-    labels = {one.vm: {"name": one.name, **route} for one in await jobs.placements(host=job.vm)}
-    for vm in labels:
+async def free_guests(jobs: AsyncClient, host: str) -> dict[str, str]:
+    guests = {one.vm: one.name for one in await jobs.placements(host=host)}
+    for vm in guests:
         await discard_given_up_migration(jobs, vm)
-    await worker.delegate(job, "start", labels, name="restart")
+    return guests
+
+
+async def recover(jobs: AsyncClient, job: AsyncJobLease) -> None:
+    guests = await worker.step(job, "list", free_guests, jobs, job.vm)
+    route = {"source": job.vm, "target": job.labels["target"]}
+    labels = {vm: {"name": name, **route} for vm, name in guests.items()}
+    await worker.step(job, "start", partial(worker.delegate, job, "start", labels, name="restart"))
+
+
+async def release(jobs: AsyncClient, vm: str, source: str) -> bool:
+    """Release the dead host's claim, and return whether the guest needs a start."""
+    await jobs.release_claim(vm, source, powered_off=True)
+    hosts = (await jobs.placement(vm)).hosts  # one remains if it was migrating
+    if hosts and vm not in await asyncio.to_thread(guests_of, hosts[0], RUNNING):
+        raise RuntimeError(f"check the copy on {hosts[0]}")
+    return not hosts
+
+
+async def start(jobs: AsyncClient, job: AsyncJobLease, host: str) -> None:
+    dom = AsyncDomains(jobs).domain(await asyncio.to_thread(define, job.vm, host))
+    async with dom.job(job):
+        await dom.create()
 
 
 async def restart(jobs: AsyncClient, job: AsyncJobLease) -> None:
     source, target = job.labels["source"], job.labels["target"]
     await job.add_limits([f"{target}/in"], wait=86_400)
-    if not job.phase:
-        await check_target(jobs, target)
-        await jobs.release_claim(job.vm, source, powered_off=True)
-        if hosts := (await jobs.placement(job.vm)).hosts:  # it was migrating
-            if job.vm in await asyncio.to_thread(guests_of, hosts[0], RUNNING):
-                return
-            raise RuntimeError(f"check the copy on {hosts[0]}")
-    dom = AsyncDomains(jobs).domain(await asyncio.to_thread(define, job.vm, target))
-    async with dom.job(job):
-        await dom.create()
+    await worker.step(job, "check", check_target, jobs, target)
+    if await worker.step(job, "release", release, jobs, job.vm, source):
+        await worker.step(job, "start", start, jobs, job, target)
 
 
-HANDLERS = {"resize": resize, "recover": recover, "restart": restart}
+HANDLERS = {
+    "resize": resize,
+    "back up": back_up,
+    "drain in time": drain_in_time,
+    "recover": recover,
+    "restart": restart,
+}

@@ -271,7 +271,8 @@ def test_recovery_starts_each_guest_once_despite_a_crash_at_every_line(site):
     site.check_guests({b: guests})
     assert site.runs() == dict.fromkeys(guests, 2)
     process.kill()
-    assert Counter(process.communicate()[0].split()) >= Counter(recover=4, restart=10)
+    lines = Counter(recover=4, free_guests=4, restart=6, release=4, start=3)
+    assert Counter(process.communicate()[0].split()) >= lines
 
 
 def test_recovery_to_a_host_on_hold_fails_and_can_be_repeated(site):
@@ -306,12 +307,9 @@ def test_recovery_of_a_dead_target_leaves_the_guest_on_its_source(site, is_pause
 
 @pytest.fixture
 def resize(site):
-    """Provide a guest with a disk, and its accepted resize to 12 MiB."""
-    host, file = site.fleet.hosts[0], site.fleet.folder / os.urandom(4).hex()
-    subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", file, "1M"], check=True)
-    file.chmod(0o666)
-    disk = f"<driver type='qcow2'/><source file='{file}'/><target dev='vda' bus='virtio'/>"
-    vm = site.boot(host, devices=f"<disk type='file'>{disk}</disk>")
+    """Provide a running guest, and its accepted resize to 12 MiB."""
+    vm = site.boot(host := site.fleet.hosts[0])
+    wait_for(lambda: site.runs() == {vm: 1})
     labels = {"host": host.name, "KiB": "12288"}
     ticket = worker.accept(site.jobs, vm, "maintenance", name="resize", labels=labels)
     return host.conn.lookupByUUIDString(vm), (vm, ticket)
@@ -319,26 +317,41 @@ def resize(site):
 
 def check_resized(site, guest, job):
     assert site.finish(job).state == "done"
-    assert guest.snapshotListNames() == [job[1]]
     assert ">12288</currentMemory>" in guest.XMLDesc(site.libvirt.VIR_DOMAIN_XML_INACTIVE)
+    check_restarted_once(site, job[0])
 
 
-def test_resize_takes_one_snapshot_despite_a_crash_at_every_line(site, resize):
+def check_restarted_once(site, vm):
+    site.check_guests({site.fleet.hosts[0]: {vm}})
+    assert site.runs() == {vm: 2}
+
+
+def test_resize_restarts_its_guest_once_despite_a_crash_at_every_line(site, resize):
     process = site.add_worker("crash", stdout=subprocess.PIPE, text=True)
     check_resized(site, *resize)
     process.kill()
-    assert process.communicate()[0].split() == ["resize"] * 10
+    assert Counter(process.communicate()[0].split()) == Counter(resize=9, power_off=2)
 
 
-def test_resize_that_was_given_up_continues_after_distjob_retry(site, resize):
+def test_resize_that_libvirt_refuses_fails_and_starts_the_guest_again(site, resize):
     guest, job = resize
     maximum = site.libvirt.VIR_DOMAIN_AFFECT_CONFIG | site.libvirt.VIR_DOMAIN_MEM_MAXIMUM
     guest.setMemoryFlags(8192, maximum)
     site.add_worker()
     outcome = site.finish(job)
-    assert (outcome.state, outcome.status.phase) == ("given up", "resize")
+    assert (outcome.state, outcome.error) == ("failed", "libvirtError")
+    check_restarted_once(site, job[0])
+
+
+def test_resize_that_was_given_up_continues_after_distjob_retry(site, resize):
+    guest, job = resize
+    site.add_worker("crash", "power_off")
+    outcome = site.finish(job)
+    assert (outcome.state, outcome.status.phase) == ("given up", "stop")
     wait_for(lambda: site.jobs.status(job[0]).long.left)
-    guest.setMemoryFlags(16384, maximum)
+    site.kill_workers()
     result = invoke("retry", guest.name(), "--config", site.config)
     assert result.exit_code == 0, result.output
+    guest.destroy()  # only the stored step now knows that the guest was running
+    site.add_worker()
     check_resized(site, guest, job)
