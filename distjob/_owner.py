@@ -20,7 +20,7 @@ class LongCall(Protocol):
         """Abort the work, and wait for its end."""
 
     async def abort_if_interrupted(self) -> None:
-        """Do so only if the call was interrupted, and has left its work running."""
+        """Abort the work that an interrupted call has left running, and wait for its end."""
 
 
 class Owner:

@@ -77,11 +77,12 @@ async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
         if (result := await _earlier_result(job, call, held)) is not START:
             return result
     if _reruns(held.long) and not own_labels(held.long.labels).keys() & {CALL, CALL_ID}:
-        _caught_up.add(held.long)  # a step that has ended has made the last call
+        _caught_up.add(held.long)  # the end of a handler's step has removed these labels
     if _reruns(held.long):
         monitor.state.lack_evidence()
     if not monitor.state.may_be_working:
         await _await_other_job(job, call, held)
+    # A job must be able to delete its snapshot after an abort request.
     is_cleanup = call.label == "virDomainSnapshotDelete"
     can_abort = operation_for(held.long.kind, call.label) is not None and not is_cleanup
     if held.long.abort_requested and can_abort:

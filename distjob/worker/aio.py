@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
@@ -20,7 +21,7 @@ from distjob.errors import BadRequest, JobFailed
 from distjob.limits.protocol import add_free_limits
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
-from distjob.worker import blocking, protocol, rules, steps
+from distjob.worker import blocking, protocol, steps
 from distjob.worker.attempt import Attempt, Handler, result_of
 from distjob.worker.blocking import K
 from distjob.worker.delegation import Delegation
@@ -38,6 +39,8 @@ STEP_POLL_INTERVAL = 0.02
 """Seconds between two looks at the steps and threads for which a worker waits."""
 RETURN_GRACE = 1.0
 """Seconds that a step gets to return, after a call that has outlasted its grace period."""
+CLEANUP_GRACE = 5.0
+"""The most seconds by which short libvirt calls or a cleanup delay a handler's cancellation."""
 
 _step: ContextVar[str] = ContextVar("distjob_step", default="")
 """The step that has made the current call, or has created the current task."""
@@ -112,7 +115,7 @@ def step(
             " in a thread, use distjob.worker"
         )
     # Under `asyncio.shield`, a coroutine function would not see the caller's exception.
-    return job._run_step(name, partial(function, *args), sys.exception())  # noqa: SLF001
+    return job._run_step(name, partial(function, *args), job._caller())  # noqa: SLF001
 
 
 @copy_doc(blocking.delegate)
@@ -161,20 +164,29 @@ class _HandlerLease(AsyncJobLease):
     def _check_stop(self) -> None:
         """Do nothing, because a stop cancels the handler's task."""
 
-    async def _run_step(
-        self, name: str, function: Callable[[], Any], handling: BaseException | None
-    ) -> Any:
+    def _caller(self) -> steps.Caller:
+        handling = None if sys.exception() is self._call.outer_error else sys.exception()
+        return steps.Caller(handling, is_handler=asyncio.current_task() is self._call.task)
+
+    async def _run_step(self, name: str, function: Callable[[], Any], caller: steps.Caller) -> Any:
+        threads = self._call.threads
+
         async def call() -> object:
             _step.set(name)
-            result = await result_of(function())
+            earlier = threads.running
+            try:
+                result = await result_of(function())
+            except (Exception, asyncio.CancelledError):
+                # Neither a cleanup nor a retry may run beside the step's threads.
+                late = threads.running - earlier
+                await _wait_while(lambda: late & threads.running and self.remaining)
+                raise
             check_result(result, f"the step {name!r}")
             return result
 
-        if handling is self._call.outer_error:
-            handling = None
         if not self._attempt.steps.running:
             self._call.step_task = asyncio.current_task()
-        return await self._attempt.steps.run(name, call, handling)
+        return await self._attempt.steps.run(name, call, caller)
 
     async def _run(self, operation: Op[None]) -> None:
         await self._runner.run(operation)
@@ -221,7 +233,7 @@ class _HandlerCall:
         self._is_cancelled = False
         self._stopper: asyncio.Task[None] | None = None
         lease._call = self  # noqa: SLF001
-        self._task = asyncio.create_task(self._run(handler), name="distjob-handler")
+        self.task = asyncio.create_task(self._run(handler), name="distjob-handler")
 
     async def _run(self, handler: Handler) -> BaseException | None:
         self.outer_error = sys.exception()
@@ -238,7 +250,7 @@ class _HandlerCall:
     async def error(self) -> BaseException | None:
         """Wait for the handler, and return its exception."""
         try:
-            return await self._task
+            return await self.task
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001  a handler must not end its worker
@@ -256,37 +268,38 @@ class _HandlerCall:
         """Interrupt the handler, unless that was done."""
         if not self._is_cancelled:
             self._is_cancelled = True
-            self._task.cancel()
+            self.task.cancel()
 
     def stop(self) -> None:
         """Interrupt the handler, as soon as that loses no result."""
-        if self._stopper is None and not self._task.done():
+        if self._stopper is None and not self.task.done():
             self._stopper = asyncio.create_task(self._stop(), name="distjob-stop")
 
     async def _stop(self) -> None:
-        stop, now = self.attempt.stop, asyncio.get_running_loop().time
+        stop = self.attempt.stop
 
         def calls() -> set[object]:
             return self.threads.running | stop.short_calls
 
-        def must_go_on() -> bool:
-            # The next worker repeats a step, but no other cleanup after the handler's own timeout.
-            is_cleaning_up = self._task.cancelling() and not stop.is_in_step
-            return bool(stop.short_calls or is_cleaning_up)
+        def is_cleaning_up() -> bool:
+            return self.task.cancelling() > 0 and not stop.is_in_step
 
+        # A step has a grace period.
         await _wait_while(lambda: not stop.is_due())
-        # The worker waits for these calls anyway, and a cancellation would only drop their result.
+        # The worker waits for its calls anyway, and a cancellation would only drop their result.
         if late := calls():
             await _wait_while(lambda: stop.is_in_step and late & calls())
-            deadline = now() + RETURN_GRACE
-            await _wait_while(lambda: stop.is_in_step and now() < deadline)
-        await _wait_while(must_go_on)
-        stop.interrupts_at_once()
+            await _wait_while(lambda: stop.is_in_step, RETURN_GRACE)
+        # No later attempt would make up for a thaw, or for the cleanup after a timeout.
+        await _wait_while(lambda: stop.short_calls or is_cleaning_up(), CLEANUP_GRACE)
+        stop.deliver()
         self.cancel()
 
 
-async def _wait_while(condition: Callable[[], object]) -> None:
-    while condition():
+async def _wait_while(condition: Callable[[], object], timeout: float = math.inf) -> None:
+    now = asyncio.get_running_loop().time
+    deadline = now() + timeout
+    while condition() and now() < deadline:
         await asyncio.sleep(STEP_POLL_INTERVAL)
 
 
@@ -314,7 +327,7 @@ class _Tasks:
 
     async def call(self, handler: Handler, lease: _HandlerLease) -> BaseException | None:
         attempt, caller = lease._attempt, asyncio.current_task()  # noqa: SLF001
-        if attempt.stop.interrupts():
+        if attempt.stop.deliver_if_due():
             return asyncio.CancelledError()
         # `asyncio.run` cancels all tasks at its end, in any order.
         attempt.stop.is_forced = lambda: caller is not None and caller.cancelling() > 0
@@ -328,7 +341,9 @@ class _Tasks:
             error = error or steps.left_running(left)
             call.cancel_left_step()
         # A handler that returns or times out has left its thread on purpose.
-        has_failed = error is not None and not rules.is_timeout(error)
+        has_failed = error is not None and not any(
+            isinstance(each, TimeoutError) for each in (error, error.__context__)
+        )
         is_interrupted = self.is_stopping() or lease.lost or attempt.deferred_for
         try:
             if is_interrupted or has_failed:

@@ -34,7 +34,7 @@ from distjob.rules.status import JobStatus
 from distjob.worker import protocol, rules
 from distjob.worker.delegation import Delegation, abort_if_unwanted
 from distjob.worker.pool import Pool
-from distjob.worker.rules import Step
+from distjob.worker.rules import Decision
 from distjob.worker.steps import Steps, left_running
 from distjob.worker.stop import Stop, is_cancellation
 from distjob.worker.work import Work
@@ -57,7 +57,7 @@ async def result_of(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-def step_for(job: JobStatus, attempts: int, *, has_lost_parent: bool = False) -> Step:
+def step_for(job: JobStatus, attempts: int, *, has_lost_parent: bool = False) -> Decision:
     """Return what a worker will do with ``job``, unless that changes before the adoption."""
     accepted, aborting = cast("Acceptance", job.accepted), bool(job.abort) or has_lost_parent
     return rules.next_step(accepted, attempts, aborting=aborting, in_progress=_in_progress(job))
@@ -98,7 +98,7 @@ class Attempt:
         """The time limit runs while this is 0: during the handler, except for its waits."""
         self._has_reported_timeout = self._is_in_handler = self.is_finished = False
         self.stop = Stop(context.is_stopping, self._state.clock.monotonic)
-        self.delegation = Delegation(self._state, self._held, self.stop.interrupts_at_once)
+        self.delegation = Delegation(self._state, self._held, self.stop.deliver)
         self.steps, self.work = Steps(self, self._held), Work(self, lease)
         self.deferred_for: Mapping[str, int] = {}
         """The permits for which the handler must not wait, each with the capacity it asked for."""
@@ -134,9 +134,9 @@ class Attempt:
         if is_idle or accepted.waits_for:
             await self.persist(partial(abort_if_unwanted, self._state, self._held))
         aborting = lease.abort_requested is not None
-        step = rules.next_step(accepted, attempts, aborting=aborting, in_progress=in_progress)
-        if step != "run":
-            await self._apply(step, accepted)
+        decision = rules.next_step(accepted, attempts, aborting=aborting, in_progress=in_progress)
+        if decision != "run":
+            await self._apply(decision, accepted)
         elif handler is not None and not self._context.is_stopping():
             await self._store(rules.started(accepted))
             if is_idle and lease.abort_requested:  # that write can wait long for the replicas
@@ -155,8 +155,8 @@ class Attempt:
             lease.check()
             error = await call(handler, lease)
             error = await self._after_handler(error)
-            step, _ = self._decide(self._ending(error))
-            if step in ("done", "abort") and self.has_unanswered_calls:
+            decision, _ = self._decide(self._ending(error))
+            if decision in ("done", "abort") and self.has_unanswered_calls:
                 error = await call(lambda job: job._run(self.before_end()), lease) or error  # noqa: SLF001
         except DistjobError as raised:
             error = raised
@@ -171,10 +171,13 @@ class Attempt:
         while self.steps.running and self._lease.remaining:
             await self._perform(protocol.sleep(POOL_INTERVAL))
         await self.steps.save()  # the handler's timeout may have cancelled the write
-        if error is None:
-            return self.steps.refusal
-        if self.steps.refusal is None:
+        self.steps.note_end_of_handler()
+        if self.steps.refusal is not None:
+            return self.steps.refusal if error is None else error
+        if error is not None:
             await self.work.after_error(error)
+        elif self.steps.was_cancelled:  # the handler has caught its timeout
+            await self.work.abort_cancelled()
         return error
 
     def _ending(self, error: BaseException | None) -> rules.Ending:
@@ -192,30 +195,33 @@ class Attempt:
             deferred_for=tuple(self.deferred_for),
             aborting=lease.abort_requested is not None,
             has_call=has_call(lease.labels),
-            in_progress=self._is_in_progress(),
+            # An error that no step has followed may be that of a cleanup.
+            in_progress=self._is_in_progress(needs_retry=not self.steps.is_stored(error)),
             has_refused_step=self.steps.refusal is not None,
         )
 
-    def _is_in_progress(self) -> bool:
+    def _is_in_progress(self, *, needs_retry: bool) -> bool:
         """Return whether the job has unfinished work, or a cleanup that has not run."""
         steps = self.steps
         if steps.refusal is not None:
             return True
         if not steps.has_caught_up:
             return _in_progress(self._lease)
-        if steps.has_failed_cleanup and self._number < self._context.attempts:
-            return True  # it is tried again even after an abort request
+        if needs_retry and self._number < self._context.attempts:
+            return True  # even after an abort request
         # The phase only names the latest step, and the handler's cleanups have run.
         return has_call(self._lease.labels) or self.delegation.has_open_calls
 
-    def _decide(self, ending: rules.Ending, *, is_last: bool = False) -> tuple[Step, Acceptance]:
+    def _decide(
+        self, ending: rules.Ending, *, is_last: bool = False
+    ) -> tuple[Decision, Acceptance]:
         accepted, wall = replace(self.accepted, attempts=self._number), self._state.clock.wall()
         is_last = is_last or (self.steps.is_stored(ending.error) and not ending.in_progress)
         attempts = self._number if is_last else self._context.attempts
         return rules.after_attempt(accepted, attempts, ending, wall)
 
     async def _conclude(self, ending: rules.Ending) -> None:
-        (step, accepted), error = self._decide(ending), ending.error
+        (decision, accepted), error = self._decide(ending), ending.error
         if accepted.interrupted:
             if error is not None and not ending.is_interruption:
                 log.warning("%s was interrupted: %s", self._name, rules.describe(error))
@@ -229,17 +235,17 @@ class Attempt:
                 f"; the next is in {rules.backoff(accepted):g} s" if accepted.retry_at else "",
                 exc_info=error,
             )
-        await self._apply(step, accepted)
+        await self._apply(decision, accepted)
 
-    async def _apply(self, step: Step, accepted: Acceptance) -> None:
-        if step == "run":
+    async def _apply(self, decision: Decision, accepted: Acceptance) -> None:
+        if decision == "run":
             await self._store(accepted)
-        elif step == "done":
+        elif decision == "done":
             await self._end(Outcome.ENDED)
-        elif step == "abort":
+        elif decision == "abort":
             abort = self._lease.abort_requested
             await self._end(Outcome.ENDED, by=abort.by, reason=abort.reason or None)
-        elif step == "fail":
+        elif decision == "fail":
             log.warning("%s has failed: %s", self._name, accepted.error)
             self._held.error = error_fields(accepted.error)["error"]
             await self._end(Outcome.FAILED, **error_fields(accepted.error))
@@ -258,14 +264,16 @@ class Attempt:
     async def check_next_step(self) -> None:
         """Raise if the job is no longer held, or is being left to another attempt."""
         BaseLease.check(self._lease)
-        if self.stop.interrupts_at_once() or self.work.is_handing_on:
+        if self.stop.deliver() or self.work.is_handing_on:
             await self._lease._interrupt()  # noqa: SLF001
 
     def would_end_job(self, error: BaseException) -> bool:
         """Return whether no attempt would follow if the handler raised ``error`` now."""
+        in_progress = self._is_in_progress(needs_retry=self.steps.has_failed_cleanup)
+        ending = replace(self._ending(error), in_progress=in_progress)
         # The handler's own timeout has aborted its work, which no attempt could then continue.
-        step, _ = self._decide(self._ending(error), is_last=is_cancellation(error))
-        return step in ("fail", "abort")
+        decision, _ = self._decide(ending, is_last=is_cancellation(error))
+        return decision in ("fail", "abort")
 
     async def show_step(self, name: str) -> None:
         """Make ``name`` the phase, which also keeps other workers from ending the job."""

@@ -188,7 +188,7 @@ def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) 
     A stop gives the step 5 seconds, and then interrupts its waits and long libvirt calls. No step
     starts after a stop, or after an error that will be retried. So a step in ``finally`` runs at
     the job's end: after success, a failure, an abort or the last attempt's error. Around a step,
-    catch only `JobFailed` and your own timeout. Catch other errors inside it.
+    catch only `JobFailed`, and an `asyncio.timeout` that encloses it. Catch other errors inside it.
 
     Args:
         job: The handler's job.
@@ -218,7 +218,8 @@ def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) 
         check_result(result := function(*args), f"the step {name!r}")
         return result
 
-    return cast("T", run_sync(job._attempt.steps.run(name, call, sys.exception())))  # noqa: SLF001
+    caller = steps.Caller(sys.exception(), is_handler=_handled.get() is job)
+    return cast("T", run_sync(job._attempt.steps.run(name, call, caller)))  # noqa: SLF001
 
 
 def delegate(
@@ -307,7 +308,7 @@ class _StopEvent:
     """Is set if the stop of a worker must interrupt one handler."""
 
     def __init__(self, stop: Stop) -> None:
-        self.is_set = stop.interrupts
+        self.is_set = stop.deliver_if_due
 
 
 class _HandlerLease(AsyncJobLease):

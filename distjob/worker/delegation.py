@@ -127,6 +127,10 @@ class Delegation:
         calls = [call for call in self._calls if call not in received and not call.is_handled]
         return [call for call in calls if step in (None, call.step)]
 
+    def cancel(self, step: str) -> None:
+        """Note that ``step`` was cancelled, possibly before it has repeated its calls."""
+        self._cancelled.update(self.unanswered(step))
+
     def cancelled(self, step: str | None) -> list[Call]:
         """Return the `unanswered` calls that the handler has cancelled, and has not repeated."""
         return [call for call in self.unanswered(step) if call in self._cancelled]
@@ -158,7 +162,9 @@ class Delegation:
             if call in self._calls:
                 yield from self._run(call)
 
-    def store_steps(self, steps: str, ended: Container[str], *, ends_call: bool) -> Op[None]:
+    def store_steps(
+        self, steps: str, ended: Container[str], *, ends_call: bool, phase: str
+    ) -> Op[None]:
         """Store the field ``steps``, and remove the calls of the ``ended`` steps in that write."""
         yield from self._start_saving()
         try:
@@ -167,7 +173,9 @@ class Delegation:
                 kept = [call for call in self._calls if call.parts and call not in answered]
                 fields["delegated"] = parts.encode(kept)
             state, held = self._state, self._held
-            yield from protocol.update(state, held, _accepted(held), ends_call=ends_call, **fields)
+            yield from protocol.update(
+                state, held, _accepted(held), ends_call=ends_call, phase=phase, **fields
+            )
             for call in answered:
                 self._calls.remove(call)
                 self._own.discard(call)

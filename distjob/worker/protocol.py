@@ -289,6 +289,7 @@ def update(
     accepted: Acceptance,
     *,
     ends_call: bool = False,
+    phase: str = "",
     **fields: object,
 ) -> Op[None]:
     """Store ``accepted`` and ``fields``, even after a loss, unless the job has had a new owner.
@@ -297,9 +298,12 @@ def update(
     have started, except after an abort request: only the handler can stop the work.
 
     ``ends_call`` says that no attempt will repeat the latest libvirt call; see `without_last_call`.
+    A ``phase`` is stored in the same write, so that no fail-over keeps ``fields`` without it.
     """
     before = cast("Acceptance", acceptance_of(held.more))
-    more = yield from _store_acceptance(state, held, accepted, fields, ends_call=ends_call)
+    more = yield from _store_acceptance(
+        state, held, accepted, fields, ends_call=ends_call, phase=phase
+    )
     starts = accepted.attempts > before.attempts and held.abort is None
 
     def is_stored(record: JobRecord) -> bool:
@@ -326,6 +330,7 @@ def _store_acceptance(
     fields: Mapping[str, object],
     *,
     ends_call: bool = False,
+    phase: str = "",
 ) -> Op[Any]:
     def edit(record: JobRecord) -> tuple[Record, Any]:
         if (job := find_async_job(record, held.ticket.id)) is None:
@@ -335,7 +340,8 @@ def _store_acceptance(
         ticket = job.ticket
         if ends_call:
             ticket = replace(ticket, more=without_last_call(ticket.more))
-        return record.with_async_holder(job, replace(job, more=more, ticket=ticket)), more
+        new = replace(job, more=more, ticket=ticket, phase=phase or job.phase)
+        return record.with_async_holder(job, new), more
 
     return (yield from update_with_any_session(state, held.key, edit)).result
 

@@ -39,6 +39,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
         described = rules.describe(error)
         if is_cancellation(error):
             return cls("timeout", "the handler has cancelled a step")
+        if isinstance(error, TimeoutError):
+            return cls("timeout", described.partition(": ")[2])
         if not rules.is_failure(error):  # its text is not meant for customers
             return cls("failed", f"a step has failed{rules.DETAILS}{described}")
         first, attributes = rules.leaves(error)[0], {}
@@ -86,7 +88,9 @@ class Results(msgspec.Struct, omit_defaults=True):
     ended: dict[str, str | Failure] = {}
     """The result of each step that has ended. A value is a JSON text."""
     cleanups: dict[str, Failure] = {}
-    """The steps that have started after an error outside of any step, each with that error."""
+    """The steps that have started after an error, each with that error."""
+    possible_cleanups: set[str] = set()
+    """The steps that another task or thread than the handler's has called."""
 
     def room(self, name: str) -> int:
         """Return the bytes that remain for the result of a new step."""

@@ -28,7 +28,7 @@ _SUBCLASS = f"({JobFailed.__name__})"
 _INTERRUPTED = "Interrupted: "
 _MAY_INTERRUPT = Exception, KeyboardInterrupt, BaseExceptionGroup
 
-Step: TypeAlias = Literal["run", "done", "abort", "fail", "give up"]
+Decision: TypeAlias = Literal["run", "done", "abort", "fail", "give up"]
 
 
 class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,15 +128,15 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
 
 def after_attempt(
     accepted: Acceptance, attempts: int, ending: Ending, wall: float
-) -> tuple[Step, Acceptance]:
+) -> tuple[Decision, Acceptance]:
     """Decide the outcome of an attempt that ``accepted`` counts, and the job's new acceptance.
 
     With "run", the job is left for its next adoption, at which `next_step` decides.
     """
     error, text = ending.error, "" if ending.error is None else describe(ending.error)
     counted = replace(accepted, interrupted=False, waits_for=(), error=text)
-    if step := answer_of(ending):
-        return step, counted
+    if decision := answer_of(ending):
+        return decision, counted
     if ending.lease == "ended":  # no attempt can follow
         return "fail", replace(counted, error=text or f"{_INTERRUPTED}the work may not be over")
     is_free = ending.lease == "lost" or ending.is_stopping or ending.deferred_for
@@ -149,16 +149,16 @@ def after_attempt(
     if error is None or is_interruption or ending.lease != "held":
         # Without `error`, no worker assumes that the work is over.
         text = text or "the handler has returned before its work was over"
-        step, counted = "run", replace(counted, error="", last_error=_INTERRUPTED + text)
+        decision, counted = "run", replace(counted, error="", last_error=_INTERRUPTED + text)
     else:
         aborting, in_progress = ending.aborting, ending.in_progress
-        step = next_step(counted, attempts, aborting=aborting, in_progress=in_progress)
-    if step == "run" and counted.attempts < attempts:
+        decision = next_step(counted, attempts, aborting=aborting, in_progress=in_progress)
+    if decision == "run" and counted.attempts < attempts:
         counted = replace(counted, retry_at=round(wall + backoff(counted), 3))
-    return step, counted
+    return decision, counted
 
 
-def answer_of(ending: Ending) -> Step | None:
+def answer_of(ending: Ending) -> Decision | None:
     """Return how the handler says that its job has ended, if it does and that can be true."""
     if ending.lease in ("lost", "detached") or ending.has_call or ending.deferred_for:
         return None
@@ -174,7 +174,9 @@ def answer_of(ending: Ending) -> Step | None:
     return "fail" if is_failure(ending.error) else None
 
 
-def next_step(accepted: Acceptance, attempts: int, *, aborting: bool, in_progress: bool) -> Step:
+def next_step(
+    accepted: Acceptance, attempts: int, *, aborting: bool, in_progress: bool
+) -> Decision:
     """Decide what a worker does with a job whose handler is not running."""
     is_over = not may_be_working(accepted, in_progress=in_progress)
     if aborting and is_over:
@@ -257,11 +259,6 @@ def _text_of(error: BaseException) -> str:
 def is_failure(error: BaseException) -> bool:
     """Return whether ``error`` is a `JobFailed`, or a group of them."""
     return all(isinstance(each, JobFailed) for each in leaves(error))
-
-
-def is_timeout(error: BaseException) -> bool:
-    """Return whether ``error`` is a TimeoutError, or was raised while one was handled."""
-    return any(isinstance(each, TimeoutError) for each in (*leaves(error), error.__context__))
 
 
 def leaves(error: BaseException) -> list[BaseException]:

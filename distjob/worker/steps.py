@@ -8,9 +8,12 @@ still stored, so no later attempt may continue from them. Two rules prevent that
 
 1. A cleanup does not start after a stop, or after an error that will be retried. The attempt then
    cannot end the job, even if the handler catches the error.
-2. Any other error is stored before its cleanup starts, so that each later attempt gets it too. It
-   becomes the result of the step that has raised it. If no step has, it is stored under the name
-   of the cleanup, and replaces the new steps that a later attempt reaches before that one.
+2. Any other error is stored before its cleanup starts: as the result of the step that has raised
+   it, if any, and under the name of the cleanup. An error from outside of a step need not occur
+   again. A later attempt then gets it in place of a new step before that cleanup, and after it.
+
+A step that another task or thread calls cannot see the handler's error, so it may be a cleanup. No
+later attempt may run a new step before it.
 
 This is written once, as coroutines. With a blocking client they never suspend.
 """
@@ -29,7 +32,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob
 from distjob.worker import results, rules
 from distjob.worker.results import Failure, Results
-from distjob.worker.stop import is_cancellation
+from distjob.worker.stop import follows_timeout, is_cancellation
 
 if TYPE_CHECKING:
     from distjob.worker.attempt import Attempt
@@ -52,6 +55,15 @@ def check_arguments(name: object, function: object) -> str:
 def left_running(name: str) -> BadRequest:
     """Return the error for a handler that has not waited for a step."""
     return BadRequest(f"the handler has returned during its step {name!r}; wait for each step")
+
+
+class Caller(NamedTuple):
+    """The task or the thread that calls a step."""
+
+    handling: BaseException | None
+    """The exception that it is handling, as in a ``finally`` block."""
+    is_handler: bool
+    """Whether it runs the handler itself, and so sees the handler's exceptions."""
 
 
 class _Unfinished(NamedTuple):
@@ -90,24 +102,36 @@ class Steps:
         """Whether a cleanup has raised an error that another attempt could overcome."""
         return self._unfinished is not None and self._unfinished.is_cleanup
 
+    @property
+    def was_cancelled(self) -> bool:
+        """Whether the latest step was cancelled."""
+        return self._unfinished is not None and is_cancellation(self._unfinished.error)
+
     def is_stored(self, error: BaseException | None) -> bool:
         """Return whether each later attempt would get ``error`` too."""
-        if isinstance(error, TimeoutError) and error not in self._stored_errors:
-            error = error.__cause__  # `asyncio.timeout` converts the cancellation
-        return error in self._stored_errors
+        if error is None or error in self._stored_errors:
+            return error is not None
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self.is_stored, error.exceptions))
+        # `asyncio.timeout` converts the cancellation.
+        return isinstance(error, TimeoutError) and error.__cause__ in self._stored_errors
 
-    async def run(
-        self, name: str, call: Callable[[], Awaitable[object]], handling: BaseException | None
-    ) -> Any:
-        """Run or replay a step. ``handling`` is the exception that the handler is handling."""
+    def note_end_of_handler(self) -> None:
+        """Keep the job from ending if the handler has missed a cleanup that had started."""
+        if self.refusal is None and not self.has_caught_up:
+            failure = self._results.cleanups.get(self._resumed)
+            self.refusal = None if failure is None else failure.exception()
+
+    async def run(self, name: str, call: Callable[[], Awaitable[object]], caller: Caller) -> Any:
+        """Run or replay a step."""
         self._enter(name)
         try:
-            cause = None
+            cause, is_cleanup = None, caller.handling is not None
             if name not in self._results.ended:
-                await self._admit(name, handling)
-                cause = await self._execute(name, call, is_cleanup=handling is not None)
+                await self._admit(name, caller)
+                cause = await self._execute(name, call, is_cleanup=is_cleanup)
             result = self._results.ended[name]
-            if handling is None:  # the error that has led to a cleanup need not occur again
+            if not is_cleanup:  # the error that has led to a cleanup need not occur again
                 result = self._results.cleanups.get(name, result)
             if isinstance(result, str):
                 return results.value_of(result)
@@ -142,40 +166,66 @@ class Steps:
 
     # -- before a step -------------------------------------------------------------------------
 
-    async def _admit(self, name: str, handling: BaseException | None) -> None:
-        """Raise unless a step without a result may start."""
+    async def _admit(self, name: str, caller: Caller) -> None:
+        """Raise unless a step without a result may start, and note whether it is a cleanup."""
         try:
             await self._attempt.check_next_step()
             if self.refusal is not None:
                 raise self.refusal
-            if (error := self._new_error(name, handling)) is not None:
+            if (error := self._new_error(name, caller.handling)) is not None:
                 await self._admit_cleanup(name, error)
         except BaseException as refusal:
             self.refusal = refusal
             raise
-        if handling is not None or name in self._results.cleanups:
-            return
-        for cleanup, failure in self._results.cleanups.items():
-            if cleanup not in self.reached:
-                raise self._exception(failure)
+        if name == self._resumed:
+            return  # an earlier attempt has admitted it
+        if caller.handling is not None:
+            self._results.cleanups.setdefault(name, Failure.of(caller.handling))
+            self._has_unsaved_results = True
+        elif failure := self._obstacle(name):
+            raise self._exception(failure)
+        elif not caller.is_handler:
+            self._results.possible_cleanups.add(name)
+            self._has_unsaved_results = True
+
+    def _obstacle(self, name: str) -> Failure | None:
+        """Return why a new step that is no cleanup must not start, or None."""
+        if name in self._results.cleanups:
+            return None  # it has started before, and has then set another phase
+        if not self.has_caught_up:
+            for cleanup, failure in self._results.cleanups.items():
+                if cleanup not in self.reached:
+                    return failure
+            if later := self._results.possible_cleanups - self.reached:
+                return Failure(
+                    "invalid",
+                    f"the step {name!r} was not started, because {min(later)!r} has already run,"
+                    " and may be its cleanup; call steps in the handler's own task or thread",
+                )
         if self._results.room(name) < 0:
-            text = (
+            return Failure(
+                "invalid",
                 f"the step {name!r} was not started, because the job's steps have used their"
-                f" {results.MAX_STORED:,} bytes; return smaller results, or split the job"
+                f" {results.MAX_STORED:,} bytes; return smaller results, or split the job",
             )
-            raise self._exception(Failure("invalid", text))
+        return None
 
     def _new_error(self, name: str, handling: BaseException | None) -> BaseException | None:
         """Return the error that precedes a step, unless the job has stored it."""
         if self.is_stored(handling):
             handling = None
+        # No step has raised. If this one has started before, a refusal would come too late.
         if self._unfinished is None:
-            # An earlier attempt has already admitted the step that it has started.
             return None if name == self._resumed else handling
         error = self._unfinished.error
-        if handling is not None and rules.is_failure(handling) and not is_cancellation(error):
-            return handling  # the handler has converted the step's error
-        return error
+        # The handler has caught the step's error, and has gone on.
+        if handling is None:
+            return error
+        # Either a timeout has cancelled the step, or the error of another task in its group.
+        if is_cancellation(error):
+            return error if all(map(follows_timeout, rules.leaves(handling))) else handling
+        # The handler may have converted the step's error.
+        return handling if rules.is_failure(handling) else error
 
     async def _admit_cleanup(self, name: str, error: BaseException) -> None:
         await self._attempt.work.after_error(error)
@@ -185,10 +235,7 @@ class Steps:
                 " To go on after an error, catch it inside a step"
             )
             raise error
-        if self._unfinished is None:
-            self._results.cleanups[name] = Failure.of(error)
-            self._has_unsaved_results = True
-        else:
+        if self._unfinished is not None:
             self._set_result(self._unfinished.name, Failure.of(error))
         self._unfinished = None
         self._stored_errors.append(error)
@@ -202,7 +249,7 @@ class Steps:
         attempt = self._attempt
         self.has_caught_up = attempt.stop.is_in_step = True
         try:
-            await self.save(precedes_step=True)
+            await self.save(next_step=name)
             await attempt.show_step(name)
             result, cause = await self._call(name, call)
             # A function that has caught the interruption may not have done its work.
@@ -237,18 +284,18 @@ class Steps:
         self._results.ended[name], self._has_unsaved_results = result, True
         self._has_ended_call |= self._attempt.work.has_long_call(name)
 
-    async def save(self, *, precedes_step: bool = False) -> None:
+    async def save(self, *, next_step: str = "") -> None:
         """Store the new results, and wait until the replicas have them."""
 
         def store() -> Op[None]:
             delegation, steps = self._attempt.delegation, self._results
             try:
                 yield from delegation.store_steps(
-                    steps.encode(), steps.ended, ends_call=self._has_ended_call
+                    steps.encode(), steps.ended, ends_call=self._has_ended_call, phase=next_step
                 )
             except OutcomeUnknown:
                 # An aborted job must end without the replicas, but only they make a cleanup safe.
-                if precedes_step or self._held.abort is None:
+                if next_step or self._held.abort is None:
                     raise
             else:
                 self._has_unsaved_results = self._has_ended_call = False

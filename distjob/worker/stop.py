@@ -20,6 +20,14 @@ def is_cancellation(error: BaseException) -> bool:
     return isinstance(error, CancelledError)
 
 
+def follows_timeout(error: BaseException) -> bool:
+    """Return whether ``error`` is that of an asyncio timeout, or was raised in its ``except``."""
+    return any(
+        isinstance(each, TimeoutError) and isinstance(each.__cause__, CancelledError)
+        for each in (error, error.__context__)
+    )
+
+
 class Stop:
     """The stop of a worker, as one attempt sees it."""
 
@@ -40,12 +48,12 @@ class Stop:
         self._grace_until = min(self._grace_until, self._now() + STEP_GRACE)
         return self._now() >= self._grace_until
 
-    def interrupts(self) -> bool:
-        """Return `is_due`. If it is true, the caller must interrupt the handler."""
-        return self.is_due() and self.interrupts_at_once()
+    def deliver_if_due(self) -> bool:
+        """If the stop is due, note that the caller interrupts the handler, and return True."""
+        return self.is_due() and self.deliver()
 
-    def interrupts_at_once(self) -> bool:
-        """Like `interrupts`, but without a grace period."""
+    def deliver(self) -> bool:
+        """If a stop is requested, note that the caller interrupts the handler, and return True."""
         if self.is_requested():
             self._has_interrupted = True
         return self._has_interrupted

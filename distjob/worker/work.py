@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 from distjob._owner import LongCall, Owner
 from distjob.rules.labels import has_call
 from distjob.worker import rules
-from distjob.worker.stop import is_cancellation
+from distjob.worker.parts import Call
+from distjob.worker.stop import follows_timeout, is_cancellation
 
 if TYPE_CHECKING:
     from distjob.worker.attempt import Attempt
@@ -72,8 +73,7 @@ class Work(Owner):
         if call := self._call_of(step):
             await call.finish()
         delegation = self._attempt.delegation
-        if cancelled := delegation.cancelled(step):
-            await self._attempt.wait_for(delegation.abort(cancelled))
+        await self.abort_cancelled(step)
         if delegation.unanswered(step):
             await self._attempt.wait_for(delegation.finish(step))
 
@@ -82,13 +82,20 @@ class Work(Owner):
         if self.is_handing_on or self._lease.ended:
             return
         delegation, call = self._attempt.delegation, self._call_of(step)
-        if self.abandons_work(error):
-            if call:
-                await call.abort()
-            unwanted = delegation.unanswered(step)
-        else:
-            if call:
-                await call.abort_if_interrupted()
-            unwanted = delegation.cancelled(step) if rules.is_timeout(error) else []
-        if unwanted:
-            await self._attempt.wait_for(delegation.abort(unwanted))
+        if call:
+            await (call.abort() if self.abandons_work(error) else call.abort_if_interrupted())
+        if rules.is_failure(error):
+            await self._abort(delegation.unanswered(step))
+        elif is_cancellation(error) and step is not None:
+            # A delegated job cannot be repeated, and the cause may be an error that is retried.
+            delegation.cancel(step)
+        elif is_cancellation(error) or follows_timeout(error):
+            await self.abort_cancelled(step)
+
+    async def abort_cancelled(self, step: str | None = None) -> None:
+        """Abort the delegated jobs whose wait the handler has cancelled, and wait for their end."""
+        await self._abort(self._attempt.delegation.cancelled(step))
+
+    async def _abort(self, calls: list[Call]) -> None:
+        if calls:
+            await self._attempt.wait_for(self._attempt.delegation.abort(calls))

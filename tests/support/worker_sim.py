@@ -9,6 +9,7 @@ the `Runtime` is the simulator's own.
 
 from __future__ import annotations
 
+import sys
 import types
 from collections import Counter
 from contextlib import suppress
@@ -26,7 +27,7 @@ from distjob.testing.engine.errors import Cancelled
 from distjob.testing.sim import workload
 from distjob.testing.sim.profiles import Profile
 from distjob.testing.sim.simulation import Simulation
-from distjob.worker import aio, loop, protocol
+from distjob.worker import aio, loop, protocol, steps
 
 INVARIANT = "same outcome"
 PROFILES = {
@@ -48,8 +49,11 @@ class Lease(aio._HandlerLease):
     def _step_of_caller(self):
         return self._attempt.steps.running
 
-    def _run_step(self, name, function, handling):
-        return self._attempt.steps.run(name, function, handling)
+    def _caller(self):
+        return steps.Caller(sys.exception(), is_handler=True)
+
+    def _run_step(self, name, function, caller):
+        return self._attempt.steps.run(name, function, caller)
 
     def __del__(self):
         """Do nothing: a crashed process runs no finalizer."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
@@ -14,7 +15,7 @@ from distjob import JobFailed, worker
 from distjob.worker import aio, loop, stop
 from support.store_requests import raises
 from support.wait import until
-from support.workers import TIMEOUT, do, ending, nothing, running, step, until_aborted
+from support.workers import TIMEOUT, do, ending, module_for, nothing, running, step, until_aborted
 
 on_asyncio = pytest.mark.parametrize("start", ["asyncio"], indirect=True)
 
@@ -228,6 +229,167 @@ def test_own_timeout_runs_the_cleanup_and_a_fallback(start, end, point, stopped_
     start({"backup": handler})
     assert (end()[:2], len(timeouts)) == (("failed", "TimeoutError"), 1 + bool(stopped_in))
     assert backup.calls == ["snapshot", *["copy"] * (point == "copy"), "delete", "report"]
+
+
+def deploy_when_parked(start, backup, handler):
+    with start({"backup": handler}):
+        assert backup.is_parked.wait(TIMEOUT)
+    start({"backup": handler}, attempts=2)
+
+
+@pytest.mark.parametrize(("stopped_in", "state"), [("undo", "given up"), ("enable", "failed")])
+def test_job_is_not_done_after_its_rollback(start, end, stopped_in, state):
+    backup = Backup(check=[JobFailed("broken")], **{stopped_in: ["park"]})
+
+    async def handler(job):
+        try:
+            await backup.at(job, "check")
+        except JobFailed:
+            await backup.step(job, "undo")
+            raise
+        finally:
+            if stopped_in == "enable":
+                await backup.step(job, "enable")
+
+    deploy_when_parked(start, backup, handler)
+    assert end() == (state, "JobFailed", "broken")
+
+
+def test_no_work_follows_a_cleanup_whose_phase_a_fail_over_has_lost(start, end, monkeypatch):
+    show = loop.Attempt.show_step
+    monkeypatch.setattr(
+        loop.Attempt, "show_step", lambda self, name: do(name == "delete" or show(self, name))
+    )
+    backup = Backup(before_copy=[nothing, JobFailed()], copy=[OSError()], delete=["park"])
+    deploy_when_parked(start, backup, backup)
+    assert (end()[0], backup.calls) == ("failed", ["snapshot", "copy", "delete", "delete"])
+
+
+def test_handled_failure_does_not_return_in_later_steps(start, end):
+    backup = Backup(check=[JobFailed("no volume")], copy=["park"])
+
+    async def handler(job):
+        try:
+            await backup.at(job, "check")
+        except JobFailed:
+            await backup.step(job, "create")
+        await backup(job)
+
+    deploy_when_parked(start, backup, handler)
+    assert end()[0] == "done"
+
+
+def test_last_attempts_timeout_is_replayed_as_one(start, end):
+    backup = Backup(wait=[TimeoutError()] * 5, destroy=["park"])
+
+    async def handler(job):
+        try:
+            await backup.step(job, "wait")
+        except TimeoutError:
+            await backup.step(job, "destroy")
+
+    with start({"backup": handler}):
+        assert backup.is_parked.wait(TIMEOUT)
+    start({"backup": handler})
+    assert end()[0] == "done"
+
+
+def test_no_work_follows_a_cleanup_in_another_task_or_thread(start, end):
+    backup = Backup(top=[OSError()])
+
+    async def clean_up(job):
+        await backup.step(job, "delete")
+
+    async def handler(job):
+        try:
+            await backup.at(job, "top")
+            await backup.step(job, "copy")
+        finally:
+            if module_for(job) is aio:
+                await asyncio.shield(clean_up(job))
+            else:
+                with ThreadPoolExecutor() as pool:
+                    pool.submit(worker.step, job, "delete", backup.calls.append, "delete")
+
+    start({"backup": handler})
+    assert (end()[:2], backup.calls) == (("failed", "BadRequest"), ["delete"])
+
+
+def test_abort_retries_a_cleanup_that_follows_no_error(jobs, start, end):
+    start({"backup": (backup := Backup(copy=["park"], delete=[OSError()]))})
+    assert backup.is_parked.wait(TIMEOUT)
+    jobs.abort("vm")
+    assert (end()[0], backup.calls) == ("done", ["snapshot", "copy", "delete", "delete"])
+
+
+def test_abort_retries_an_inner_cleanup_before_the_outer_one(jobs, start, end):
+    backup = Backup(copy=[until_aborted], delete=[OSError()])
+
+    async def handler(job):
+        try:
+            await backup(job)
+        finally:
+            await backup.step(job, "enable")
+
+    start({"backup": handler})
+    until(lambda: running(jobs))
+    jobs.abort("vm")
+    assert (end()[0], backup.calls[2:]) == ("aborted", ["delete", "delete", "enable"])
+
+
+def test_step_that_is_deferred_for_permits_has_no_result(jobs, start, end, monkeypatch):
+    async def take(job):
+        with suppress(distjob.JobCancelled, asyncio.CancelledError):
+            await do(job.add_limits({"pool": 1}))
+
+    monkeypatch.setattr(loop.Pool, "start_waiting", lambda *_, **__: False)
+    with jobs.acquire("pool"):
+        start({"backup": (backup := Backup(copy=[take]))})
+        assert (end()[0], backup.calls) == ("done", ["snapshot", "copy", "copy", "delete"])
+
+
+def test_step_that_has_lost_its_lease_has_no_result(start, end):
+    async def lose(job):
+        job._runner.state.holdings.set_hold_limit(job._held, 0.0)
+
+    start({"backup": (backup := Backup(copy=[lose]))})
+    assert (end()[0], backup.calls) == ("done", ["snapshot", "copy", "copy", "delete"])
+
+
+@on_asyncio
+def test_cleanup_after_a_timeout_waits_for_the_steps_thread(start, end):
+    has_cleaned_up, overlaps = threading.Event(), []
+
+    def copy(expire):
+        expire()
+        overlaps.append(has_cleaned_up.wait(0.3))
+
+    async def handler(job):
+        call = asyncio.get_running_loop().call_soon_threadsafe
+        try:
+            async with asyncio.timeout(None) as timeout:
+                await step(
+                    job, "copy", asyncio.to_thread, copy, partial(call, timeout.reschedule, 0)
+                )
+        finally:
+            await step(job, "delete", has_cleaned_up.set)
+
+    start({"backup": handler})
+    assert (end()[:2], overlaps) == (("failed", "TimeoutError"), [False])
+
+
+@on_asyncio
+def test_stop_cancels_a_handler_that_has_ignored_a_cancellation(jobs, start, monkeypatch):
+    async def handler(job):
+        asyncio.current_task().cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        await until_aborted(job)
+
+    monkeypatch.setattr(aio, "CLEANUP_GRACE", 0.0)
+    with start({"backup": handler}):
+        until(lambda: running(jobs))
+    assert jobs.status("vm").long.accepted.interrupted
 
 
 def run_until(settings, handler, condition):

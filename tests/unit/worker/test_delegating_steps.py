@@ -173,6 +173,38 @@ def test_own_timeout_ends_the_jobs_before_the_handler_goes_on(jobs, start, end, 
 
 
 @on_asyncio
+def test_caught_timeout_of_the_last_step_aborts_the_jobs_of_an_earlier_attempt(jobs, start, end):
+    async def drain(job):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                await step(job, "move", lambda: timeout.reschedule(0) or job.wait_abort())
+
+    start({"start": until_aborted})
+    with start({"drain": lambda job: step(job, "move", delegate, job, "a")}):
+        until(lambda: running(jobs))
+    start({"drain": drain})
+    assert (end()[0], jobs.list()) == ("done", [])
+
+
+@on_asyncio
+@pytest.mark.parametrize("error", [OSError, TimeoutError])
+def test_error_of_another_task_is_no_timeout_of_a_step(jobs, start, end, error):
+    async def drain(job):
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(step(job, "move", delegate, job, "a"))
+                await asyncio.to_thread(until, lambda: running(jobs))
+                if job.accepted.attempts == 1:
+                    raise error
+                await asyncio.to_thread(finish, jobs, "a")
+        finally:
+            await step(job, "enable", bool)
+
+    start({"drain": drain, "start": until_aborted})
+    assert end()[0] == "done"
+
+
+@on_asyncio
 def test_jobs_of_concurrent_calls_are_aborted_together(jobs, start, end):
     both = asyncio.Barrier(2)
 

@@ -13,7 +13,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from distjob import BadRequest, JobCancelled, JobFailed, RecordError, worker
+from distjob import BackendUnavailable, BadRequest, JobCancelled, JobFailed, RecordError, worker
 from distjob._internal import run_on_shard_of
 from distjob.worker import aio, loop, results, stop
 from distjob.worker.retry import retry
@@ -173,6 +173,12 @@ def test_job_is_not_done_while_a_step_runs_beside_its_handler(start, end, monkey
         has_returned.wait(TIMEOUT)
         held.append(not job.ended)
 
+    async def copy_until_cancelled(job):
+        try:
+            await asyncio.to_thread(copy, job)
+        finally:
+            has_returned.set()
+
     def note_wait(seconds):
         if threading.current_thread().name == "distjob-handler":
             has_returned.set()
@@ -180,8 +186,7 @@ def test_job_is_not_done_while_a_step_runs_beside_its_handler(start, end, monkey
 
     async def handler(job):
         if module_for(job) is aio:
-            left.append(task := asyncio.create_task(step(job, "a", in_thread, job, copy, job)))
-            task.add_done_callback(lambda _: has_returned.set())
+            left.append(asyncio.create_task(step(job, "a", copy_until_cancelled, job)))
         else:
             threading.Thread(target=worker.step, args=(job, "a", copy, job)).start()
         await in_thread(job, started.wait, TIMEOUT)
@@ -253,6 +258,23 @@ def test_stop_lets_a_short_step_finish_and_starts_no_other(start, end, monkeypat
             await do(job.wait_abort(0.01))
         await do(job.wait_abort(0.15))
         await do(job.set_progress(1))
+
+    deploy_during(start, short, calls := [])
+    assert (end()[0], calls) == ("done", ["first", "deploy", "second"])
+
+
+def test_stop_retries_the_write_of_a_result(start, end, monkeypatch):
+    monkeypatch.setattr(stop, "STEP_GRACE", TIMEOUT)
+    update = loop.protocol.update
+
+    def fails_once(*_args, **_fields):
+        monkeypatch.setattr(loop.protocol, "update", update)
+        raise BackendUnavailable("down")
+
+    async def short(job):
+        await in_thread(job, until, lambda: is_stopping(job))
+        monkeypatch.setattr(loop.protocol, "update", fails_once)
+        monkeypatch.setattr(job._attempt, "_after_handler", do)  # which would write it too
 
     deploy_during(start, short, calls := [])
     assert (end()[0], calls) == ("done", ["first", "deploy", "second"])
