@@ -207,6 +207,19 @@ def test_step_ends_only_with_its_backup(host, guest, succeeds):
     assert (host.end()[0], seen) == expected
 
 
+def test_cleanup_follows_an_error_after_a_finished_backup(host, guest):
+    async def body(job, dom):
+        await step(job, "backup", dom.backupBegin)
+        try:
+            raise OSError
+        finally:
+            await step(job, "clean up", guest.calls.append, "clean up")
+
+    guest.when_polled(guest.finish)
+    host.start(body)
+    assert (host.end()[0], guest.calls) == ("failed", ["backupBegin", "clean up"])
+
+
 def test_step_that_leaves_a_pull_backup_is_refused(host, guest):
     guest.raw.backupBegin = lambda backupXML: guest._call("backupBegin")  # noqa: N803
     host.start(lambda job, dom: step(job, "a", dom.backupBegin, "<domainbackup mode='pull'/>"))

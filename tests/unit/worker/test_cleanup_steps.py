@@ -265,6 +265,30 @@ def test_no_work_follows_a_cleanup_whose_phase_a_fail_over_has_lost(start, end, 
     assert (end()[0], backup.calls) == ("failed", ["snapshot", "copy", "delete", "delete"])
 
 
+def test_caught_error_of_the_last_attempt_is_stored_before_the_next_step(start, end):
+    backup = Backup(copy=[OSError()], delete=["park"])
+
+    async def handler(job):
+        with suppress(OSError, JobFailed):
+            await backup.step(job, "copy")
+        await backup.step(job, "delete")
+
+    with start({"backup": handler}, attempts=1):
+        assert backup.is_parked.wait(TIMEOUT)
+    start({"backup": handler})
+    assert (end()[0], backup.calls) == ("done", ["copy", "delete", "delete"])
+
+
+def test_job_is_given_up_if_its_last_attempt_fails_after_a_refused_cleanup(start, end):
+    async def handler(job):
+        with suppress(distjob.BackendUnavailable):
+            await Backup(copy=[distjob.BackendUnavailable("down")])(job)
+        raise JobFailed
+
+    start({"backup": handler}, attempts=1)
+    assert end()[0] == "given up"
+
+
 def test_handled_failure_does_not_return_in_later_steps(start, end):
     backup = Backup(check=[JobFailed("no volume")], copy=["park"])
 
@@ -407,17 +431,24 @@ def run_until(settings, handler, condition):
     asyncio.run(main())
 
 
-def test_end_of_the_event_loop_is_no_timeout_of_the_handler(jobs, settings):
+@on_asyncio
+def test_end_of_the_event_loop_is_no_timeout_of_the_handler(jobs, start):
     seen = []
 
     async def copy(job):
+        # `asyncio.run` cancels all tasks, and the handler's can be the first that continues.
+        asyncio.get_running_loop().call_soon(running_worker._task.cancel)
+        [attempt] = (each for each in asyncio.all_tasks() if each.get_name() == "distjob-attempt")
+        attempt.cancel()
         try:
-            await backup.at(job, "exit")
+            await asyncio.sleep(0)
         finally:
             seen.append(job._owner.is_handing_on)
 
-    backup = Backup(copy=[copy], exit=["park"])
-    run_until(settings, backup, partial(backup.is_parked.wait, TIMEOUT))
+    running_worker = start({"backup": (backup := Backup(top=["park"], copy=[copy]))})
+    assert backup.is_parked.wait(TIMEOUT)
+    jobs.abort("vm")
+    running_worker.result.result(TIMEOUT)
     assert (backup.calls, seen) == (["snapshot", "copy"], [True])
     assert jobs.status("vm").long.awaits_worker
 
