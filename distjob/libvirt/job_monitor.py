@@ -96,7 +96,6 @@ class JobMonitor:
         self.wakeup: Final = wakeup
         self.wait: Final = wait
         """Seconds for which a resumed call waits for a libvirt job that is not its own."""
-        self.owner: Final[Owner] = held.long._owner  # noqa: SLF001
         self.calls = 0
         """The number of long calls for which a task or a thread is waiting."""
         self._held = held
@@ -107,6 +106,11 @@ class JobMonitor:
         self._await_interrupted: Step | None = None
         self._phase = ""
         self._skipped_aborts = 0
+
+    @property
+    def owner(self) -> Owner:
+        """The program or the worker that holds the async job."""
+        return self._held.long._owner  # noqa: SLF001
 
     @property
     def domain(self) -> Direct | None:
