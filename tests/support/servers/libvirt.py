@@ -32,7 +32,9 @@ from support.servers.reaper import name_of_this_run
 
 DRIVERS = "libvirt/connection-driver"
 QEMU = "libvirt_driver_qemu.so"
-_FIRST_PORT = 49152 + 96 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+# Above Linux's ephemeral ports, which any outgoing connection can take. 47 workers fit there.
+_FIRST_PORT = 61000 + 96 * (_WORKER % 47)
 PORTS, MORE_PORTS, THIRD_PORTS = (range(_FIRST_PORT + n, _FIRST_PORT + n + 32) for n in (0, 32, 64))
 """Ports for incoming migrations. All daemons of all workers share one host, so each has its own."""
 OTHER_ROOT = os.environ.get("DISTJOB_TEST_LIBVIRT_ROOT", "")
