@@ -3,7 +3,7 @@
 Only a job that the wrapper or ``distjob run`` has begun for one process is ended here. Any other
 job stands for a request that a program has accepted, and that program decides when it is done.
 
-A call that meets an orphan ends fewer jobs than ``sync`` and `reconcile`; see `_has_own_steps`.
+A call that meets an orphan ends fewer jobs than ``sync`` and `reconcile`; see `_has_own_work`.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ async def reconcile_vm(
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return True if job is None else None
-        if _has_own_steps(job) and not job.abort:
+        if _has_own_work(job) and not job.abort:
             return None  # there is nothing to end or to forward, so libvirt is not asked
         by_identity = await _by_identity(settings, conns)
         if await settings.runtime.call(_uses_monitor, by_identity.values(), vm):
@@ -167,7 +167,7 @@ def _is_continued(job: JobStatus) -> bool:
     return CONTINUED in job.labels or was_handed_over or not is_tracked(job.labels)
 
 
-def _has_own_steps(job: JobStatus) -> bool:
+def _has_own_work(job: JobStatus) -> bool:
     """Return whether the job's owner may have left work half done that libvirt knows nothing of.
 
     An example is the copy of a disk. A call that ended such a job could start the guest on it.
@@ -223,7 +223,7 @@ async def _reconcile_one(
     reason = unfinished(kind_of(job), job.labels, seen, placed)
     if not reason:
         # A status reads the job before its owner's session, so ``job`` can lack the last phase.
-        if for_call and _has_own_steps((await result_of(settings.jobs.status(vm))).long or job):
+        if for_call and _has_own_work((await result_of(settings.jobs.status(vm))).long or job):
             return Orphan(vm, job, ended=False, reason="its owner's steps may be unfinished")
         # The ticket makes this fail if the job has had another owner since it was listed.
         await result_of(settings.jobs.discard(vm, ticket=job.ticket))

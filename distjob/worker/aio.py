@@ -338,7 +338,7 @@ class _Tasks:
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
         if left := attempt.steps.running:
-            error = error or steps.left_running(left)
+            error = error or steps.error_for_running_step(left)
             call.cancel_left_step()
         # A handler that returns or times out has left its thread on purpose.
         has_failed = error is not None and not any(
@@ -370,7 +370,9 @@ class _Tasks:
             await asyncio.wait(self._attempts, timeout=seconds)
         # Python joins these threads at its exit, so an earlier return would only cause an overlap.
         if names := self._vms_with_steps():
-            log.warning("the worker stops once the threads for %s have ended", ", ".join(names))
+            log.warning(
+                "the worker stops once the steps and threads for %s have ended", ", ".join(names)
+            )
             await _wait_while(self._vms_with_steps)
             if self._attempts:
                 await asyncio.wait(self._attempts, timeout=seconds)

@@ -1,4 +1,4 @@
-"""What a worker does with one job that it has adopted.
+"""Carry out one job that a worker has adopted.
 
 The attempt is counted in the job before the handler starts, so that a crash counts too. It is taken
 back after a stop or the loss of the lease, and for the time of a wait for permits.
@@ -35,7 +35,7 @@ from distjob.worker import protocol, rules
 from distjob.worker.delegation import Delegation, abort_if_unwanted
 from distjob.worker.pool import Pool
 from distjob.worker.rules import Decision
-from distjob.worker.steps import Steps, left_running
+from distjob.worker.steps import Steps, error_for_running_step
 from distjob.worker.stop import Stop, is_cancellation
 from distjob.worker.work import Work
 
@@ -167,7 +167,7 @@ class Attempt:
     async def _after_handler(self, error: BaseException | None) -> BaseException | None:
         """Return the error of the attempt, once its steps and its unwanted work have ended."""
         if error is None and self.steps.running:
-            error = left_running(self.steps.running)
+            error = error_for_running_step(self.steps.running)
         while self.steps.running and self._lease.remaining:
             await self._perform(protocol.sleep(POOL_INTERVAL))
         await self.steps.save()  # the handler's timeout may have cancelled the write

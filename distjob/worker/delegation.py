@@ -325,7 +325,8 @@ class Delegation:
         if self._held.abort is not None:
             return self._held.abort.reason
         if call in self._unwanted:
-            return f"the job of {self._held.key.name!r:.100} that delegated it has failed"
+            parent = self._held.key.name
+            return f"the job of {parent!r:.100} that delegated it has failed or timed out"
         return None
 
     def _advance(self, call: Call, part: Part, state: ClientState) -> Op[None]:

@@ -1,4 +1,4 @@
-"""What a job stores about its steps. No I/O.
+"""Encode and decode the results of a job's steps, without I/O.
 
 The field ``steps`` of the job's extension data has the `Results` as JSON, zlib and then base64.
 """

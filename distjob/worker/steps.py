@@ -52,7 +52,7 @@ def check_arguments(name: object, function: object) -> str:
     return name
 
 
-def left_running(name: str) -> BadRequest:
+def error_for_running_step(name: str) -> BadRequest:
     """Return the error for a handler that has not waited for a step."""
     return BadRequest(f"the handler has returned during its step {name!r}; wait for each step")
 
@@ -82,7 +82,7 @@ class Steps:
         self._lock = threading.Lock()
         self._resumed = held.phase
         """The name of the last step that an earlier attempt has started."""
-        self.reached: set[str] = set()
+        self._reached: set[str] = set()
         self.running = ""
         self.has_caught_up = False
         """The handler has got as far as the earlier attempts, so it knows all of its cleanups."""
@@ -109,8 +109,8 @@ class Steps:
 
     def is_stored(self, error: BaseException | None) -> bool:
         """Return whether each later attempt would get ``error`` too."""
-        if error is None or error in self._stored_errors:
-            return error is not None
+        if error in self._stored_errors:
+            return True
         if isinstance(error, BaseExceptionGroup):
             return all(map(self.is_stored, error.exceptions))
         # `asyncio.timeout` converts the cancellation.
@@ -149,13 +149,13 @@ class Steps:
                     f"the step {name!r} was called while the step {self.running!r} is running;"
                     " steps cannot be nested or concurrent, so call its function directly"
                 )
-            if name in self.reached:
+            if name in self._reached:
                 raise BadRequest(
                     f"the handler has already called a step named {name!r}; give each step its"
                     " own name, in a loop by adding the item or its number"
                 )
             self.running = name
-        self.reached.add(name)
+        self._reached.add(name)
         self._attempt.delegation.has_steps = True
         if name == self._resumed:
             self.has_caught_up = True
@@ -182,21 +182,21 @@ class Steps:
         if caller.handling is not None:
             self._results.cleanups.setdefault(name, Failure.of(caller.handling))
             self._has_unsaved_results = True
-        elif failure := self._obstacle(name):
+        elif failure := self._reason_to_refuse(name):
             raise self._exception(failure)
         elif not caller.is_handler:
             self._results.possible_cleanups.add(name)
             self._has_unsaved_results = True
 
-    def _obstacle(self, name: str) -> Failure | None:
+    def _reason_to_refuse(self, name: str) -> Failure | None:
         """Return why a new step that is no cleanup must not start, or None."""
         if name in self._results.cleanups:
             return None  # it has started before, and has then set another phase
         if not self.has_caught_up:
             for cleanup, failure in self._results.cleanups.items():
-                if cleanup not in self.reached:
+                if cleanup not in self._reached:
                     return failure
-            if later := self._results.possible_cleanups - self.reached:
+            if later := self._results.possible_cleanups - self._reached:
                 return Failure(
                     "invalid",
                     f"the step {name!r} was not started, because {min(later)!r} has already run,"
@@ -285,7 +285,10 @@ class Steps:
         self._has_ended_call |= self._attempt.work.has_long_call(name)
 
     async def save(self, *, next_step: str = "") -> None:
-        """Store the new results, and wait until the replicas have them."""
+        """Store the new results, and wait until the replicas have them.
+
+        ``next_step`` is the step that starts after this write, and becomes the phase with it.
+        """
 
         def store() -> Op[None]:
             delegation, steps = self._attempt.delegation, self._results

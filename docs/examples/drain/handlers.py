@@ -41,7 +41,7 @@ async def check_target(jobs: AsyncClient, host: str) -> None:
 
 
 async def must_move(jobs: AsyncClient, job: AsyncJobLease) -> bool:
-    if "call" in job.labels:  # an earlier version of this example, without steps, has begun it
+    if "call" in job.labels:  # a handler without steps has begun the migration
         return True
     if is_there := job.vm in await asyncio.to_thread(guests_of, job.labels["source"]):
         await check_target(jobs, job.labels["target"])

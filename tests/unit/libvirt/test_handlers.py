@@ -1,4 +1,4 @@
-"""What a worker's stop, and the end of a step or a handler, do to libvirt's calls."""
+"""A stop leaves libvirt's work running, and the end of a step or a handler ends it."""
 
 from __future__ import annotations
 

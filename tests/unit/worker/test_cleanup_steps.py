@@ -289,6 +289,38 @@ def test_job_is_given_up_if_its_last_attempt_fails_after_a_refused_cleanup(start
     assert end()[0] == "given up"
 
 
+def test_interrupted_cleanup_runs_again_if_it_has_set_a_phase(jobs, start, end):
+    backup = Backup(check=[JobFailed("broken")], enable=[until_aborted])
+
+    async def handler(job):
+        try:
+            await backup.at(job, "check")
+        except JobFailed:
+            await backup.step(job, "undo")
+            raise
+        finally:
+            await backup.step(job, "enable")
+
+    with start({"backup": handler}):
+        until(lambda: running(jobs))
+    start({"backup": handler})
+    assert (end()[0], backup.calls) == ("failed", ["undo", "enable", "enable"])
+
+
+def test_group_of_stored_errors_is_not_retried(start, end):
+    attempts = []
+
+    async def handler(job):
+        attempts.append(job.accepted.attempts)
+        try:
+            await step(job, "read", set)
+        except distjob.BadRequest as error:
+            raise ExceptionGroup("tasks", [error]) from None
+
+    start({"backup": handler})
+    assert (end()[0], attempts) == ("failed", [1])
+
+
 def test_handled_failure_does_not_return_in_later_steps(start, end):
     backup = Backup(check=[JobFailed("no volume")], copy=["park"])
 

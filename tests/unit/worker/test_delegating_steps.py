@@ -75,6 +75,22 @@ def test_stop_hands_on_the_jobs_of_a_step(jobs, start, end, monkeypatch, later):
     assert "a (aborted" in end()[2]
 
 
+def test_cleanup_after_an_abort_can_accept_a_job(jobs, start, end):
+    tickets = []
+
+    async def drain(job):
+        accept = partial(module_for(job).accept, job._parent, "a", "start", key=job.accepted.ticket)
+        try:
+            await step(job, "patch", until_aborted, job)
+        finally:
+            tickets.append(await step(job, "start", accept))
+
+    start({"drain": drain, "start": nothing})
+    until(lambda: running(jobs))
+    jobs.abort("host")
+    assert (end()[0], ending(jobs, "a", tickets[0])[0]) == ("aborted", "done")
+
+
 def test_failed_jobs_of_a_step_do_not_fail_a_later_attempt(start, end):
     async def drain(job):
         try:

@@ -1,4 +1,4 @@
-"""An asyncio worker keeps a job while a step of its handler runs in an executor."""
+"""An asyncio worker keeps a job while a call of its handler runs in an executor."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ async def in_own_pool(step):
 
 
 @pytest.mark.parametrize("run_step", [asyncio.to_thread, in_a_task, in_own_pool])
-def test_stop_keeps_the_job_until_its_step_has_ended(jobs, settings, monkeypatch, caplog, run_step):
+def test_stop_keeps_the_job_until_its_thread_has_ended(
+    jobs, settings, monkeypatch, caplog, run_step
+):
     monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
     looks, real = [], aio._Tasks._vms_with_steps
     monkeypatch.setattr(aio._Tasks, "_vms_with_steps", lambda self: looks.append(1) or real(self))
@@ -38,7 +40,7 @@ def test_stop_keeps_the_job_until_its_step_has_ended(jobs, settings, monkeypatch
 
     def step():
         started.set()
-        until(lambda: "stops once the threads for 'vm'" in caplog.text and len(looks) > 5)
+        until(lambda: "stops once the steps and threads for 'vm'" in caplog.text and len(looks) > 5)
         states.append(worker.outcome(jobs, "vm", ticket).state)
 
     async def serve():
@@ -58,7 +60,7 @@ def test_stop_keeps_the_job_until_its_step_has_ended(jobs, settings, monkeypatch
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
-def test_steps_keep_their_results_and_errors(jobs, start):
+def test_executor_calls_keep_their_results_and_errors(jobs, start):
     async def handler(_job):
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             number = await asyncio.get_running_loop().run_in_executor(pool, abs, -7)
@@ -69,7 +71,7 @@ def test_steps_keep_their_results_and_errors(jobs, start):
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
-def test_step_that_the_handler_has_timed_out_does_not_keep_the_job(jobs, start):
+def test_thread_that_the_handler_has_timed_out_does_not_keep_the_job(jobs, start):
     release = threading.Event()
     start({"backup": lambda _: asyncio.wait_for(asyncio.to_thread(release.wait), 0.1)}, attempts=1)
     try:
@@ -79,7 +81,7 @@ def test_step_that_the_handler_has_timed_out_does_not_keep_the_job(jobs, start):
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
-def test_error_beside_a_step_keeps_the_job_until_the_step_has_ended(jobs, start):
+def test_error_beside_a_thread_keeps_the_job_until_the_thread_has_ended(jobs, start):
     started, release = threading.Event(), threading.Event()
 
     async def handler(_job):
@@ -100,7 +102,7 @@ def test_error_beside_a_step_keeps_the_job_until_the_step_has_ended(jobs, start)
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
-def test_steps_that_pass_the_time_limit_leave_the_default_executor_free(jobs, start):
+def test_threads_that_pass_the_time_limit_leave_the_default_executor_free(jobs, start):
     release, loops = threading.Event(), []
 
     async def handler(_job):
