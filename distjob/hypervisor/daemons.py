@@ -71,6 +71,17 @@ def settings_folder(uri: str, system: Path) -> Path | None:
     )
 
 
+def unusual_listener(uri: str) -> int | None:
+    """Return the pid behind a URI's socket, unless that is in the system daemon's usual folder.
+
+    Such a socket can lead into a container, or to another machine. Raises OSError.
+    """
+    paths = parse_qs(urlsplit(uri).query).get("socket")
+    if not paths or Path(paths[0]).resolve().parent == STATUS_FOLDER.parent:
+        return None
+    return _listener_of(paths[0])[0]
+
+
 def _listener_of(path: str) -> tuple[int, int]:
     """Return the pid and the uid of the process that listens on a socket."""
     with socket.socket(socket.AF_UNIX) as peer:

@@ -7,6 +7,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
+from itertools import starmap
 from pathlib import Path
 
 from distjob.backend.findings import Finding, danger, ok, warning
@@ -26,6 +27,7 @@ from distjob.hypervisor.files import (
 )
 from distjob.hypervisor.identity import identify
 from distjob.hypervisor.plan import Plan
+from distjob.hypervisor.processes import Processes
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source, read_variables
 from distjob.hypervisor.setup import (
     PRIVATE_STORE,
@@ -100,11 +102,15 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
             yield from map(danger, host.namesakes(host.placements(()).values()))
             return
         # A guest that starts or stops between the reads is missing from one of the two lists.
+        living = Processes().living()
         before = probe.running_guests(conn)
         named = host.placements(())
         guests = {vm: guest for vm, guest in probe.running_guests(conn).items() if vm in before}
         for off in kept_off.find(settings, host, conn):
             yield danger(off.problem, off.remedy) if off.is_fault else ok(off.problem)
+    if unknown := {one for one in living if not any(starmap(one.is_of, before.items()))}:
+        time.sleep(_START_SECONDS)
+        yield from (danger(one.explain()) for one in Processes().living() if one in unknown)
     yield from map(danger, host.namesakes(named.values()))
     placements = {vm: one for vm, one in named.items() if not host.rival(one)}
     for vm, guest in guests.items():

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from distjob.errors import RecordError
 from distjob.hypervisor import daemons, saves, units
+from distjob.hypervisor.processes import Processes
 from distjob.placement.host import Host
 from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement
@@ -57,8 +58,10 @@ def release_ended(host: Host) -> tuple[list[Placement], list[Placement]]:
         # A daemon that ends during one listing may have started a guest that the listing misses.
         if kept and any(map(_is_daemon, _processes())):
             continue
-        arguments = {word for _, words in _processes() for word in words}
-        for seen in [one for one in kept if one.vm not in arguments and not _has_pid(one.name)]:
+        living = Processes().living()
+        for seen in kept.copy():
+            if any(process.is_of(seen.vm, seen.name) for process in living):
+                continue
             with suppress(RecordError):  # the hook reports it at the next start
                 saves.record(host, saves.SYSTEM_FOLDER, seen.vm, seen.name)
             if host.release_if_unchanged(seen):
@@ -70,7 +73,7 @@ def release_ended(host: Host) -> tuple[list[Placement], list[Placement]]:
 
 
 def _processes() -> Iterator[tuple[int, list[str]]]:
-    """Yield the user and the arguments of each process. QEMU's include the UUID of its guest."""
+    """Yield the user and the arguments of each process."""
     for process in _PROC.iterdir():
         if process.name.isdigit():
             with suppress(FileNotFoundError, ProcessLookupError):
@@ -81,12 +84,3 @@ def _processes() -> Iterator[tuple[int, list[str]]]:
 def _is_daemon(process: tuple[int, list[str]]) -> bool:
     uid, words = process
     return uid == 0 and Path(words[0]).name in daemons.PROGRAMS
-
-
-def _has_pid(name: str) -> bool:
-    """Return whether the guest's pid exists. An exiting QEMU has no arguments, but can write."""
-    try:
-        pid = (daemons.STATUS_FOLDER / f"{name}.pid").read_text().strip()
-    except FileNotFoundError:
-        return False
-    return pid.isdigit() and (_PROC / pid).exists()

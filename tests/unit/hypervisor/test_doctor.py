@@ -8,9 +8,28 @@ import pytest
 
 from distjob.config import load
 from distjob.hypervisor import doctor, probe
+from distjob.hypervisor.processes import Process, Processes
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
+
+
+@pytest.fixture(autouse=True)
+def no_processes(monkeypatch):
+    monkeypatch.setattr(Processes, "living", lambda _: [])
+
+
+def test_forgotten_guest_is_a_danger_unless_it_starts_or_stops(connect, monkeypatch, tmp_path):
+    listings = (["fine", "forgotten", last] for last in ("stops", "starts"))
+    monkeypatch.setattr(Processes, "living", lambda _: [Process(7, n, n) for n in next(listings)])
+    monkeypatch.setattr(doctor, "_START_SECONDS", 0)
+    monkeypatch.setattr(doctor, "connect", connect)
+    monkeypatch.setattr(probe, "system_daemon", lambda: nullcontext("connection"))
+    monkeypatch.setattr(probe, "running_guests", lambda _: {"fine": "fine"})
+    settings = HostSettings({"DISTJOB_HOST": "b", "DISTJOB_HOOK_STATE": str(tmp_path)})
+    found = doctor.check_claims(settings, load({"backend": "memory"}))
+    [finding] = [each for each in found if "kill 7" in each.what]
+    assert (finding.level, "'forgotten'" in finding.what) == ("danger", True)
 
 
 def test_missing_and_second_claims_are_reported_unless_the_guest_starts_or_stops(

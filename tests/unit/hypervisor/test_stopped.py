@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from distjob.hypervisor import daemons, saves, stopped, units
+from distjob.hypervisor.processes import Process, Processes
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
 from distjob.placement.rules import Token
@@ -19,7 +20,7 @@ DAEMON = 0, ["/usr/sbin/virtqemud"]
 def host(jobs, tmp_path, monkeypatch):
     monkeypatch.setattr(stopped, "_DELAYS", (0, 0))
     monkeypatch.setattr(stopped, "_processes", list)
-    monkeypatch.setattr(daemons, "STATUS_FOLDER", tmp_path)
+    monkeypatch.setattr(Processes, "living", lambda _: [])
     monkeypatch.setattr(saves, "SYSTEM_FOLDER", tmp_path)
     (host := Host(jobs, Identity("a", "os:1"), daemons.SYSTEM)).start("vm", "web")
     return host
@@ -28,25 +29,25 @@ def host(jobs, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("process", "is_kept"),
     [
-        ((107, ["qemu-kvm", "-uuid", "vm"]), True),
         (DAEMON, True),
         ((0, ["libvirtd", "--timeout"]), True),
         ((1000, ["libvirtd"]), False),
-        ((107, ["qemu-kvm", "-uuid", "other"]), False),
+        ((0, ["virsh", "start", "vm"]), False),
     ],
 )
-def test_claim_stays_while_its_qemu_or_the_daemon_lives(host, jobs, monkeypatch, process, is_kept):
+def test_claim_stays_while_the_daemon_lives(host, jobs, monkeypatch, process, is_kept):
     monkeypatch.setattr(stopped, "_processes", lambda: [process])
     assert len(stopped.release_ended(host)[1]) == len(jobs.placement("vm").claims) == is_kept
 
 
-def test_claim_stays_while_its_pid_exists(host, tmp_path):
-    (tmp_path / "web.pid").write_text(str(os.getpid()))
-    assert stopped.release_ended(host)[0] == []
+@pytest.mark.parametrize(("vm", "is_kept"), [("vm", True), ("other", False)])
+def test_claim_stays_while_its_process_lives(host, jobs, monkeypatch, vm, is_kept):
+    monkeypatch.setattr(Processes, "living", lambda _: [Process(7, vm, "db")])
+    assert len(stopped.release_ended(host)[1]) == len(jobs.placement("vm").claims) == is_kept
 
 
 def test_claim_of_a_start_after_the_listing_stays(host, jobs, monkeypatch):
-    monkeypatch.setattr(stopped, "_has_pid", lambda _: host.start("vm", "web"))
+    monkeypatch.setattr(Processes, "living", lambda _: host.start("vm", "web") or [])
     stopped.release_ended(host)
     assert jobs.placement("vm").hosts == ("a",)
 
@@ -54,11 +55,12 @@ def test_claim_of_a_start_after_the_listing_stays(host, jobs, monkeypatch):
 def test_claim_is_released_after_the_agent_has_changed_its_placement(host, jobs, monkeypatch):
     changes = [lambda old: replace(old, token=Token("a", "1"))]
 
-    def has_pid(_name):
+    def living(_self):
         if changes:
             host.change("vm", changes.pop())
+        return []
 
-    monkeypatch.setattr(stopped, "_has_pid", has_pid)
+    monkeypatch.setattr(Processes, "living", living)
     assert (stopped.release_ended(host)[1], jobs.placements()) == ([], [])
 
 

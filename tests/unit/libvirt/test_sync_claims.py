@@ -9,6 +9,7 @@ import pytest
 
 from distjob import BadRequest
 from distjob.hypervisor import kept_off
+from distjob.hypervisor.processes import Process
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
@@ -30,7 +31,7 @@ def sync(env, guest, host, monkeypatch):
     """
     module = import_module("distjob.libvirt.placement")
 
-    def sync(*after_listing, in_delay=lambda: None, is_own=None):
+    def sync(*after_listing, in_delay=lambda: None, is_own=None, processes=tuple):
         steps = iter(after_listing)
 
         def list_domains(flags):
@@ -40,7 +41,11 @@ def sync(env, guest, host, monkeypatch):
             return domains
 
         monkeypatch.setattr(module, "time", SimpleNamespace(sleep=lambda _: in_delay()))
-        report = module.sync(host, SimpleNamespace(listAllDomains=list_domains), None, is_own)
+        conn = SimpleNamespace(
+            listAllDomains=list_domains,
+            lookupByUUIDString=lambda vm: guest.raw if vm == env.vm else env.conn.lookupByName(vm),
+        )
+        report = module.sync(host, conn, None, is_own, processes)
         return [name for name, found in vars(report).items() for _ in found]
 
     return sync
@@ -102,6 +107,67 @@ def test_unreadable_placement_is_reported(env, host, sync):
     host.start(env.vm, "test")
     corrupt(env.jobs, env.vm)
     assert sync() == ["unreadable"]
+
+
+@pytest.fixture
+def living(env, host):
+    """Provide a list with the process of a claimed guest that is inactive in libvirt."""
+    host.start(env.vm, "test")
+    env.raw.destroy()
+    return [Process(7, env.vm, "test")]
+
+
+def test_process_of_an_active_guest_is_not_reported(env, sync):
+    assert sync(processes=lambda: [Process(7, env.vm, "test")]) == ["claimed"]
+
+
+@pytest.mark.parametrize("change", [{}, {"name": "former"}, {"vm": ""}])
+def test_claim_of_a_forgotten_guest_is_unchanged_and_reported(env, host, sync, living, change):
+    before = env.jobs.placement(env.vm)
+    host.start("ended", "db")
+    assert sync(processes=lambda: [living[0]._replace(**change)]) == ["released", "errors"]
+    assert env.jobs.placements() == [before]
+
+
+@pytest.mark.parametrize("others", ["", "b"])
+def test_lost_claim_of_a_forgotten_guest_is_added(env, host, sync, living, others):
+    host.release(env.vm)
+    for other in others:
+        Host(env.jobs, other).start(env.vm, "test")
+    assert (sync(processes=living.copy), hosts(env)) == (["claimed", "errors"], f"{others}a")
+
+
+def test_unreadable_placement_of_a_forgotten_guest_is_reported(env, sync, living):
+    corrupt(env.jobs, env.vm)
+    assert sync(processes=living.copy) == ["unreadable", "errors"]
+
+
+def test_process_that_ends_in_a_moment_is_not_reported(sync, living):
+    assert sync(processes=living.copy, in_delay=living.clear) == ["released"]
+
+
+def test_process_that_starts_after_the_listing_keeps_its_claim_unreported(env, sync, living):
+    assert (sync(processes=iter([[], living]).__next__), hosts(env)) == ([], "a")
+
+
+def test_claim_stays_if_the_processes_become_invisible(env, sync, living):
+    assert (sync(processes=iter([living, None]).__next__), hosts(env)) == ([], "a")
+
+
+@pytest.mark.parametrize(
+    ("state", "finding"),
+    [([5, 0], "errors"), ([5, 6], "errors"), (RUNNING, "errors"), ([5, 2], "released")],
+    ids=["unknown", "failed", "started", "destroyed"],
+)
+@pytest.mark.usefixtures("living")
+def test_remote_sync_releases_only_after_an_end_that_libvirt_saw(guest, sync, state, finding):
+    guest.state = state
+    assert sync(processes=lambda: None) == [finding]
+
+
+def test_remote_sync_keeps_the_claim_of_an_undefined_guest(host, sync):
+    host.start("transient", "db")
+    assert sync(processes=lambda: None) == ["claimed", "errors"]
 
 
 @pytest.fixture
