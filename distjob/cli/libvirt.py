@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -38,7 +38,7 @@ from distjob.cli.output import (
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import DistjobError, RecordError
-from distjob.hypervisor import kept_off, saves, stopped
+from distjob.hypervisor import kept_off, pending, saves, stopped
 from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
@@ -52,26 +52,18 @@ from distjob.store import Guarantees
 
 if TYPE_CHECKING:
     from distjob.hypervisor.markers import Markers
+    from distjob.libvirt.late_starts import Result
     from distjob.libvirt.placement import SyncReport
 
 EX_DUPLICATED = 3
-METRICS = """\
-# HELP distjob_placement_duplicated_guests Guests of this host that another host also claims.
-# TYPE distjob_placement_duplicated_guests gauge
-distjob_placement_duplicated_guests {duplicated}
-# HELP distjob_placement_leftover_claims Guests of this host with a claim that a migration has left.
-# TYPE distjob_placement_leftover_claims gauge
-distjob_placement_leftover_claims {leftover}
-# HELP distjob_placement_kept_off_guests Autostart guests that are off after a refused start.
-# TYPE distjob_placement_kept_off_guests gauge
-distjob_placement_kept_off_guests {kept_off}
-# HELP distjob_placement_sync_timestamp_seconds When distjob libvirt sync last finished.
-# TYPE distjob_placement_sync_timestamp_seconds gauge
-distjob_placement_sync_timestamp_seconds {now:.0f}
-# HELP distjob_placement_stranded_guests Guests of this host that a migration has left paused.
-# TYPE distjob_placement_stranded_guests gauge
-distjob_placement_stranded_guests {stranded}
-"""
+METRICS = {
+    "duplicated_guests": "Guests of this host that another host also claims.",
+    "leftover_claims": "Guests of this host with a claim that a migration has left.",
+    "kept_off_guests": "Guests that are off after a refused start at boot.",
+    "sync_timestamp_seconds": "When distjob libvirt sync last finished.",
+    "stranded_guests": "Guests of this host that a migration has left paused.",
+}
+_GAUGE = "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n"
 
 
 @click.group()
@@ -124,6 +116,8 @@ def sync(
     Run it after installing the hook, at boot, and then periodically. It is safe beside starts and
     migrations, and never stops a guest.
 
+    Repeats the starts of libvirt's autostart and of libvirt-guests that an outage has refused.
+
     With the lock driver, it resumes a stranded guest (one that a failed migration has left paused)
     as soon as no other copy can have run, and reports the guest until then.
 
@@ -132,8 +126,8 @@ def sync(
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
-    Exit codes: 0 on success; 3 if a guest of this host is stranded or was kept off at its
-    autostart, or another host also claims it, or has the same name; 65 if the placement of a guest
+    Exit codes: 0 on success; 3 if a guest of this host is stranded or was kept off after a
+    boot, or another host also claims it, or has the same name; 65 if the placement of a guest
     is unreadable; 75 if the store or libvirt is unreachable.
     """
     remote = urlsplit(uri).hostname
@@ -145,35 +139,79 @@ def sync(
     identity = Identity(host) if host and remote else identify(settings, host)
     store = settings.store(source)
     _import_libvirt()  # first, so that the daemon has little time to stop after the next check
-    if stopped.must_not_connect(uri):
+    from distjob.libvirt import late_starts
+
+    if stopped.must_not_connect(uri) and not late_starts.needs_daemon(settings):
         _sync_stopped(identity if settings.placement else None, store, metrics_file)
     with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
         from distjob.libvirt import Domains, orphans, placement
 
-        with _open_markers(conn, metrics_file) as markers:
+        daemon = name_of_uri(conn.getURI())
+        state = None if remote else kept_off.state_of(settings, daemon)
+        with (
+            _starts_after_a_failure(settings, state, conn, metrics_file),
+            _open_markers(conn, metrics_file) as markers,
+        ):
             client = stack.enter_context(connect(store))
             _warn_about_store(client.guarantees)
-            own = Host(client, identity, name_of_uri(conn.getURI()))
+            own = Host(client, identity, daemon)
             if not settings.placement:  # no hook would release the claims
                 report = placement.SyncReport()
             else:
                 _record_saves(own, conn)
                 is_own = partial(is_machine_of, conn, remote) if remote else None
                 report = placement.sync(own, conn, markers, is_own)
-            guests = [] if remote else list(kept_off.find(settings, own, conn))
         _print_report(report, identity.name)
+        failed = 0
+        if state is not None:
+            failed = _print_starts(late_starts.repeat(settings, state, conn, client))
+        guests = [] if remote else list(kept_off.find(settings, own, conn))
         for guest in guests:
             print_message(f"{guest.problem}; {guest.remedy}")
         off = sum(guest.is_fault for guest in guests)
         if metrics_file is not None:
-            _write_metrics(metrics_file, len(report.stranded), report, off)
+            _write_metrics(metrics_file, kept_off_guests=off, **_metrics_of(report))
         for orphan in orphans.reconcile_host(Domains(client)._settings, conn):  # noqa: SLF001
             verb = "ended" if orphan.ended else "kept"
             name = orphan.job.labels.get("name") or guest_name(client, orphan.vm)
             text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"
             click.echo(printable(text))
-    has_conflict = report.duplicated or report.leftover or report.stranded or report.errors or off
-    sys.exit(EX_DUPLICATED if has_conflict else EX_DATAERR if report.unreadable else 0)
+    has_conflict = report.duplicated or report.leftover or report.stranded or report.errors
+    if has_conflict or off or failed:
+        sys.exit(EX_DUPLICATED)
+    sys.exit(EX_DATAERR if report.unreadable else 0)
+
+
+@contextmanager
+def _starts_after_a_failure(
+    settings: HostSettings, state: Path | None, conn: Any, metrics_file: Path | None
+) -> Iterator[None]:
+    """Repeat or report the pending starts in ``state``, if the store fails in the block."""
+    from distjob.libvirt import late_starts
+
+    try:
+        yield
+    except DistjobError as error:
+        if state is not None and pending.find(state):
+            _print_starts(late_starts.repeat(settings, state, conn, error))
+            guests = kept_off.find_pending(state, conn)
+            for guest in guests.values():
+                print_message(f"{guest.problem}; {guest.remedy}")
+            if metrics_file is not None:
+                _write_metrics(metrics_file, kept_off_guests=len(guests))
+        raise
+
+
+def _print_starts(results: Iterable[Result]) -> int:
+    """Print each result when it is known. Return the number of faults."""
+    faults = 0
+    for result in results:
+        if result.problem:
+            print_message(f"did not start guest {result.name!r} ({result.vm}): {result.problem}")
+        else:
+            click.echo(printable(f"started {result.name!r} ({result.vm})"))
+        faults += result.is_fault
+    return faults
 
 
 def _sync_stopped(identity: Identity | None, store: Settings, metrics: Path | None) -> NoReturn:
@@ -198,8 +236,8 @@ def _sync_stopped(identity: Identity | None, store: Settings, metrics: Path | No
             " stay until a later sync finds that they have ended",
             EX_TEMPFAIL,
         )
-    if metrics is not None:
-        _write_metrics(metrics, 0, report)
+    if metrics is not None:  # guests can still be kept off: a daemon without guests exits when idle
+        _write_metrics(metrics, **_metrics_of(report))
     sys.exit(0)
 
 
@@ -256,7 +294,7 @@ def _open_markers(conn: Any, metrics_file: Path | None) -> Iterator[Markers | No
                         " store reachable"
                     )
                 if metrics_file is not None:
-                    _write_metrics(metrics_file, len(stranded))
+                    _write_metrics(metrics_file, stranded_guests=len(stranded))
             raise
     except OSError as error:
         if error.filename is None:
@@ -324,31 +362,31 @@ def _print_report(report: SyncReport, host: str) -> None:
         print_message(conflict.message)
 
 
-def _write_metrics(
-    file: Path, stranded: int, report: SyncReport | None = None, off: int | None = None
-) -> None:
+def _metrics_of(report: SyncReport) -> dict[str, int]:
+    return {
+        "duplicated_guests": len(report.duplicated),
+        "leftover_claims": len(report.leftover),
+        "stranded_guests": len(report.stranded),
+        "sync_timestamp_seconds": round(clock.wall()),
+    }
+
+
+def _write_metrics(file: Path, **values: int) -> None:
     """Replace ``file`` atomically, so that a scrape never reads a part of it.
 
-    Without a ``report``, the other metrics keep their values, so that the timestamp still ages.
-    So does the count of kept-off guests without ``off``: a daemon without guests exits when idle.
+    The other metrics keep their values or stay absent, so that the timestamp ages in an outage.
     """
     temporary = file.with_name(f"{file.name}.{os.getpid()}")
     try:
         old = file.read_text(errors="replace") if file.exists() else ""
-        if off is None:
-            found = re.search(r"(?m)^distjob_placement_kept_off_guests (\d+)$", old)
-            off = int(found[1]) if found else 0
-        duplicated, leftover = (len(report.duplicated), len(report.leftover)) if report else (0, 0)
-        text = METRICS.format(
-            duplicated=duplicated,
-            leftover=leftover,
-            kept_off=off,
-            stranded=stranded,
-            now=clock.wall(),
+        known = dict(re.findall(r"(?m)^distjob_placement_(\w+) (\d+)$", old)) | values
+        if "sync_timestamp_seconds" in values:
+            known.setdefault("kept_off_guests", 0)
+        text = "".join(
+            _GAUGE.format(name=f"distjob_placement_{name}", help=help_, value=known[name])
+            for name, help_ in METRICS.items()
+            if name in known
         )
-        if report is None:
-            last = "# HELP distjob_placement_stranded_guests"
-            text = old.partition(last)[0] + text[text.index(last) :]
         temporary.write_text(text)
         temporary.replace(file)
     except OSError as error:

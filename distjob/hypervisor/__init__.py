@@ -8,10 +8,11 @@ settings.py     the host's settings, its name and its store
 identity.py     the machine's fingerprint and its former names
 saves.py        refuse the restore of an outdated managed save
 outage.py       a request with a time limit, and when a store counts as unreachable
-boot.py         the longer wait for the store after a boot
+boot.py         recognize a boot, its starts, and a shutdown
+pending.py      the starts of a boot that an outage has refused
 hook.py         the hook's decisions
 launchers.py    which of several copies of the launcher counts
-kept_off.py     the autostart guests whose start was refused
+kept_off.py     report the guests whose start was refused
 guest_xml.py    the hook's reading and marking of a guest's XML
 incoming.py     how the hook recognizes the target of a live migration
 agent.py        the service that answers the lock driver

@@ -1,57 +1,73 @@
-"""The minutes after a boot, in which a start waits for the store beyond the host's patience.
-
-libvirt tries each autostart once, often before the network or the store works. The wait ends at the
-same time for all guests, and for the hook and the agent. No timeout of the daemon applies: it
-reports itself ready before the autostart, and does not count as idle during it.
-"""
+"""Recognize a host's boot, the starts that belong to it, and its shutdown."""
 
 from __future__ import annotations
 
 import os
-import subprocess
-import syslog
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 
 from distjob._util import clock
-from distjob.errors import DistjobError
-from distjob.hypervisor import daemons
+from distjob.hypervisor import daemons, pending
+from distjob.hypervisor.incoming import Caller
 from distjob.hypervisor.settings import HostSettings
 
 SECONDS = 300.0
 _AUTOSTARTED = Path("/run/libvirt/qemu/autostarted")
 """The system daemon creates this file once in each boot, just before the autostart."""
+_GUEST_LIST = Path("/var/lib/libvirt/libvirt-guests")
+"""libvirt-guests lists the running guests here at a shutdown. At a boot, it starts them."""
+_PROC = Path("/proc")
+_SAVES = Path("/var/lib/libvirt/qemu/save")
 
 
-def keeps_waiting(settings: HostSettings) -> bool:
-    """Return whether a start still waits for the store. Only those of the system daemon do.
+def may_start_unchecked(settings: HostSettings) -> bool:
+    """Return whether a guest may start in an outage now.
 
-    Raises:
-        DistjobError: The host is shutting down, which the wait would delay.
+    The network is often late in a boot, and a host that was off is the likeliest to have guests
+    that now run elsewhere. So ``allow`` does not apply to the system daemon's first minutes.
     """
-    if os.geteuid() or not settings.is_installed or not _is_recent():
+    is_system = os.geteuid() == 0 and settings.is_installed
+    return settings.allow_without_store and not (is_system and _is_recent())
+
+
+def explain_refusal(settings: HostSettings) -> str:
+    """Return why a guest may not start in an outage."""
+    if settings.allow_without_store:
+        return f"DISTJOB_HOOK_NO_STORE=allow applies from {SECONDS:g} s after the boot"
+    return "DISTJOB_HOOK_NO_STORE=refuse"
+
+
+def cause_of_start(caller: Caller, vm: str, name: str) -> str | None:
+    """Return the cause of a start by the autostart or libvirt-guests, and None for any other.
+
+    The time cannot tell: a manager may start guests early, and the autostart can take long.
+    """
+    if not (caller.is_initializing() or _is_started_by_libvirt_guests(vm)):
+        return None
+    if os.path.lexists(caller.settings_folder() / f"qemu/autostart/{name}.xml"):
+        return pending.AUTOSTART
+    return pending.SAVED if os.path.lexists(_SAVES / f"{name}.save") else pending.ONCE
+
+
+def is_shutting_down() -> bool:
+    """Return whether systemd is powering the host off, or rebooting it."""
+    from distjob.hypervisor import units  # the hook does not need it
+
+    return units.has_systemd() and units.systemctl("is-system-running").stdout == "stopping\n"
+
+
+def _is_started_by_libvirt_guests(vm: str) -> bool:
+    try:
+        if vm.encode() not in _GUEST_LIST.read_bytes().split():
+            return False
+    except OSError:
         return False
-    if _is_shutting_down():
-        raise DistjobError("the store has not answered yet, and the host is shutting down")
-    _log_once()
-    return True
-
-
-def pending_autostarts(definitions: Path) -> list[str]:
-    """Return the names of the system daemon's autostart guests that have no process."""
-    names = (link.stem for link in definitions.glob("autostart/*.xml"))
-    return [name for name in names if not _AUTOSTARTED.with_name(f"{name}.pid").exists()]
-
-
-@cache
-def _log_once() -> None:
-    """Say why libvirt does not answer. It shows a hook's stderr only after a failure."""
-    syslog.openlog("distjob")
-    syslog.syslog(
-        syslog.LOG_WARNING,
-        f"libvirt waits for the store to start a guest, until {SECONDS:g} s after the boot",
-    )
+    # The list also exists while the service is stopped or disabled.
+    for file in _PROC.glob("[0-9]*/comm"):
+        with suppress(OSError):  # the process has ended
+            if file.read_bytes().startswith(b"libvirt-guests"):
+                return True
+    return False
 
 
 def _is_recent() -> bool:
@@ -67,11 +83,3 @@ def _uptime() -> float:
     with suppress(OSError):  # a security policy can hide the process
         return clock.monotonic() - daemons.start_time(1)
     return clock.monotonic()
-
-
-def _is_shutting_down() -> bool:
-    with suppress(OSError, subprocess.TimeoutExpired):  # the host has no systemd, or it is busy
-        command = "systemctl", "is-system-running"
-        result = subprocess.run(command, capture_output=True, timeout=5, check=False)  # noqa: S603
-        return result.stdout.strip() == b"stopping"
-    return False

@@ -29,8 +29,15 @@ from shlex import quote
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from distjob._util import clock
-from distjob.errors import BadRequest, DistjobError, RecordError, WrongJob
-from distjob.hypervisor import kept_off
+from distjob.errors import (
+    BackendUnavailable,
+    BadRequest,
+    DistjobError,
+    OutcomeUnknown,
+    RecordError,
+    WrongJob,
+)
+from distjob.hypervisor import boot, kept_off, pending
 from distjob.hypervisor.guest_xml import GuestXML
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.hypervisor.launchers import is_spare
@@ -128,10 +135,7 @@ def _handle(caller: Caller, operation: str, name: str, source: Source) -> bool:
 
 
 def _has_current_launcher() -> bool:
-    """Return whether the launcher permits a long wait, and removes the note of a started guest.
-
-    That of 0.5.0 kills the hook 20 s after the patience, which refuses a start despite ``allow``.
-    """
+    """Return whether the launcher removes the note of a started guest, unlike that of 0.5.0."""
     return "watchdog" in os.environ
 
 
@@ -149,20 +153,54 @@ def _call(caller: Caller, operation: str, name: str, source: Source) -> bool:
         if operation == "prepare":
             incoming, advice = state.match_migration(settings.migration_timeout)
             request = _Request("incoming" if incoming else "start", guest.uuid, name, advice)
+    if operation == "prepare":
+        return _prepare(caller, request, settings, source)
     with closing(_Store(settings, source)) as store:
         if store.send(request, caller):
             return operation != "reconnect" or _reconnect_queued(caller.hook, store)
-    if operation != "prepare":
-        _print_error(
-            f"cannot update the placement of {guest.uuid}; distjob libvirt sync will repair it"
-        )
-        return False
     _print_error(
-        f"cannot read the state of {name} ({guest.uuid}) from the store;"
-        f" DISTJOB_HOOK_NO_STORE={'allow' if settings.allow_without_store else 'refuse'}"
-        + ("" if settings.allow_without_store else ". Start it again when the store is reachable")
+        f"cannot update the placement of {guest.uuid}; distjob libvirt sync will repair it"
     )
-    return settings.allow_without_store
+    return False
+
+
+def _prepare(caller: Caller, request: _Request, settings: HostSettings, source: Source) -> bool:
+    """Return whether a guest may start. A start of the boot stays pending without a verdict."""
+    start = pending.Start(caller.state, request.vm)
+    earlier = start.read()
+    cause = earlier.cause if earlier else boot.cause_of_start(caller, request.vm, request.name)
+    if cause is None:
+        start.forget()  # the agent must not take this start for an earlier one
+        advice = "Start it again when the store is reachable"
+        return _admits(caller, request, settings, source, advice)
+    try:
+        allowed = _admits(caller, request, settings, source, "distjob libvirt sync will start it")
+    except (BackendUnavailable, OutcomeUnknown):  # such as a store that waits for its replicas
+        start.postpone(cause)
+        raise
+    except Exception:
+        start.forget()
+        raise
+    if allowed:
+        start.admit(cause)
+    else:
+        start.postpone(cause)
+    return allowed
+
+
+def _admits(
+    caller: Caller, request: _Request, settings: HostSettings, source: Source, advice: str
+) -> bool:
+    """Return False, and print ``advice``, if an outage refuses a start. Raise other refusals."""
+    with closing(_Store(settings, source)) as store:
+        if store.send(request, caller):
+            return True
+    failure = f"cannot read the state of {request.name} ({request.vm}) from the store"
+    if boot.may_start_unchecked(settings):
+        _print_error(f"{failure}; DISTJOB_HOOK_NO_STORE=allow")
+        return True
+    _print_error(f"{failure}; {boot.explain_refusal(settings)}. {advice}")
+    return False
 
 
 def _reconnect_queued(hook: str, store: _Store) -> bool:
@@ -222,7 +260,7 @@ class _Store:
 
     def send(self, request: _Request, caller: Caller | None) -> bool:
         """Make the request. Return False if the store is unreachable, and raise any other error."""
-        from distjob.hypervisor.outage import Outage, ask
+        from distjob.hypervisor.outage import Outage, OutageMemory, ask
         from distjob.hypervisor.saves import Image, folder_of
 
         daemon, image = None, Image(None, request.vm, request.name)
@@ -230,18 +268,19 @@ class _Store:
             daemon = caller.name()
             image = Image(folder_of(daemon, caller.settings_folder()), request.vm, request.name)
             image.note(request.action, caller.state)
-        # Only a start is retried. sync repairs a missed stop or reconnect, and the hook of 0.3.0
-        # takes a slow refusal for an outage.
-        keeps_waiting = None
-        if caller and request.action in ("start", "incoming") and request.vm != PROBE_UUID:
-            keeps_waiting = partial(self._keeps_waiting, request, caller)
+        # The probe tests the store as it is now, and the hook of 0.3.0 takes a slow refusal for an
+        # outage. A stop or reconnect needs no retry, because sync repairs it.
+        is_ordinary = caller is not None and request.vm != PROBE_UUID
+        starts = request.action in ("start", "incoming")
         try:
             ask(
                 self._settings,
                 self._connect,
                 request.vm,
                 partial(self._run, request, daemon, image),
-                keeps_waiting=keeps_waiting,
+                retries=is_ordinary and starts,
+                memory=OutageMemory(self._settings) if is_ordinary else None,
+                check=partial(_check_caller, caller if starts else None),
             )
         except Outage as error:
             if request.vm == PROBE_UUID:
@@ -262,20 +301,6 @@ class _Store:
             thread = threading.Thread(target=close, args=(self._client,), daemon=True)
             thread.start()
             thread.join(_CLOSE_SECONDS)
-
-    def _keeps_waiting(self, request: _Request, caller: Caller) -> bool:
-        from distjob.hypervisor import boot
-
-        gc.enable()  # the command disables it, but failed attempts leave garbage
-        may_wait = request.action == "start" and _has_current_launcher() and caller.is_watching()
-        waits = may_wait and boot.keeps_waiting(self._settings)
-        if caller.is_waiting():
-            return waits
-        # The next daemon needs the guest's lock, and will not continue the autostart.
-        reason = "libvirt's daemon has ended while the hook waited for the store"
-        for name in boot.pending_autostarts(caller.settings_folder() / "qemu") if waits else ():
-            kept_off.note(caller.state, name, reason)
-        raise DistjobError(reason)
 
     def _connect(self) -> Client:
         from distjob.client import connect
@@ -313,6 +338,13 @@ class _Store:
         else:
             image.record(host)
             host.release(vm)
+
+
+def _check_caller(caller: Caller | None) -> None:
+    """End a wait whose daemon has ended, because the next daemon needs the guest's lock."""
+    gc.enable()  # the command disables it, but failed attempts leave garbage
+    if caller and not caller.is_waiting():
+        raise BackendUnavailable("libvirt's daemon has ended while the hook waited for the store")
 
 
 def _allows_start(job: JobStatus) -> bool:

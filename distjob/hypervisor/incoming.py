@@ -52,9 +52,11 @@ class Caller:
             return f"\nPPid:\t{self._daemon.name}\n".encode() in status
         return False
 
-    def is_watching(self) -> bool:
-        """Return whether the launcher sees this process run. Behind ``docker exec`` it does not."""
-        return daemons.is_ancestor(int(self._pid))
+    def is_initializing(self) -> bool:
+        """Return whether the call is from the thread that loads the drivers and autostarts."""
+        with suppress(OSError, ConfigError):  # the daemon has ended, or is hidden
+            return (self._daemon / "task" / self.thread() / "comm").read_bytes() == b"daemon-init\n"
+        return False
 
     def call_time(self) -> float:
         """Return when the daemon called the hook. On a busy host, Python starts much later."""

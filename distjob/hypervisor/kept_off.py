@@ -1,4 +1,4 @@
-"""Remember refused starts, and find the autostart guests that are off because of one.
+"""Remember refused starts, and find the guests of a boot that are off because of one.
 
 libvirt tries an autostart only once. The hook leaves a *note* with the reason for a refusal, and
 the guest's next start removes it. So a guest that has run and was stopped has no note. The launcher
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from distjob.errors import RecordError
+from distjob.hypervisor import pending
 from distjob.hypervisor.daemons import SYSTEM
 from distjob.hypervisor.incoming import state_folder
 
@@ -44,19 +45,45 @@ def note(state: Path, name: str, reason: str | None) -> None:
             file.write_text(reason, "utf-8", "replace")
 
 
+def state_of(settings: HostSettings, daemon: str | None) -> Path | None:
+    """Return the hook's folder for a daemon of this machine, or None if it is another user's."""
+    is_own_daemon = (daemon == SYSTEM) == (os.geteuid() == 0)
+    if is_own_daemon or settings.variables.get("DISTJOB_HOOK_STATE"):
+        return state_folder(settings.variables)
+    return None
+
+
 def find(settings: HostSettings, host: Host, conn: Any) -> Iterator[Guest]:
-    """Yield the inactive autostart guests with a note. ``conn`` is a daemon of this machine."""
-    is_own_daemon = (host.daemon == SYSTEM) == (os.geteuid() == 0)
-    if not (is_own_daemon or settings.variables.get("DISTJOB_HOOK_STATE")):
-        return  # the notes are in another user's folder
+    """Yield the inactive guests with a pending start, or with autostart and a note.
+
+    ``conn`` is a daemon of this machine.
+    """
+    if (state := state_of(settings, host.daemon)) is None:
+        return
     # A start in progress has a note too, so the notes are read before libvirt is asked.
     reasons = {}
-    for file in (state_folder(settings.variables) / _FOLDER).glob("*.txt"):
+    for file in (state / _FOLDER).glob("*.txt"):
         with suppress(FileNotFoundError):
             reasons[file.stem] = file.read_text("utf-8", "replace").strip()
+    waiting = find_pending(state, conn)
+    yield from waiting.values()
     for domain in conn.listAllDomains(_INACTIVE | _AUTOSTART) if reasons else ():
-        if (name := domain.name()) in reasons:
+        if (name := domain.name()) in reasons and domain.UUIDString() not in waiting:
             yield _report(host, domain.UUIDString(), name, reasons[name])
+
+
+def find_pending(state: Path, conn: Any) -> dict[str, Guest]:
+    """Return the inactive guests with a pending start, by UUID. It needs no store."""
+    vms = {start.vm for start in pending.find(state)}
+    return {
+        domain.UUIDString(): Guest(
+            f"guest {domain.name()!r} was kept off by an outage of the store after the boot",
+            "distjob libvirt sync starts it when the store works and no job holds the VM",
+            is_fault=True,
+        )
+        for domain in (conn.listAllDomains(_INACTIVE) if vms else ())
+        if domain.UUIDString() in vms
+    }
 
 
 def _report(host: Host, vm: str, name: str, reason: str) -> Guest:

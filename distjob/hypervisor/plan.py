@@ -181,7 +181,7 @@ class Plan:
             if path == LAUNCHER:
                 advice += _NOT_AT_STARTUP
             if path == LAUNCHER and b"watchdog=yes" not in old:
-                what += ", and does not wait for a store that is late after a boot"
+                what += ", and can refuse starts on a busy host"
             if missing := self._missing_lines(path, edited):
                 what += f", and lacks {', '.join(missing)}"
             self.findings.append(warning(what, advice))
@@ -198,7 +198,8 @@ class Plan:
     def _missing_lines(self, unit: Path, drop_ins: list[Path]) -> list[str]:
         """Return the variables and the writable paths that an edited unit needs and lacks."""
         text = b"\n".join(self._tree.read(path) or b"" for path in (unit, *drop_ins))
-        needed = re.finditer(rb"(?m)^(Environment|ReadWritePaths)=-?(.+)", files.template(unit))
+        setting = rb"(?m)^(Environment|ReadWritePaths|RuntimeDirectory\w*)=-?(.+)"
+        needed = re.finditer(setting, files.template(unit))
         return [
             line[0].decode()
             for line in needed

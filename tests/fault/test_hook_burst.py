@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from pathlib import Path
 import pytest
 
 import distjob
+from distjob.hypervisor.outage import OutageMemory
+from distjob.hypervisor.settings import HostSettings, read_variables
 from distjob.placement.host import Host
 from support.fixtures.hosts import HOOK
 from support.fixtures.stores import settings_of
@@ -42,6 +45,12 @@ def test_100_simultaneous_starts_on_two_cores_are_all_checked(
     with distjob.connect(store) as jobs:
         for vm in list(owners)[::2]:
             Host(jobs, "a").start(vm, vm)
+
+    memory = OutageMemory(HostSettings(read_variables(tmp_path / "distjob.conf")))
+    if no_store == "allow":  # the store has just returned, so that the first calls may be brief
+        (tmp_path / "state").mkdir()
+        memory.note_silence(math.inf)
+        assert memory.is_recent()
 
     def start(vm: str) -> tuple[str, int, str]:
         command = "taskset", "-c", cores, "sh", hook, vm, "prepare", "begin", "-"

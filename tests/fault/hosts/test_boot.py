@@ -2,48 +2,121 @@
 
 from __future__ import annotations
 
+import json
+
 from distjob.hypervisor.settings import SETTINGS_FILE
-from support.stock.host import SETUP, until
+from support.stock.host import CONFIG, SETUP, SYNC, until
+
+METRICS = "cat /run/distjob-sync/distjob.prom"
+STOP_TIMER = "systemctl stop distjob-libvirt-sync.timer distjob-libvirt-sync.service"
 
 
-def test_wait_ends_with_a_shutdown_or_its_daemon_and_sync_reports_the_guests(boot, network) -> None:
-    host = boot()
-    host.define("web-1", "web-2")
-    host.run(f"virsh autostart web-1; virsh autostart web-2; {SETUP} --lock-driver")
+def autostart(host, *guests) -> None:
+    host.define(*guests)
+    host.run("; ".join(f"virsh autostart {guest}" for guest in guests))
+
+
+def boot_without_store(host, network) -> None:
     network.stop_store()
-    for waits, power_off in enumerate((host.cut_power, host.shut_down), 1):
-        power_off()
-        host.power_on()
-        logged = f"[ $(journalctl -qt distjob | grep -c 'libvirt waits') = {waits} ]"
-        until(lambda logged=logged: host.works(logged))
-    host.run("journalctl -u libvirtd | grep 'the host is shutting down'")
-
-    host.run("systemctl kill --kill-whom=main -s KILL libvirtd")
-    until(lambda: host.works("cd /run/distjob-hook/kept-off; ls web-1.txt web-2.txt"))
-    network.start_store()
+    host.power_on()
+    host.await_boot()
     assert host.running() == set()
-    assert host.fails("distjob libvirt sync").count("was kept off") == 2
 
-    host.fails("systemctl stop distjob-libvirt-agent; virsh start web-1")
+
+def test_ten_guests_start_without_a_command_when_the_store_returns(boot, network) -> None:
+    host, guests = boot(), {f"web-{number}" for number in range(10)}
+    autostart(host, *guests)
+    host.run(f"{SETUP} --lock-driver; echo 'LIBVIRTD_ARGS=\"--timeout 5\"' >/etc/default/libvirtd")
+    host.cut_power()
+    boot_without_store(host, network)
+    host.run("journalctl -u libvirtd | grep 'after another call had used'")
+    until(lambda: host.works(f"{METRICS} | grep 'kept_off_guests 10'"))
+    until(lambda: not host.works("pgrep -x libvirtd"))  # a daemon without guests exits
+
+    network.start_store()
+    until(lambda: host.works(f"{METRICS} | grep 'kept_off_guests 0'"))  # virsh would start it
+    assert host.running() == host.claims().keys() == guests
+    host.run(f"virsh destroy web-1; {SYNC}")
+    assert host.running() == guests - {"web-1"}
+
+
+def test_only_the_guests_that_are_still_wanted_start(boot, network) -> None:
+    a, b = boot("host-a"), boot("host-b")
+    autostart(a, "wanted", "failed-over", "stopped", "disabled", "held")
+    a.define("saved", "saved-by-manager", "started-by-manager")
+    b.define("failed-over")
+    for host in a, b:
+        host.run(f"{SETUP} --lock-driver")
+    a.run("printf 'ON_BOOT=start\\nON_SHUTDOWN=suspend\\n' >>/etc/default/libvirt-guests")
+    a.run("virsh start saved; virsh start saved-by-manager; virsh managedsave saved-by-manager")
+    a.run("distjob hold $(virsh domuuid held) --reason disks")
+    a.shut_down()
+    b.run("virsh start failed-over")
+    boot_without_store(a, network)
+    a.run(STOP_TIMER)
+    for guest in "saved-by-manager", "started-by-manager":
+        assert "Start it again" in a.fails(f"virsh start {guest}")
+    assert "sync will start it" in a.fails("virsh start wanted")
+    assert a.fails("distjob libvirt sync").count("was kept off by an outage") == 6
+
+    a.fails(f"virsh autostart --disable disabled; {SYNC}")
+    network.start_store()
+    a.run("virsh start stopped; virsh destroy stopped; virsh autostart disabled")
+    assert "the job 'async maintenance'" in a.fails("distjob libvirt sync")
+    assert a.running() == {"wanted", "saved"}
+    assert a.run("virsh domstate --reason saved") == "running (restored)"
+
+    b.run("virsh destroy failed-over")
+    a.run("distjob discard $(virsh domuuid held)")
+    assert "'failed-over' was kept off" in a.fails("distjob libvirt sync")
+    assert a.running() == {"wanted", "saved", "held"}
+
+
+def test_start_stays_pending_if_the_store_fails_after_the_hook(boot, network) -> None:
+    host, other_hook = boot(), "/etc/libvirt/hooks/qemu.d/stop-store"
+    autostart(host, "web")
+    host.run(f"{SETUP} --lock-driver")
+    host.write(other_hook, '#!/bin/sh\n[ "$2" != start ] || redis-cli shutdown\n')
+    host.run(f"chmod +x {other_hook}")
+    host.reboot()
+    assert host.running() == set()
+    host.run(f"journalctl -u libvirtd | grep 'cannot check guest'; rm {other_hook}; {STOP_TIMER}")
+    network.start_store()
+    host.run(SYNC)
+    assert host.running() == {"web"}
+
+    host.fails("virsh destroy web; systemctl stop distjob-libvirt-agent; virsh start web")
     assert "by the lock driver" in host.fails("distjob libvirt sync")
-    host.run("systemctl start distjob-libvirt-agent; virsh start web-1; virsh start web-2")
-    host.run("virsh destroy web-1; distjob libvirt sync")
 
 
-def test_setting_decides_when_the_wait_is_over(boot, network) -> None:
-    hosts = {no_store: boot(no_store) for no_store in ("allow", "refuse")}
+def test_store_that_returns_empty_starts_no_guest(boot, network) -> None:
+    host = boot()
+    autostart(host, "web")
+    settings = json.loads(host.run(f"cat {CONFIG}"))
+    settings["store_id"] = host.run(f"distjob --config {CONFIG} init 2>/dev/null").split()[-1]
+    settings["session"]["ttl"] = 20  # the second init waits for it
+    host.write(CONFIG, json.dumps(settings))
+    host.run(f"{SETUP}; {STOP_TIMER}; redis-cli flushall")
+    host.cut_power()
+    boot_without_store(host, network)
+    network.start_store()
+    assert "has no identity" in host.fails(f"{STOP_TIMER}; distjob libvirt sync")
+    assert "virsh start" in host.fails("distjob init; distjob libvirt sync")
+    assert host.running() == set()
+
+
+def test_setting_decides_after_the_first_minutes(boot, network) -> None:
+    hosts = {no_store: boot(no_store) for no_store in ("refuse", "allow")}
     for name, host in hosts.items():
-        host.define(name)
-        host.run(f"virsh autostart {name}; {SETUP} --lock-driver")
-        host.run(f"echo DISTJOB_HOOK_NO_STORE={name} >>{SETTINGS_FILE}")
+        autostart(host, name)
+        host.run(f"{SETUP} --lock-driver; echo DISTJOB_HOOK_NO_STORE={name} >>{SETTINGS_FILE}")
         host.cut_power()
-    network.stop_store()
-    for host in hosts.values():
-        host.power_on()
-    allow, refuse = hosts.values()
-    until(lambda: allow.works("virsh list --name --state-running | grep allow"), 900)
-    until(lambda: refuse.works("journalctl -u libvirtd | grep 'did not answer.*after the boot'"))
+    refuse, allow = hosts.values()
+    for host in refuse, allow:
+        boot_without_store(host, network)
+    until(lambda: allow.running() == {"allow"}, 900)
+    assert "was kept off" in refuse.fails("distjob libvirt sync")
     assert refuse.running() == set()
     network.start_store()
-    assert "was kept off" in refuse.fails("distjob libvirt sync")
-    until(lambda: allow.claims() == {"allow": ["allow"]})
+    until(lambda: refuse.running() == {"refuse"})
+    until(lambda: allow.claims() == {"allow": ["allow"], "refuse": ["refuse"]})

@@ -192,10 +192,7 @@ def test_shipped_alerts_and_dashboard_use_only_exported_metrics(
     exported = {metric.name for metric in samples.registry.collect()}
     served = text_string_to_metric_families(exposition(Poller(load({}), 0.5)))
     exported |= {family.name for family in served}
-    synced = text_string_to_metric_families(
-        METRICS.format(kept_off=0, duplicated=0, leftover=0, stranded=0, now=0)
-    )
-    exported |= {family.name for family in synced}
+    exported |= {f"distjob_placement_{name}" for name in METRICS}
     referenced = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))
     assert referenced
     assert referenced <= exported

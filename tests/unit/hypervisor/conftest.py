@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from distjob import Client
-from distjob.hypervisor import identity, probe, selinux, units
+from distjob.hypervisor import boot, identity, probe, selinux, units
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.sessions import LONG_TTL
 
@@ -39,6 +39,7 @@ def plain_machine(tmp_path, monkeypatch):
         identity, "_parts", lambda root: [("os", "1")] if root == Path("/") else read_parts(root)
     )
     monkeypatch.setattr(units, "has_systemd", lambda: False)
+    monkeypatch.setattr(boot, "_GUEST_LIST", tmp_path / "var/lib/libvirt/libvirt-guests")
     monkeypatch.setattr(selinux, "_KERNEL", tmp_path / "sys/fs/selinux")
     monkeypatch.setitem(probe.ENVIRONMENT, "DISTJOB_HOOK_STATE", str(tmp_path / "run/distjob-hook"))
 

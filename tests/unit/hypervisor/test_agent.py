@@ -17,7 +17,7 @@ import pytest
 
 from distjob import BackendUnavailable, ConfigError, DistjobError, WrongHost
 from distjob.hypervisor import agent as agent_module
-from distjob.hypervisor import outage, resumes
+from distjob.hypervisor import boot, outage, pending, resumes
 from distjob.hypervisor.agent import Agent
 from distjob.hypervisor.copies import Copies
 from distjob.hypervisor.markers import Markers
@@ -41,7 +41,7 @@ class Rig:
 
     def __init__(self, stack, connect):
         self.jobs, self.store, self.log = connect(), "up", []
-        self.variables = {"DISTJOB_HOOK_PATIENCE": "0"}
+        self.variables = {"DISTJOB_HOOK_PATIENCE": "0", "DISTJOB_HOOK_STATE": "."}
         self._stack, self._connect = stack, connect
         self.running = stack.enter_context(ExitStack())
         self.restart()
@@ -306,29 +306,42 @@ def test_outage_refuses_a_resume_but_neither_a_pause_nor_a_new_disk(rig):
     assert "DISTJOB_HOOK_NO_STORE=refuse" in rig.call("resume", state[1:])
 
 
+@pytest.mark.parametrize(
+    ("verb", "marker", "starts"),
+    [
+        ("start", "new", True),
+        ("resume", "new", True),
+        ("resume", "", False),
+        ("receive", "new", False),
+        ("migrate", "run", False),
+    ],
+)
+def test_outage_after_a_boot_makes_an_admitted_start_pending(
+    rig, monkeypatch, verb, marker, starts
+):
+    (start := pending.Start(Path(), VM)).admit(pending.AUTOSTART)
+    monkeypatch.setattr(boot, "may_start_unchecked", lambda _: False)
+    rig.allow_outage()
+    rig.mark(marker)
+    reply = rig.call(verb, version=NEW)
+    assert bool(start.read()) == ("after the boot" in reply) == starts
+
+
+def test_agent_remembers_an_outage(rig, monkeypatch):
+    monkeypatch.setattr(agent_module, "ask", outage.ask)
+    monkeypatch.setattr(type(rig.jobs), "placement", raises(BackendUnavailable("down")))
+    monkeypatch.setattr(Host, "change", raises(BackendUnavailable("down")))
+    for patience in "0.2", "5":
+        rig.variables["DISTJOB_HOOK_PATIENCE"] = patience
+        assert ("after another call" in rig.call("resume")) == (patience == "5")
+
+
 @pytest.mark.parametrize("no_store", ["allow", "refuse"])
 def test_resume_is_retried_within_the_patience(rig, monkeypatch, no_store):
     rig.variables |= {"DISTJOB_HOOK_PATIENCE": "1h", "DISTJOB_HOOK_NO_STORE": no_store}
     monkeypatch.setattr(agent_module, "ask", outage.ask)
     fail_once(monkeypatch, agent_module._Store, "client", BackendUnavailable("down"))
     assert (rig.resumes(), rig.holder()) == (True, "b")
-
-
-@pytest.mark.parametrize(
-    ("verb", "marker", "reply"),
-    [
-        ("start", "new", "+"),
-        ("resume", "new", "+"),
-        ("resume", "", "-"),
-        ("receive", "new", "-"),
-        ("migrate", "run", "-"),
-    ],
-)
-def test_only_a_start_waits_longer_after_a_boot(rig, monkeypatch, verb, marker, reply):
-    monkeypatch.setattr(agent_module.boot, "keeps_waiting", lambda _: True)
-    fail_once(monkeypatch, agent_module._Store, "client", BackendUnavailable("down"))
-    rig.mark(marker)
-    assert rig.call(verb, version=NEW)[0] == reply
 
 
 @pytest.mark.parametrize("case", ["boot", "restore", "restore with a state", "unknown state"])

@@ -1,4 +1,4 @@
-"""Only the system's hook and agent wait for the store after a boot, and only for some minutes."""
+"""``allow`` does not apply to the system's hook and agent in the first minutes after a boot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ INSTALLED = "/etc/libvirt/hooks/qemu.d/../distjob.conf"
 
 
 @pytest.mark.parametrize(
-    ("user", "file", "uptime", "autostart", "waits"),
+    ("user", "file", "uptime", "autostart", "refuses"),
     [
         pytest.param(0, INSTALLED, 3600, 10, True, id="slow boot"),
         pytest.param(0, INSTALLED, 20, 3600, True, id="clock set forward"),
@@ -24,12 +24,11 @@ INSTALLED = "/etc/libvirt/hooks/qemu.d/../distjob.conf"
         pytest.param(0, "/srv/distjob.conf", 20, 10, False, id="private hook"),
     ],
 )
-def test_start_waits_only_after_a_boot(tmp_path, user, file, uptime, autostart, waits):
+def test_allow_refuses_only_after_a_boot(tmp_path, user, file, uptime, autostart, refuses):
     os.utime(tmp_path, (0, clock.wall() - autostart))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "geteuid", lambda: user)
         patch.setattr(boot, "_AUTOSTARTED", tmp_path)
         patch.setattr(boot, "_uptime", lambda: uptime)
-        patch.setattr(boot, "_is_shutting_down", lambda: False)
-        patch.setattr(boot, "_log_once", lambda: None)
-        assert boot.keeps_waiting(HostSettings({"settings": file})) == waits
+        settings = HostSettings({"settings": file, "DISTJOB_HOOK_NO_STORE": "allow"})
+        assert boot.may_start_unchecked(settings) != refuses

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from distjob import BackendUnavailable, Client, ConfigError
-from distjob.hypervisor import boot, daemons, hook, saves
+from distjob.hypervisor import boot, daemons, hook, pending, saves
 from distjob.hypervisor.files import DATA
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.placement.host import Host
@@ -357,20 +357,79 @@ def test_allow_covers_only_a_start_in_an_outage(
 
 
 @pytest.mark.parametrize("no_store", ["allow", "refuse"])
-@pytest.mark.parametrize("wait", ["patience", "boot", "boot, 0.5.0", "boot, docker exec"])
 @pytest.mark.parametrize("call", ["start", "incoming", "probe", "release", "reconnect"])
-def test_only_a_start_is_retried(daemon, monkeypatch, no_store, wait, call):
-    daemon.set(no_store=no_store, patience="1h" if wait == "patience" else "0")
-    daemon.environment |= {} if wait == "boot, 0.5.0" else {"watchdog": "yes"}
-    if wait != "boot, docker exec":
-        monkeypatch.setattr(Caller, "is_watching", lambda _: True)
-    monkeypatch.setattr(boot, "keeps_waiting", lambda _: wait != "patience")
+def test_only_a_start_is_retried(daemon, monkeypatch, no_store, call):
+    daemon.set(no_store=no_store, patience="1h")
     fail_once(monkeypatch, hook._Store, "_connect", DOWN)
     xml = xml_of(hook.PROBE_UUID if call == "probe" else VM)
     operation = call if call in ("release", "reconnect") else "prepare"
     daemon.call(operation, daemon.migrate() if call == "incoming" else xml)
-    retried = {"patience": ("start", "incoming"), "boot": ("start",)}.get(wait, ())
-    assert ("down" not in daemon.err) == (call in retried)
+    assert ("down" not in daemon.err) == (call in ("start", "incoming"))
+
+
+def test_hook_remembers_an_outage(daemon, monkeypatch):
+    daemon.set(patience="0.2")
+    monkeypatch.setattr("distjob.client.connect", raises(DOWN))
+    daemon.call("prepare")
+    daemon.set(patience="5")
+    assert (daemon.call("prepare"), "after another call" in daemon.err) == (REFUSE, True)
+
+
+def test_allow_does_not_apply_after_a_boot(daemon, monkeypatch):
+    daemon.set(no_store="allow")
+    monkeypatch.setattr(boot, "may_start_unchecked", lambda _: False)
+    monkeypatch.setattr("distjob.client.connect", raises(DOWN))
+    assert (daemon.call("prepare"), "300 s after the boot" in daemon.err) == (REFUSE, True)
+
+
+@pytest.mark.parametrize(
+    ("is_autostart", "is_listed", "program", "file", "cause"),
+    [
+        (True, False, "other", "qemu/autostart/web.xml", pending.AUTOSTART),
+        (False, False, "libvirt-guests.sh", "qemu/autostart/web.xml", None),
+        (False, True, "libvirt-guests.sh", "web.save", pending.SAVED),
+        (False, True, "libvirt-guests.sh", "other", pending.ONCE),
+        (False, True, "other", "web.save", None),
+    ],
+)
+def test_only_a_start_of_the_boot_becomes_pending(
+    daemon, monkeypatch, tmp_path, is_autostart, is_listed, program, file, cause
+):
+    files = {"list": f"default {VM if is_listed else OTHER_VM}", "7/comm": program[:15], file: ""}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(boot, "_GUEST_LIST", tmp_path / "list")
+    monkeypatch.setattr(boot, "_PROC", tmp_path)
+    monkeypatch.setattr(boot, "_SAVES", tmp_path)
+    monkeypatch.setattr(Caller, "settings_folder", lambda _: tmp_path)
+    if is_autostart:
+        monkeypatch.setattr(Caller, "is_initializing", lambda _: True)
+    monkeypatch.setattr("distjob.client.connect", raises(DOWN))
+    assert daemon.call("prepare") == REFUSE
+    refusal = pending.Start(tmp_path / "state", VM).read()
+    assert (refusal and refusal.cause) == cause
+    assert ("sync will start it" in daemon.err) == bool(cause)
+
+
+@pytest.mark.parametrize(
+    "error", [None, ConfigError("wrong store"), DOWN, BackendUnavailable("no", refused=True)]
+)
+def test_start_stays_pending_only_while_the_store_is_unavailable(daemon, monkeypatch, error):
+    (start := pending.Start(daemon.folder / "state", VM)).postpone(pending.AUTOSTART)
+    if error:
+        monkeypatch.setattr("distjob.client.connect", raises(error))
+    daemon.call("prepare")
+    assert bool(start.read()) == isinstance(error, BackendUnavailable)
+
+
+@pytest.mark.parametrize("starts", [1, 2])
+def test_agent_can_postpone_only_the_start_that_was_pending(daemon, starts):
+    (start := pending.Start(daemon.folder / "state", VM)).postpone(pending.AUTOSTART)
+    for _ in range(starts):
+        assert daemon.call("prepare") == ALLOW
+    start.postpone_admitted()
+    assert bool(start.read()) == (starts == 1)
 
 
 def test_wait_ends_with_its_daemon(daemon, monkeypatch):

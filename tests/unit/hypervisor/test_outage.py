@@ -6,12 +6,13 @@ import hashlib
 import sys
 import threading
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 from distjob import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
 from distjob.hypervisor import outage
-from distjob.hypervisor.outage import Outage, ask
+from distjob.hypervisor.outage import Outage, OutageMemory, ask
 from distjob.hypervisor.settings import HostSettings
 from support.placement import corrupt
 from support.store_requests import raises
@@ -55,7 +56,7 @@ def test_timeout_is_an_outage_only_before_the_first_answer(jobs, has_answered, e
     connect = (lambda: jobs) if has_answered else hang
     try:
         with pytest.raises(error, match="DISTJOB_HOOK_PATIENCE"):
-            ask(BRIEF, connect, "vm", hang, keeps_waiting=lambda: not hangs.wait())
+            ask(BRIEF, connect, "vm", hang, check=hangs.wait)
     finally:
         over.set()
 
@@ -69,16 +70,7 @@ def test_one_refusal_among_the_failed_attempts_rules_out_an_outage():
         raise BackendUnavailable("no", refused=not number)
 
     with pytest.raises(BackendUnavailable, match="the store answers"):
-        ask(BRIEF, connect, "vm", print, keeps_waiting=lambda: not retried.wait())
-
-
-def test_wait_continues_after_the_patience_while_the_caller_asks_for_it(jobs):
-    calls = []
-
-    def connect():
-        return jobs if calls else raises(UNANSWERED[0])()
-
-    assert ask(BRIEF, connect, "vm", bool, keeps_waiting=lambda: not calls.append(1))
+        ask(BRIEF, connect, "vm", print, check=retried.wait)
 
 
 @pytest.mark.parametrize("work", ["computes", "awaits imports"])
@@ -101,3 +93,77 @@ def test_slow_host_is_no_outage(monkeypatch, work):
             ask(BRIEF, connect, "vm", print)
     finally:
         over.set()
+
+
+# -- the memory of an outage -------------------------------------------------------------------
+
+DOWN = raises(UNANSWERED[0])
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """Provide the settings of a host that remembers an outage, and is not overloaded."""
+    monkeypatch.setattr(outage, "_BRIEF_SECONDS", 0.1)
+    monkeypatch.setattr(outage, "_OVERLOAD", 10**6)
+    settings = HostSettings({**BRIEF.variables, "DISTJOB_HOOK_STATE": str(tmp_path)})
+    assert not is_brief(settings)
+    return settings
+
+
+def is_brief(settings):
+    with pytest.raises(Outage) as error:
+        ask(settings, DOWN, "vm", print, memory=OutageMemory(settings))
+    return "after another call" in str(error.value)
+
+
+def test_calls_are_brief_for_a_minute_and_do_not_extend_it(host, monkeypatch):
+    now = outage.clock.monotonic()
+    for seconds, expected in (30, True), (61, False), (62, True), (0, False):
+        monkeypatch.setattr(outage, "clock", SimpleNamespace(monotonic=(now + seconds).__float__))
+        assert is_brief(host) == expected
+
+
+def test_outage_of_another_store_is_not_remembered(host):
+    assert not is_brief(HostSettings({**host.variables, "DISTJOB_CONFIG": "redis://other"}))
+
+
+@pytest.mark.parametrize("allows", [True, False])
+def test_overloaded_host_admits_no_guest_after_a_brief_call(host, monkeypatch, allows):
+    monkeypatch.setattr(outage, "_OVERLOAD", 0)
+    host.allow_without_store = allows
+    assert is_brief(host) != allows
+
+
+@pytest.mark.parametrize("error", [BackendUnavailable("no", refused=True), RecordError("newer")])
+def test_refusal_ends_the_outage(host, error):
+    host.patience = 0
+    with pytest.raises(type(error)):
+        ask(host, raises(error), "vm", print, memory=OutageMemory(host))
+    assert not OutageMemory(host).is_recent()
+
+
+@pytest.mark.parametrize("answered", ["this call", "another call"])
+def test_answer_restores_the_whole_patience(host, jobs, monkeypatch, answered):
+    host.patience, host.allow_without_store = 600, False
+    memory, wait = OutageMemory(host), outage.wait
+    has_begun, has_waited = threading.Event(), threading.Event()
+
+    def work(*_):
+        if answered == "another call":
+            memory.note_answer()
+        has_begun.set()
+        has_waited.wait()
+        return jobs
+
+    def check():
+        checks.append(None)
+        if len(checks) > 1:  # a timeout also checks once
+            has_waited.set()
+
+    checks, connect = [], work if answered == "another call" else lambda: jobs
+    monkeypatch.setattr(outage, "wait", lambda results, _: has_begun.wait() and wait(results, 0.01))
+    try:
+        assert ask(host, connect, "vm", work, memory=memory, check=check) is jobs
+    finally:
+        has_waited.set()
+    assert not memory.is_recent()

@@ -271,8 +271,9 @@ def test_edited_files_of_0_5_0_are_kept_and_their_gaps_are_named(image):
     image.write(SERVICE, released(SERVICE.name) + "# mine\n")
     said = image.install()
     assert image.read(files.LAUNCHER) == launcher
-    for part in "late after a boot", "LIBVIRT_AUTOSTART=0", "ReadWritePaths=-/run/distjob-agent":
+    for part in "on a busy host", "LIBVIRT_AUTOSTART=0", "ReadWritePaths=-/run/distjob-agent":
         assert part in said
+    assert "RuntimeDirectory=distjob-hook" in said
     image.write(f"{SERVICE}.d/a.conf", "[Service]\nEnvironment=A=1 LIBVIRT_AUTOSTART=0\n")
     assert "LIBVIRT_AUTOSTART" not in image.install()
 

@@ -1,0 +1,120 @@
+"""Repeat the pending starts (see distjob/hypervisor/pending.py), for ``sync``.
+
+Each start is an ordinary call of libvirt, so the hook and the lock driver decide on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import libvirt
+
+from distjob.client import Client
+from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
+from distjob.hypervisor import boot, kept_off, pending
+from distjob.hypervisor.incoming import state_folder
+from distjob.hypervisor.outage import OutageMemory
+from distjob.hypervisor.settings import HostSettings
+from distjob.rules.status import JobStatus
+
+
+class Result(NamedTuple):
+    """The result of one start. ``problem`` is empty if the guest runs."""
+
+    vm: str
+    name: str
+    problem: str = ""
+    is_fault: bool = False
+    """Whether the start has failed, and `kept_off.find` does not report on the guest."""
+
+
+def needs_daemon(settings: HostSettings) -> bool:
+    """Return whether a stopped daemon must be started. Without guests, it exits when it is idle."""
+    return bool(pending.find(state_folder(settings.variables))) and not boot.is_shutting_down()
+
+
+def repeat(
+    settings: HostSettings, state: Path, conn: libvirt.virConnect, store: Client | DistjobError
+) -> Iterator[Result]:
+    """Repeat the pending starts in the hook's folder ``state``, and forget the cancelled ones.
+
+    ``store`` is a client that has just worked, or the error that ``sync`` has got instead.
+
+    Raises:
+        libvirt.libvirtError: The daemon is unreachable.
+        DistjobError: The store has become unreachable.
+    """
+    # After any other error, as from an emptied store, the hook's refusal ends the pending start.
+    is_unavailable = isinstance(store, BackendUnavailable | OutcomeUnknown)
+    may_start = not is_unavailable or boot.may_start_unchecked(settings)
+    if not is_unavailable:
+        OutageMemory(settings).note_answer()
+    for start in pending.find(state):
+        if boot.is_shutting_down():
+            return
+        obstacle = _obstacle(store, start.vm) if isinstance(store, Client) else ""
+        domain = _look_up(conn, start.vm)
+        if domain is not None and domain.isActive():  # the hook is deciding on another start
+            continue
+        # The file is read last, because the guest may have been started and stopped meanwhile.
+        if (refusal := start.read()) is None:
+            continue
+        if domain is None or _is_cancelled(domain, refusal.cause):
+            start.forget()
+        elif obstacle:
+            yield Result(start.vm, domain.name(), obstacle)
+        elif may_start:
+            yield _start(state, domain, start, refusal)
+            # If the store has failed again, each further start would only block libvirt.
+            may_start = start.read() in (None, refusal)
+
+
+def _look_up(conn: libvirt.virConnect, vm: str) -> libvirt.virDomain | None:
+    try:
+        return conn.lookupByUUIDString(vm)
+    except libvirt.libvirtError as error:
+        if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
+            raise
+        return None
+
+
+def _is_cancelled(domain: libvirt.virDomain, cause: str) -> bool:
+    if cause == pending.AUTOSTART:
+        return not domain.autostart()
+    return cause == pending.SAVED and not domain.hasManagedSaveImage()
+
+
+def _obstacle(client: Client, vm: str) -> str:
+    """Return why the start has to wait, or "". A job may be changing the stopped guest's disks."""
+    try:
+        job = next(filter(_may_change_guest, client.status(vm).holders), None)
+    except RecordError as error:
+        return str(error)
+    return f"it waits for the end of the job {job.job!r} of {job.controller!r}" if job else ""
+
+
+def _may_change_guest(job: JobStatus) -> bool:
+    if job.job == "async maintenance":  # a manual hold has no owner
+        return True
+    # Any other job without an owner may be from before the power cut, and must keep no guest off.
+    return job.alive and job.job not in ("query", "agent query", "query + agent query")
+
+
+def _start(
+    state: Path, domain: libvirt.virDomain, start: pending.Start, refusal: pending.Refusal
+) -> Result:
+    name = domain.name()
+    try:
+        domain.create()
+    except libvirt.libvirtError as error:
+        # This call raises if the daemon has ended, so that the start stays pending.
+        if domain.isActive():  # another caller was faster
+            return Result(start.vm, name, "it is already running")
+        if start.read() == refusal:  # libvirt has refused before it called the hook
+            start.forget()
+            kept_off.note(state, name, str(error))
+        return Result(start.vm, name, str(error), is_fault=refusal.cause != pending.AUTOSTART)
+    start.forget()  # a hook whose checks are switched off has not done so
+    return Result(start.vm, name)

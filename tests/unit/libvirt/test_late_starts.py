@@ -1,0 +1,128 @@
+"""``sync`` repeats a pending start only while the guest is still wanted, and may start."""
+
+from __future__ import annotations
+
+import uuid
+from importlib import import_module
+
+import pytest
+
+from distjob import BackendUnavailable, ConfigError
+from distjob.hypervisor import boot, kept_off, pending
+from distjob.hypervisor.outage import OutageMemory
+from distjob.hypervisor.settings import HostSettings
+from distjob.placement.host import Host
+from support.store_requests import raises
+
+
+@pytest.fixture
+def late_starts(env):
+    return import_module("distjob.libvirt.late_starts")
+
+
+@pytest.fixture
+def settings(tmp_path):
+    return HostSettings({"DISTJOB_HOOK_STATE": str(tmp_path)})
+
+
+@pytest.fixture
+def start(env, tmp_path):
+    env.raw.setAutostart(1)
+    env.raw.destroy()
+    (start := pending.Start(tmp_path, env.vm)).postpone(pending.AUTOSTART)
+    return start
+
+
+@pytest.fixture
+def repeat(env, late_starts, settings, start, tmp_path):
+    """Return a function that repeats the starts, and returns what has become of the guest."""
+
+    def repeat(error=None):
+        list(late_starts.repeat(settings, tmp_path, env.conn, error or env.jobs))
+        return "running" if env.raw.isActive() else "pending" if start.read() else "off"
+
+    return repeat
+
+
+def reports(env, settings):
+    return [guest.problem for guest in kept_off.find(settings, Host(env.jobs, "a"), env.conn)]
+
+
+def test_guest_is_reported_and_then_started_once(env, settings, repeat, tmp_path):
+    kept_off.note(tmp_path, env.raw.name(), "the store was unreachable")
+    (memory := OutageMemory(settings)).note_silence(settings.patience)
+    assert (repeat(BackendUnavailable("down")), memory.is_recent()) == ("pending", True)
+    assert ["by an outage" in text for text in reports(env, settings)] == [True]
+    assert (repeat(), memory.is_recent()) == ("running", False)
+    env.raw.destroy()
+    assert repeat() == "off"
+
+
+def test_allow_needs_no_store(settings, repeat):
+    settings.allow_without_store = True
+    assert repeat(BackendUnavailable("down")) == "running"
+
+
+def test_hook_decides_after_an_error_that_is_no_outage(repeat):
+    assert repeat(ConfigError("wrong store")) == "running"
+
+
+@pytest.mark.parametrize(
+    ("cause", "result"),
+    [(pending.AUTOSTART, "off"), (pending.SAVED, "off"), (pending.ONCE, "running")],
+)
+def test_start_is_cancelled_with_its_cause(env, start, repeat, cause, result):
+    start.postpone(cause)
+    env.raw.setAutostart(0)
+    assert repeat() == result
+
+
+def test_start_of_an_undefined_guest_is_forgotten(repeat, tmp_path):
+    pending.Start(tmp_path, str(uuid.uuid4())).postpone(pending.ONCE)
+    assert (repeat(), pending.find(tmp_path)) == ("running", [])
+
+
+def test_guest_that_was_started_and_stopped_during_the_sync_stays_off(
+    late_starts, start, repeat, monkeypatch
+):
+    monkeypatch.setattr(late_starts, "_obstacle", lambda *_: start.forget())
+    assert repeat() == "off"
+
+
+def test_nothing_starts_during_a_shutdown(late_starts, settings, repeat, monkeypatch):
+    assert late_starts.needs_daemon(settings)
+    monkeypatch.setattr(boot, "is_shutting_down", lambda: True)
+    assert (repeat(), late_starts.needs_daemon(settings)) == ("pending", False)
+
+
+def test_start_waits_for_a_change_but_not_for_a_query(env, repeat):
+    with env.jobs.begin(env.vm, "modify"):
+        assert repeat() == "pending"
+    with env.jobs.begin(env.vm, "query"):
+        assert repeat() == "running"
+
+
+@pytest.mark.parametrize(("job", "result"), [("maintenance", "pending"), ("backup", "running")])
+def test_job_without_an_owner_delays_the_start_only_for_maintenance(env, repeat, job, result):
+    env.jobs.begin_async(env.vm, job).detach()
+    assert repeat() == result
+
+
+def test_start_that_libvirt_refuses_is_not_repeated(env, settings, repeat, monkeypatch):
+    error = import_module("libvirt").libvirtError("no such network")
+    monkeypatch.setattr(type(env.raw), "create", raises(error))
+    assert repeat() == "off"
+    assert ["no such network" in text for text in reports(env, settings)] == [True]
+
+
+def test_new_outage_ends_the_round_and_keeps_the_start(env, start, repeat, monkeypatch):
+    calls = []
+
+    def refuse(domain):
+        calls.append(domain)
+        start.postpone(pending.AUTOSTART)
+        raise import_module("libvirt").libvirtError("the hook has failed")
+
+    monkeypatch.setattr(pending, "find", lambda _: [start, start])
+    monkeypatch.setattr(type(env.raw), "create", refuse)
+    assert (repeat(), len(calls)) == ("pending", 1)
