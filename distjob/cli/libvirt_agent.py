@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
-from functools import lru_cache, partial
+import os
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import click
 
-from distjob.cli.options import Source, store_options
-from distjob.cli.output import exit_on_signals, mute_controller_warnings, print_note
+from distjob.cli.options import Source, source_origin, store_options
+from distjob.cli.output import mute_controller_warnings, print_note
 from distjob.client import connect
-from distjob.errors import ConfigError
 from distjob.hypervisor.identity import identify
-from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
+from distjob.hypervisor.settings import SETTINGS_FILE
 
 host_option = click.option(
     "--host", metavar="NAME", help="The host's name. Default: that of its hook."
@@ -47,39 +49,44 @@ def agent(path: Path, host: str | None, hook_settings: Path | None, source: Sour
     "distjob libvirt setup --lock-driver" installs the driver, and this command as a service.
 
     Run it as the user of libvirt's daemon. It keeps its files in the folder PATH.state. The host's
-    name and the store are those of the hook's settings, unless options give them.
+    name and the store are those of the hook's settings, unless options give them. Changed
+    settings apply to the next call.
 
     Exit codes: 0 after SIGTERM; 78 if a setting is wrong, or the socket cannot be created.
     """
     from distjob.hypervisor.agent import Agent
+    from distjob.hypervisor.current_settings import CurrentSettings
 
     mute_controller_warnings()
-    settings = partial(_current_settings, hook_settings or SETTINGS_FILE)
-    name = identify(settings(), host).name
-    store = settings().store(source)
-    with closing(Agent(path, host, settings, partial(connect, store), print_note)) as service:
+    if source_origin(click.get_current_context()) == "DISTJOB_CONFIG":
+        source = None  # distjob.conf overrides an inherited variable, as it does for the hook
+    current = CurrentSettings(hook_settings or SETTINGS_FILE, source)
+    name = identify(settings := current.host(), host).name
+    current.store(settings)
+    await_signal = _catch_signals()
+    service = Agent(path, host, current.host, connect, print_note, store_of=current.store)
+
+    def stop_on_signal() -> None:
+        await_signal()
+        service.stop()
+
+    with closing(service):
+        threading.Thread(target=stop_on_signal, name="distjob-agent", daemon=True).start()
         print_note(f"the agent of host {name!r} listens on {path}")
-        with suppress(SystemExit), exit_on_signals():  # a signal is the usual way to stop it
-            service.serve()
+        service.serve()
+    os._exit(0)  # Python's cleanup would wait for the store of any client that is still in use
 
 
-def _current_settings(file: Path) -> HostSettings:
-    """Return the host's settings, which an operator may change during an outage."""
-    try:
-        content = file.read_bytes()
-    except FileNotFoundError:
-        content = None
-    except OSError as error:
-        raise ConfigError(f"cannot read {file}: {error.strerror}") from error
-    return _settings_for(file, content)
+def _catch_signals() -> Callable[[], object]:
+    """Catch SIGTERM and SIGHUP, and return a function that waits for a signal.
 
-
-@lru_cache(maxsize=1)
-def _settings_for(file: Path, _content: bytes | None) -> HostSettings:
-    settings = HostSettings(read_variables(file))
-    if not settings.placement:
-        raise ConfigError(
-            "the lock driver needs the hook's claims; set DISTJOB_HOOK_PLACEMENT=yes in the hook's"
-            " distjob.conf"
-        )
-    return settings
+    The kernel may deliver a signal to any thread. Python's handler then does not run while the main
+    thread waits in a system call, but the wakeup descriptor is written at once.
+    """
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    signal.set_wakeup_fd(writer)
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) is not signal.SIG_IGN:  # nohup ignores SIGHUP
+            signal.signal(signum, lambda *_: None)
+    return lambda: os.read(reader, 1)

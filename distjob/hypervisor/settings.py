@@ -87,7 +87,7 @@ class HostSettings:
     def store(self, source: Source = None) -> Settings:
         """Load the store's settings from ``source``, or else from ``DISTJOB_CONFIG``.
 
-        It is not thread-safe, so a service calls it once, at its start.
+        It is not thread-safe, so a service calls it through `CurrentSettings`.
 
         Raises:
             ConfigError: The settings are invalid, a variable is misspelt, or no store is named.
@@ -185,13 +185,13 @@ def read_variables(
 
 @contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Add ``variables`` to the environment in the block. The store's settings may refer to them."""
-    added = {name: value for name, value in variables.items() if os.environ.get(name) != value}
-    replaced = {name: os.environ[name] for name in added if name in os.environ}
-    os.environ.update(added)
+    """Add ``variables`` to `os.environ` in the block. The store's settings may refer to them.
+
+    The C library's environment stays as it is: setenv(3) can crash another thread's DNS lookup.
+    """
+    original = os.environ
+    os.environ = {**original, **variables}  # type: ignore[assignment]  # noqa: B003
     try:
         yield
     finally:
-        for name in added:
-            del os.environ[name]
-        os.environ.update(replaced)
+        os.environ = original  # noqa: B003

@@ -475,6 +475,26 @@ def test_stopped_agent_leaves_a_call_to_the_next_one(rig):
     assert (rig.call("resume"), rig.holder()) == ("", None)
 
 
+def test_stopped_agent_does_not_connect_to_a_new_store(rig):
+    rig.running.close()
+    rig.agent._store_of, rig.agent._store._connect = lambda _: "new", lambda _: rig.jobs
+    assert (rig.call("resume"), rig.holder()) == ("", None)
+
+
+def test_late_change_also_blocks_the_next_one_after_new_settings():
+    old = agent_module._Store(pytest.fail)
+    with old._changing[VM]:
+        assert old.successor(None)._changing[VM].locked()
+
+
+def test_settings_are_loaded_without_setenv(tmp_path, monkeypatch):
+    (file := tmp_path / "distjob.yaml").write_text("backend: sqlite\nnamespace: ${A_SITE}")
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "putenv")
+        assert HostSettings({"A_SITE": "east"}).store(file).namespace == "east"
+    assert "A_SITE" not in os.environ
+
+
 def test_stopped_agent_does_not_connect():
     (store := agent_module._Store(pytest.fail)).close()
     with pytest.raises(DistjobError, match="stopping"):
