@@ -43,6 +43,7 @@ from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
 from distjob.hypervisor.identity import identify, is_machine_of
+from distjob.hypervisor.processes import living_at
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
 from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
@@ -116,6 +117,8 @@ def sync(
     Run it after installing the hook, at boot, and then periodically. It is safe beside starts and
     migrations, and never stops a guest.
 
+    A guest whose process lives keeps its claim and is reported, even if libvirt shows it as off.
+
     Repeats the starts of libvirt's autostart and of libvirt-guests that an outage has refused.
 
     With the lock driver, it resumes a stranded guest (one that a failed migration has left paused)
@@ -126,9 +129,9 @@ def sync(
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
-    Exit codes: 0 on success; 3 if a guest of this host is stranded or was kept off after a
-    boot, or another host also claims it, or has the same name; 65 if the placement of a guest
-    is unreadable; 75 if the store or libvirt is unreachable.
+    Exit codes: 0 on success; 3 if a guest of this host is stranded, runs unknown to libvirt or was
+    kept off after a boot, or another host also claims it, or has the same name; 65 if the placement
+    of a guest is unreadable; 75 if the store or libvirt is unreachable.
     """
     remote = urlsplit(uri).hostname
     if host is None and remote:
@@ -160,7 +163,8 @@ def sync(
             else:
                 _record_saves(own, conn)
                 is_own = partial(is_machine_of, conn, remote) if remote else None
-                report = placement.sync(own, conn, markers, is_own)
+                processes = partial(living_at, conn.getURI(), LIBVIRT)
+                report = placement.sync(own, conn, markers, is_own, processes)
         _print_report(report, identity.name)
         failed = 0
         if state is not None:

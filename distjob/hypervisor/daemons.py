@@ -160,14 +160,6 @@ def start_time(pid: int) -> float:
     return _stat_field(pid, 22) / os.sysconf("SC_CLK_TCK")
 
 
-def is_ancestor(pid: int) -> bool:
-    """Return whether the current process descends from ``pid``."""
-    current = os.getppid()
-    while current not in (0, pid):
-        current = _parent(current)
-    return current == pid
-
-
 def _parent(pid: int) -> int:
     with suppress(OSError):
         return _stat_field(pid, 4)

@@ -37,7 +37,7 @@ from distjob.errors import (
     RecordError,
     WrongJob,
 )
-from distjob.hypervisor import boot, kept_off, pending
+from distjob.hypervisor import boot, daemons, kept_off, pending
 from distjob.hypervisor.guest_xml import GuestXML
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.hypervisor.launchers import is_spare
@@ -268,6 +268,9 @@ class _Store:
             daemon = caller.name()
             image = Image(folder_of(daemon, caller.settings_folder()), request.vm, request.name)
             image.note(request.action, caller.state)
+        # This needs no store, so it also holds in an outage. A reconnect is for a live process.
+        if self._settings.placement and request.action != "reconnect":
+            _check_no_process(request, caller)
         # The probe tests the store as it is now, and the hook of 0.3.0 takes a slow refusal for an
         # outage. A stop or reconnect needs no retry, because sync repairs it.
         is_ordinary = caller is not None and request.vm != PROBE_UUID
@@ -345,6 +348,23 @@ def _check_caller(caller: Caller | None) -> None:
     gc.enable()  # the command disables it, but failed attempts leave garbage
     if caller and not caller.is_waiting():
         raise BackendUnavailable("libvirt's daemon has ended while the hook waited for the store")
+
+
+def _check_no_process(request: _Request, caller: Caller | None) -> None:
+    """Refuse to replace or release the claim of a live process.
+
+    libvirt also calls ``release`` after the start that this has refused.
+    """
+    from distjob.hypervisor.processes import Processes
+
+    if caller and (daemon := caller.name()):
+        processes = Processes(daemon, caller.settings_folder())
+    elif os.geteuid() == 0:  # the hook of 0.3.0 does not name its daemon
+        processes = Processes(daemons.SYSTEM)
+    else:  # a session daemon whose folders are unknown
+        return
+    if process := processes.survivor(request.vm, request.name):
+        raise DistjobError(process.explain())
 
 
 def _allows_start(job: JobStatus) -> bool:

@@ -73,6 +73,7 @@ def command(source, config, tmp_path, monkeypatch):
     (settings := tmp_path / "distjob.conf").write_text(f"DISTJOB_CONFIG={config}\nDISTJOB_HOST=a\n")
     monkeypatch.setattr(driver_files, "LIBVIRT", tmp_path)
     monkeypatch.setattr("distjob.cli.libvirt._open_libvirt", lambda _: nullcontext(source.conn))
+    monkeypatch.setattr("distjob.cli.libvirt.living_at", lambda *_: [])
     monkeypatch.setattr("distjob.libvirt.orphans.reconcile_host", lambda *_: [])
 
     def run():

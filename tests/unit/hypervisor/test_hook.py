@@ -104,6 +104,7 @@ def daemon(tmp_path, capsys, caplog, monkeypatch, connect):
     monkeypatch.setattr("distjob.client.connect", connect)
     # The daemon's folders are those of the system if the tests run as root, and else the user's.
     monkeypatch.setattr(saves, "SYSTEM_FOLDER", tmp_path / "save")
+    monkeypatch.setattr("distjob.hypervisor.processes.Processes.living", lambda _: [])
     environment_of, folders = daemons.environment_of, {"XDG_CONFIG_HOME": str(tmp_path)}
     monkeypatch.setattr(daemons, "environment_of", lambda pid: environment_of(pid) | folders)
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:

@@ -9,8 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from distjob.hypervisor import daemons, processes
+from distjob import DistjobError
+from distjob.hypervisor import daemons, hook, processes
 from distjob.hypervisor.processes import Process, Processes, living_at
+from distjob.hypervisor.settings import HostSettings
 
 WEB = Process(7, "vm", "web")
 ROOT_MOUNT = "1 0 8:1 / / rw\n"
@@ -124,6 +126,23 @@ def test_survivor_is_a_process_of_the_guest_that_outlasts_the_wait(tmp_path, mon
     assert Processes().survivor("other", "db") is None
     time.sleep = lambda seconds: seconds and shutil.rmtree(tmp_path / "proc/7")
     assert Processes().survivor("vm", "web") is None
+
+
+@pytest.mark.parametrize("action", ["start", "incoming", "release"])
+def test_hook_confirms_the_claim_of_a_live_process_and_then_leaves_it_unchanged(
+    action, connect, jobs, tmp_path, monkeypatch, caplog
+):
+    caplog.set_level("ERROR", "distjob")  # restores the level, which the hook sets
+    monkeypatch.setattr("distjob.client.connect", connect)
+    monkeypatch.setattr(processes, "_EXIT_DELAYS", ())
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    variables = {"DISTJOB_HOST": "a", "DISTJOB_CONFIG": f"sqlite:///{tmp_path}/unused.db"}
+    store = hook._Store(HostSettings(variables), None)
+    assert store.send(hook._Request("reconnect", "vm", "web"), None)
+    [before] = jobs.placements()
+    with pytest.raises(DistjobError, match="kill 7"):
+        store.send(hook._Request(action, "vm", "web"), None)
+    assert jobs.placements() == [before]
 
 
 def test_processes_are_visible_only_beside_their_daemon(tmp_path):
