@@ -38,7 +38,7 @@ from distjob.cli.output import (
 from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import DistjobError, RecordError
-from distjob.hypervisor import kept_off, pending, saves, stopped
+from distjob.hypervisor import kept_off, late_starts, pending, saves, stopped
 from distjob.hypervisor.daemons import SYSTEM, name_of_uri, settings_folder
 from distjob.hypervisor.files import LIBVIRT
 from distjob.hypervisor.hook import main as run_hook
@@ -53,7 +53,6 @@ from distjob.store import Guarantees
 
 if TYPE_CHECKING:
     from distjob.hypervisor.markers import Markers
-    from distjob.libvirt.late_starts import Result
     from distjob.libvirt.placement import SyncReport
 
 EX_DUPLICATED = 3
@@ -142,8 +141,6 @@ def sync(
     identity = Identity(host) if host and remote else identify(settings, host)
     store = settings.store(source)
     _import_libvirt()  # first, so that the daemon has little time to stop after the next check
-    from distjob.libvirt import late_starts
-
     if stopped.must_not_connect(uri) and not late_starts.needs_daemon(settings):
         _sync_stopped(identity if settings.placement else None, store, metrics_file)
     with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
@@ -191,8 +188,6 @@ def _starts_after_a_failure(
     settings: HostSettings, state: Path | None, conn: Any, metrics_file: Path | None
 ) -> Iterator[None]:
     """Repeat or report the pending starts in ``state``, if the store fails in the block."""
-    from distjob.libvirt import late_starts
-
     try:
         yield
     except DistjobError as error:
@@ -206,7 +201,7 @@ def _starts_after_a_failure(
         raise
 
 
-def _print_starts(results: Iterable[Result]) -> int:
+def _print_starts(results: Iterable[late_starts.Result]) -> int:
     """Print each result when it is known. Return the number of faults."""
     faults = 0
     for result in results:

@@ -13,6 +13,7 @@ pending.py      the starts of a boot that an outage has refused
 hook.py         the hook's decisions
 launchers.py    which of several copies of the launcher counts
 kept_off.py     report the guests whose start was refused
+late_starts.py  repeat the pending starts, for sync
 guest_xml.py    the hook's reading and marking of a guest's XML
 incoming.py     how the hook recognizes the target of a live migration
 agent.py        the service that answers the lock driver
@@ -20,6 +21,7 @@ resumes.py      the agent's decisions, without I/O
 copies.py       what the agent knows about each QEMU process
 markers.py      what the lock driver knows about each QEMU process
 daemons.py      find and name the libvirt daemons of this machine
+processes.py    whether a guest's QEMU process lives, whatever libvirt says
 stopped.py      release the claims of ended guests while the daemon is stopped
 setup.py        install a host, or remove the installation
 plan.py         the comparison of a host's files with the wanted ones, for setup and doctor

@@ -8,16 +8,11 @@ from importlib import import_module
 import pytest
 
 from distjob import BackendUnavailable, ConfigError
-from distjob.hypervisor import boot, kept_off, pending
+from distjob.hypervisor import boot, kept_off, late_starts, pending
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from support.store_requests import raises
-
-
-@pytest.fixture
-def late_starts(env):
-    return import_module("distjob.libvirt.late_starts")
 
 
 @pytest.fixture
@@ -34,7 +29,7 @@ def start(env, tmp_path):
 
 
 @pytest.fixture
-def repeat(env, late_starts, settings, start, tmp_path):
+def repeat(env, settings, start, tmp_path):
     """Return a function that repeats the starts, and returns what has become of the guest."""
 
     def repeat(error=None):
@@ -82,14 +77,12 @@ def test_start_of_an_undefined_guest_is_forgotten(repeat, tmp_path):
     assert (repeat(), pending.find(tmp_path)) == ("running", [])
 
 
-def test_guest_that_was_started_and_stopped_during_the_sync_stays_off(
-    late_starts, start, repeat, monkeypatch
-):
+def test_guest_that_was_started_and_stopped_during_the_sync_stays_off(start, repeat, monkeypatch):
     monkeypatch.setattr(late_starts, "_obstacle", lambda *_: start.forget())
     assert repeat() == "off"
 
 
-def test_nothing_starts_during_a_shutdown(late_starts, settings, repeat, monkeypatch):
+def test_nothing_starts_during_a_shutdown(settings, repeat, monkeypatch):
     assert late_starts.needs_daemon(settings)
     monkeypatch.setattr(boot, "is_shutting_down", lambda: True)
     assert (repeat(), late_starts.needs_daemon(settings)) == ("pending", False)

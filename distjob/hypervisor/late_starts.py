@@ -1,4 +1,4 @@
-"""Repeat the pending starts (see distjob/hypervisor/pending.py), for ``sync``.
+"""Repeat the pending starts (see pending.py), for ``sync``.
 
 Each start is an ordinary call of libvirt, so the hook and the lock driver decide on it.
 """
@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
-
-import libvirt
+from typing import Any, NamedTuple
 
 from distjob.client import Client
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
@@ -36,7 +34,7 @@ def needs_daemon(settings: HostSettings) -> bool:
 
 
 def repeat(
-    settings: HostSettings, state: Path, conn: libvirt.virConnect, store: Client | DistjobError
+    settings: HostSettings, state: Path, conn: Any, store: Client | DistjobError
 ) -> Iterator[Result]:
     """Repeat the pending starts in the hook's folder ``state``, and forget the cancelled ones.
 
@@ -55,7 +53,7 @@ def repeat(
         if boot.is_shutting_down():
             return
         obstacle = _obstacle(store, start.vm) if isinstance(store, Client) else ""
-        domain = _look_up(conn, start.vm)
+        domain = next((one for one in conn.listAllDomains() if one.UUIDString() == start.vm), None)
         if domain is not None and domain.isActive():  # the hook is deciding on another start
             continue
         # The file is read last, because the guest may have been started and stopped meanwhile.
@@ -71,16 +69,7 @@ def repeat(
             may_start = start.read() in (None, refusal)
 
 
-def _look_up(conn: libvirt.virConnect, vm: str) -> libvirt.virDomain | None:
-    try:
-        return conn.lookupByUUIDString(vm)
-    except libvirt.libvirtError as error:
-        if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
-            raise
-        return None
-
-
-def _is_cancelled(domain: libvirt.virDomain, cause: str) -> bool:
+def _is_cancelled(domain: Any, cause: str) -> bool:
     if cause == pending.AUTOSTART:
         return not domain.autostart()
     return cause == pending.SAVED and not domain.hasManagedSaveImage()
@@ -102,13 +91,11 @@ def _may_change_guest(job: JobStatus) -> bool:
     return job.alive and job.job not in ("query", "agent query", "query + agent query")
 
 
-def _start(
-    state: Path, domain: libvirt.virDomain, start: pending.Start, refusal: pending.Refusal
-) -> Result:
+def _start(state: Path, domain: Any, start: pending.Start, refusal: pending.Refusal) -> Result:
     name = domain.name()
     try:
         domain.create()
-    except libvirt.libvirtError as error:
+    except Exception as error:  # noqa: BLE001  this package does not import libvirtError
         # This call raises if the daemon has ended, so that the start stays pending.
         if domain.isActive():  # another caller was faster
             return Result(start.vm, name, "it is already running")
