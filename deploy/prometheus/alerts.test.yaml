@@ -147,20 +147,87 @@ tests:
               summary: a migration has left a guest of host-a paused
               what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
       - {eval_time: 8m, alertname: DistjobGuestStranded, exp_alerts: []}
-  - name: an autostart is refused, and an operator starts the guest
+  - name: after a boot, sync starts the guests of host-b, and those of host-a stay off
     interval: 1m
     input_series:
       - series: 'distjob_placement_kept_off_guests{instance="host-a"}'
-        values: 0 1x5 0x5
+        values: 0 1x7 0x5
+      - series: 'distjob_placement_kept_off_guests{instance="host-b"}'
+        values: 0 10x3 0x9
     alert_rule_test:
-      - eval_time: 2m
+      - {eval_time: 4m, alertname: DistjobGuestKeptOff, exp_alerts: []}
+      - eval_time: 7m
         alertname: DistjobGuestKeptOff
         exp_alerts:
           - exp_labels: {severity: critical, instance: host-a}
             exp_annotations:
-              summary: distjob has refused the autostart of a guest of host-a
-              what_to_do: Run distjob doctor --host on that host. It prints the reason and the command that starts the guest.
-      - {eval_time: 8m, alertname: DistjobGuestKeptOff, exp_alerts: []}
+              summary: guests of host-a are still off after its boot, because distjob has refused their start
+              what_to_do: Run distjob doctor --host on that host. If the store is unreachable, bring it back, and sync starts the guests. Otherwise doctor prints the reason and the remedy.
+      - {eval_time: 10m, alertname: DistjobGuestKeptOff, exp_alerts: []}
+  - name: one of two hosts has never had data
+    interval: 1m
+    input_series:
+      - series: 'up{job="node", instance="host-a", distjob="host"}'
+        values: 1x20
+      - series: 'up{job="node", instance="host-b", distjob="host"}'
+        values: 1x20
+      - series: 'distjob_placement_sync_timestamp_seconds{job="node", instance="host-b", distjob="host"}'
+        values: 0+60x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: DistjobHostDataMissing, exp_alerts: []}
+      - eval_time: 11m
+        alertname: DistjobHostDataMissing
+        exp_alerts: &missing
+          - exp_labels: {severity: warning, job: node, instance: host-a, distjob: host}
+            exp_annotations:
+              summary: host-a exports no result of distjob libvirt sync, so its guests are not monitored
+              what_to_do: Check that the host and its node_exporter are up, and that the textfile folder has a link to /run/distjob-sync/distjob.prom. Then read journalctl -u distjob-libvirt-sync there.
+  - name: the exporter of the only host goes down
+    interval: 1m
+    input_series:
+      - series: 'up{job="node", instance="host-a", distjob="host"}'
+        values: 1 1 0x60
+      - series: 'distjob_placement_sync_timestamp_seconds{job="node", instance="host-a", distjob="host"}'
+        values: 0 60 stale
+    alert_rule_test:
+      - {eval_time: 11m, alertname: DistjobHostDataMissing, exp_alerts: []}
+      - {eval_time: 13m, alertname: DistjobHostDataMissing, exp_alerts: *missing}
+      - {eval_time: 60m, alertname: DistjobHostDataMissing, exp_alerts: *missing}
+  - name: a host boots without the store, which returns after 15 minutes
+    interval: 1m
+    input_series:
+      - series: 'up{job="node", instance="host-a", distjob="host"}'
+        values: 1x20
+      - series: 'distjob_placement_stranded_guests{job="node", instance="host-a", distjob="host"}'
+        values: 0x20
+      - series: 'distjob_placement_kept_off_guests{job="node", instance="host-a", distjob="host"}'
+        values: 0x20
+      - series: 'distjob_placement_sync_timestamp_seconds{job="node", instance="host-a", distjob="host"}'
+        values: _x15 900+60x5
+    alert_rule_test:
+      - {eval_time: 11m, alertname: DistjobHostDataMissing, exp_alerts: *missing}
+      - {eval_time: 16m, alertname: DistjobHostDataMissing, exp_alerts: []}
+  - name: a host reboots within six minutes
+    interval: 1m
+    input_series:
+      - series: 'up{job="node", instance="host-a", distjob="host"}'
+        values: 1 0x4 1x14
+      - series: 'distjob_placement_sync_timestamp_seconds{job="node", instance="host-a", distjob="host"}'
+        values: 0 stale _x5 420+60x13
+    alert_rule_test:
+      - {eval_time: 6m, alertname: DistjobHostDataMissing, exp_alerts: []}
+      - {eval_time: 12m, alertname: DistjobHostDataMissing, exp_alerts: []}
+      - {eval_time: 12m, alertname: DistjobSyncFails, exp_alerts: []}
+  - name: no target is a libvirt host
+    interval: 1m
+    input_series:
+      - series: 'up{job="node", instance="mail"}'
+        values: 1x20
+      - series: 'up{job="node", instance="backup"}'
+        values: 0x20
+    alert_rule_test:
+      - {eval_time: 20m, alertname: DistjobHostDataMissing, exp_alerts: []}
+      - {eval_time: 20m, alertname: DistjobSyncFails, exp_alerts: []}
   - name: the target of a migration dies, and its claim is released later
     interval: 1m
     input_series:

@@ -1,5 +1,6 @@
 # Example alerts for distjob.hooks.metrics, distjob serve and distjob libvirt sync. Load them with
 # rule_files: [alerts.yaml], and test them with: promtool test rules alerts.test.yaml
+# Give the node_exporter target of each libvirt host the label distjob="host"; see docs/howto/placement.md.
 groups:
   - name: distjob
     rules:
@@ -136,10 +137,11 @@ groups:
           what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
       - alert: DistjobGuestKeptOff
         expr: distjob_placement_kept_off_guests > 0
+        for: 5m  # after a power cut, the store may be late, and sync then starts the guests
         labels: {severity: critical}
         annotations:
-          summary: "distjob has refused the autostart of a guest of {{ $labels.instance }}"
-          what_to_do: Run distjob doctor --host on that host. It prints the reason and the command that starts the guest.
+          summary: "guests of {{ $labels.instance }} are still off after its boot, because distjob has refused their start"
+          what_to_do: Run distjob doctor --host on that host. If the store is unreachable, bring it back, and sync starts the guests. Otherwise doctor prints the reason and the remedy.
       - alert: DistjobLeftoverClaim
         expr: distjob_placement_leftover_claims > 0
         for: 3m
@@ -153,3 +155,12 @@ groups:
         annotations:
           summary: "distjob libvirt sync has not finished on {{ $labels.instance }} for ten minutes"
           what_to_do: Read the log with journalctl -u distjob-libvirt-sync on that host.
+      - alert: DistjobHostDataMissing
+        # Only the label identifies a host that has never had data. "up" exists for a target that is
+        # down, too. After a boot without the store, the file has some gauges, but no timestamp.
+        expr: up{distjob="host"} unless on (job, instance) distjob_placement_sync_timestamp_seconds
+        for: 10m  # a reboot deletes the file
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} exports no result of distjob libvirt sync, so its guests are not monitored"
+          what_to_do: Check that the host and its node_exporter are up, and that the textfile folder has a link to /run/distjob-sync/distjob.prom. Then read journalctl -u distjob-libvirt-sync there.
