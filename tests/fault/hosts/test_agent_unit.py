@@ -37,3 +37,18 @@ def test_agent_restarts_after_setup_and_after_a_typo(boot: Callable[..., Contain
     host.run(f"echo DISTJOB_HOOK_NO_STORE=alow >>{SETTINGS}; systemctl restart {AGENT}")
     until(lambda: host.works(f"journalctl -u {AGENT} | grep status=78"))
     host.run(f"sed -i /alow/d {SETTINGS}; virsh start web-2")
+
+
+def test_agent_follows_a_replaced_file_without_a_restart(boot: Callable[..., Container]) -> None:
+    host = boot()
+    host.define("web-1", "web-2")
+    host.run(f"{SETUP} --lock-driver; systemctl restart libvirtd; virsh start web-1")
+    before = host.run(pid := f"systemctl show -P MainPID {AGENT}")
+
+    host.run(f"sed -i s/127.0.0.1/localhost/ {CONFIG}; virsh start web-2")
+    until(lambda: host.works(f"journalctl -u {AGENT} | grep 'settings have changed'"))
+    host.run("virsh suspend web-1; virsh resume web-1")
+    assert host.run(pid) == before
+
+    host.run(f"systemctl stop {AGENT}")
+    assert host.run(f"systemctl show -P Result {AGENT}").strip() == "success"

@@ -20,6 +20,7 @@ from distjob.hypervisor import agent as agent_module
 from distjob.hypervisor import boot, outage, pending, resumes
 from distjob.hypervisor.agent import Agent
 from distjob.hypervisor.copies import Copies
+from distjob.hypervisor.current_settings import CurrentSettings
 from distjob.hypervisor.markers import Markers
 from distjob.hypervisor.outage import Outage
 from distjob.hypervisor.settings import HostSettings
@@ -493,6 +494,12 @@ def test_settings_are_loaded_without_setenv(tmp_path, monkeypatch):
         patch.delattr(os, "putenv")
         assert HostSettings({"A_SITE": "east"}).store(file).namespace == "east"
     assert "A_SITE" not in os.environ
+
+
+def test_settings_are_loaded_under_a_lock(tmp_path, monkeypatch):
+    current = CurrentSettings(tmp_path / "distjob.conf", None)
+    monkeypatch.setattr(HostSettings, "store", lambda *_: current._loading.locked())
+    assert current.store(HostSettings({})) is True
 
 
 def test_stopped_agent_does_not_connect():
