@@ -49,7 +49,8 @@ def test_only_the_guests_that_are_still_wanted_start(boot, network) -> None:
         host.run(f"{SETUP} --lock-driver")
     a.run("printf 'ON_BOOT=start\\nON_SHUTDOWN=suspend\\n' >>/etc/default/libvirt-guests")
     a.run("virsh start saved; virsh start saved-by-manager; virsh managedsave saved-by-manager")
-    a.run("distjob hold $(virsh domuuid held) --reason disks")
+    a.run(f"distjob --config {CONFIG} hold $(virsh domuuid held) --reason disks")
+    a.run("systemctl stop libvirt-guests")  # in a container, the daemon would stop first
     a.shut_down()
     b.run("virsh start failed-over")
     boot_without_store(a, network)
@@ -67,7 +68,7 @@ def test_only_the_guests_that_are_still_wanted_start(boot, network) -> None:
     assert a.run("virsh domstate --reason saved") == "running (restored)"
 
     b.run("virsh destroy failed-over")
-    a.run("distjob discard $(virsh domuuid held)")
+    a.run(f"distjob --config {CONFIG} discard $(virsh domuuid held)")
     assert "'failed-over' was kept off" in a.fails("distjob libvirt sync")
     assert a.running() == {"wanted", "saved", "held"}
 
@@ -101,7 +102,7 @@ def test_store_that_returns_empty_starts_no_guest(boot, network) -> None:
     boot_without_store(host, network)
     network.start_store()
     assert "has no identity" in host.fails(f"{STOP_TIMER}; distjob libvirt sync")
-    assert "virsh start" in host.fails("distjob init; distjob libvirt sync")
+    assert "virsh start" in host.fails(f"distjob --config {CONFIG} init; distjob libvirt sync")
     assert host.running() == set()
 
 
