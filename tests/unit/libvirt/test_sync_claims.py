@@ -146,6 +146,12 @@ def test_process_that_ends_in_a_moment_is_not_reported(sync, living):
     assert sync(processes=living.copy, in_delay=living.clear) == ["released"]
 
 
+def test_guest_that_stops_during_the_listing_is_not_claimed_again(env, host, sync, living):
+    place(env, "b")
+    host.confirm_if_unchanged = lambda *_, **__: pytest.fail("claimed an ended guest")
+    assert sync(processes=iter([living, []]).__next__) == []
+
+
 def test_process_that_starts_after_the_listing_keeps_its_claim_unreported(env, sync, living):
     assert (sync(processes=iter([[], living]).__next__), hosts(env)) == ([], "a")
 
