@@ -20,18 +20,41 @@ _CAPABILITIES = (
     ",+sys_chroot,+sys_admin"
 )
 _ENVIRONMENT = {"PATH": images.PATH, "HOME": "/root", "LIBVIRT_DEFAULT_URI": "qemu:///system"}
+_RESCUE = f"""
+mkdir -p rescue work/root
+mount -o bind,ro "$0" rescue
+mount -t proc -o ro proc rescue/proc
+mount -t overlay host -o "lowerdir=$0,upperdir=disk/root,workdir=work/root" rescue/mnt
+exec env -i PATH={images.PATH} chroot rescue sh -ec "$1"
+"""
 
 
 class Container(Host):
-    """A booted host on which `setup` has not run, or a copy of the disk of ``clone_of``."""
+    """A booted host on which `setup` has not run, or a copy of the disk of ``clone_of``.
 
-    def __init__(self, network: Network, name: str = "", clone_of: Container | None = None) -> None:
+    ``opt`` replaces the folder /opt, which has distjob by default. The script ``before_boot`` runs
+    in a rescue system that has a clone's disk at /mnt.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        name: str = "",
+        clone_of: Container | None = None,
+        *,
+        opt: Path | None = None,
+        before_boot: str = "",
+    ) -> None:
         self._network, self._first_name = network, name
+        self.opt: Path = clone_of.opt if clone_of else opt or images.product()
         self.folder = network.new_folder()
         cgroups = images.run("findmnt", "-fnt", "cgroup2", "-o", "TARGET")
         self._cgroup = Path(cgroups, f"distjob-stock-{secrets.token_hex(4)}")
         if clone_of:
             images.run("cp", "-a", clone_of.folder / "disk", self.folder)
+        if before_boot:
+            rescue = "unshare", "--mount", "--net", "--pid", "--fork", "sh", "-ec", _RESCUE
+            images.run(*rescue, images.system(), before_boot, cwd=self.folder)
         network.cleanup.callback(self._remove_cgroup)
         self.power_on()
         self.await_boot()
@@ -66,7 +89,7 @@ class Container(Host):
             *("sh", "-ec", 'echo $$ >"$0/cgroup.procs"; exec "$@"', self._cgroup),
             *("env", "-i", f"PATH={images.PATH}", "container=other"),
             *("unshare", *_NAMESPACES, "--kill-child", "sh", _BOOT),
-            *(images.system(), images.product(), self._first_name, _CAPABILITIES),
+            *(images.system(), self.opt, self._first_name, _CAPABILITIES),
         )
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         until(lambda: children.read_text() or not self.is_on)

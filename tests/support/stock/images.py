@@ -76,7 +76,7 @@ def system(*more_packages: str) -> Path:
         run(*in_system(root, root / "opt", _CONFIGURE))
 
     files = [file.read_text() for file in sorted(FILES.rglob("*")) if file.is_file()]
-    return _cached("system", repr((packages, _CONFIGURE, files)).encode(), build)
+    return cached("system", repr((packages, _CONFIGURE, files)).encode(), build)
 
 
 @functools.cache
@@ -93,7 +93,7 @@ def product() -> Path:
 
     with tempfile.TemporaryDirectory() as folder:
         root, wheel = system(), build_wheel(ROOT, Path(folder))
-        return _cached("product", wheel.read_bytes() + _INSTALL.encode(), build)
+        return cached("product", wheel.read_bytes() + _INSTALL.encode(), build)
 
 
 def build_wheel(source: Path, folder: Path) -> Path:
@@ -102,7 +102,8 @@ def build_wheel(source: Path, folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def _cached(kind: str, inputs: bytes, build: Callable[[Path], None]) -> Path:
+def cached(kind: str, inputs: bytes, build: Callable[[Path], None]) -> Path:
+    """Return a folder that ``build`` has filled, once for the same ``inputs``."""
     folder = cache() / f"stock-{SUITE}" / f"{kind}-{hashlib.sha256(inputs).hexdigest()[:12]}"
     folder.parent.mkdir(parents=True, exist_ok=True)
     with folder.with_suffix(".lock").open("w") as lock:
