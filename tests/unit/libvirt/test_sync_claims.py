@@ -117,6 +117,11 @@ def living(env, host):
     return [Process(7, env.vm, "test")]
 
 
+def test_claim_of_an_ended_guest_is_released_although_its_name_is_in_use(env, host, sync):
+    host.start("ended", "test")
+    assert sync(processes=lambda: [Process(7, env.vm, "test")]) == ["claimed", "released"]
+
+
 def test_process_of_an_active_guest_is_not_reported(env, sync):
     assert sync(processes=lambda: [Process(7, env.vm, "test")]) == ["claimed"]
 
