@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.options import Source, source_origin, store_options
+from distjob.cli.options import Source, store_options
 from distjob.cli.output import mute_controller_warnings, print_note
 from distjob.client import connect
 from distjob.hypervisor.identity import identify
@@ -58,8 +58,6 @@ def agent(path: Path, host: str | None, hook_settings: Path | None, source: Sour
     from distjob.hypervisor.current_settings import CurrentSettings
 
     mute_controller_warnings()
-    if source_origin(click.get_current_context()) == "DISTJOB_CONFIG":
-        source = None  # distjob.conf overrides an inherited variable, as it does for the hook
     current = CurrentSettings(hook_settings or SETTINGS_FILE, source)
     name = identify(settings := current.host(), host).name
     current.store(settings)

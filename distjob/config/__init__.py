@@ -248,22 +248,27 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     return settings
 
 
-def load_and_check(source: object) -> tuple[Settings, Unnamed | None]:
-    """Load settings like `load`, but leave it to the caller to warn of a default or refuse it."""
+def load_and_check(
+    source: object, variables: Mapping[str, str] | None = None
+) -> tuple[Settings, Unnamed | None]:
+    """Load settings like `load`, but leave it to the caller to warn of a default or refuse it.
+
+    In ``${NAME}``, ``variables`` take precedence over the environment.
+    """
     if isinstance(source, Settings):
         return source, None
     if source is None and (file := os.environ.get("DISTJOB_CONFIG")):
         source = Path(file)  # never a URL, because the command takes the variable as a path
     try:
         with parsing_secrets():
-            return _load(source)
+            return _load(source, variables)
     finally:
-        del source  # error trackers record variables, and this one may have a password
+        del source, variables  # error trackers record variables, and these may have a password
 
 
-def _load(source: object) -> tuple[Settings, Unnamed | None]:
+def _load(source: object, variables: Mapping[str, str] | None) -> tuple[Settings, Unnamed | None]:
     origin, root = _read(source)
-    builder = Builder(origin)
+    builder = Builder(origin, variables)
     root = builder.expand_variables(root)
     if root.value is None:
         root = Node({})

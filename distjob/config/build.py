@@ -64,8 +64,9 @@ class Builder:
             to display instead of it.
     """
 
-    def __init__(self, origin: Origin) -> None:
+    def __init__(self, origin: Origin, variables: Mapping[str, str] | None = None) -> None:
         self._origin = origin
+        self._variables = {**os.environ, **variables} if variables else os.environ
         self._secrets: set[str] = set()
         self.templates: dict[str, str] = {}
 
@@ -86,7 +87,7 @@ class Builder:
             ]
         elif isinstance(node.value, str) and "${" in node.value:
             value = _VARIABLE.sub(lambda match: self._substitute(match, node, path), node.value)
-            if name := _empty_variable(node.value):
+            if name := self._empty_variable(node.value):
                 message = f"the environment variable {name} is empty"
                 log.warning("%s", self._origin.error(path, node.line, message))
             self.templates[path] = node.value
@@ -104,7 +105,7 @@ class Builder:
         for key, item in node.value.items():
             path = child_path(parent, key)
             expanded = _VARIABLE.sub(partial(self._substitute, node=item, path=path), key)
-            if name := _empty_variable(key):
+            if name := self._empty_variable(key):
                 raise self._origin.error(
                     path, item.line, f"the environment variable {name} is empty"
                 )
@@ -305,12 +306,17 @@ class Builder:
             message = "'${' without '}'; write ${NAME} for a variable, or $${ for a literal '${'"
         elif not _VARIABLE_NAME.fullmatch(name):
             message = "${...} must contain only a variable name; write $${ for a literal '${'"
-        elif name not in os.environ:
+        elif name not in self._variables:
             message = f"the environment variable {name} is not set"
         if message:
             raise self._origin.error(path, node.line, message)
-        self._secrets.add(os.environ[name])
-        return os.environ[name]
+        self._secrets.add(self._variables[name])
+        return self._variables[name]
+
+    def _empty_variable(self, text: str) -> str:
+        """Return the name of a variable in ``text`` whose value is empty, or ""."""
+        names = (name for escaped, name, _ in _VARIABLE.findall(text) if not escaped)
+        return next((name for name in names if not self._variables[name]), "")
 
     def _node_from_file(self, field: msgspec.structs.FieldInfo, node: Node, parent: str) -> Node:
         """Return the value of ``field``, read from the file that ``node`` names."""
@@ -357,12 +363,6 @@ def _secret_problem(text: str) -> str:
     if text != text.strip():
         return "begins or ends with white space or a line break, which is used as part of the value"
     return ""
-
-
-def _empty_variable(text: str) -> str:
-    """Return the name of a variable in ``text`` whose value is empty, or ""."""
-    names = (name for escaped, name, _ in _VARIABLE.findall(text) if not escaped)
-    return next((name for name in names if not os.environ[name]), "")
 
 
 def _seconds(value: Any) -> Any:

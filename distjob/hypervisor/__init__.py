@@ -5,6 +5,7 @@ the *host's settings*, ``distjob.conf``, and runs the *hook*, which maintains th
 `distjob.placement`). The hook and the agent need neither libvirt-python nor click.
 
 settings.py     the host's settings, its name and its store
+current_settings.py  the same, read again for each of the agent's decisions
 identity.py     the machine's fingerprint and its former names
 saves.py        refuse the restore of an outdated managed save
 outage.py       a request with a time limit, and when a store counts as unreachable

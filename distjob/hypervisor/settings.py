@@ -11,8 +11,7 @@ import os
 import re
 import socket
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -87,8 +86,6 @@ class HostSettings:
     def store(self, source: Source = None) -> Settings:
         """Load the store's settings from ``source``, or else from ``DISTJOB_CONFIG``.
 
-        It is not thread-safe, so a service calls it through `CurrentSettings`.
-
         Raises:
             ConfigError: The settings are invalid, a variable is misspelt, or no store is named.
                 The default stores are local, so that each host would admit every guest.
@@ -104,8 +101,7 @@ class HostSettings:
                 " set it to the settings file of the store that all hosts share"
             )
         try:
-            with _environment(self.variables):
-                settings, unnamed = load_and_check(source)
+            settings, unnamed = load_and_check(source, self.variables)
         except ConfigError as error:
             raise ConfigError(
                 f"{error}; check DISTJOB_CONFIG in the hook's distjob.conf"
@@ -181,17 +177,3 @@ def read_variables(
         raise ConfigError(f"cannot read the hook's settings: {os.fsdecode(shell.stderr).strip()}")
     pairs = (line.partition("=") for line in os.fsdecode(shell.stdout).split("\0") if line)
     return {name: value for name, _, value in pairs}
-
-
-@contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Add ``variables`` to `os.environ` in the block. The store's settings may refer to them.
-
-    The C library's environment stays as it is: setenv(3) can crash another thread's DNS lookup.
-    """
-    original = os.environ
-    os.environ = {**original, **variables}  # type: ignore[assignment]  # noqa: B003
-    try:
-        yield
-    finally:
-        os.environ = original  # noqa: B003

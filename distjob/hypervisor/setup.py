@@ -324,7 +324,7 @@ class Setup:
         units.systemctl(
             "reset-failed", *(unit.name for unit in plan.units)
         )  # and their start limits
-        if AGENT in plan.units:  # a running one may have an earlier release or store
+        if AGENT in plan.units:  # a running one may have an earlier release
             self._systemctl("restart", AGENT.name)
         if plan.lock_driver:
             self._await_agent()

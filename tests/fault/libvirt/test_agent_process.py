@@ -58,13 +58,11 @@ class Rig:
         state = f"DISTJOB_HOOK_STATE={self.folder}"
         self.conf = self.write("distjob.conf", "\n".join([*usual, state, *lines]))
 
-    def start(self, *options, **variables: str) -> None:
+    def start(self, *options) -> None:
         command = [sys.executable, "-m", "distjob", "libvirt", "agent", *options]
         command += ["--socket", self.socket, "--hook-settings", self.conf]
         with self.log.open("w") as log:
-            self.agent = self._stack.enter_context(
-                started(command, stderr=log, env=os.environ | variables)
-            )
+            self.agent = self._stack.enter_context(started(command, stderr=log))
         until(lambda: listens(self.socket) or self.agent.poll(), WAIT)
         assert self.agent.poll() is None, self.log.read_text()
 
@@ -156,7 +154,7 @@ def test_each_source_of_the_settings_is_followed(rig: Rig) -> None:
         rig.allows(vm := str(uuid.uuid4()))
         assert guests_in(rig.old | {"namespace": name(suffix)}) == {vm}
 
-    rig.start(DISTJOB_CONFIG=str(rig.yaml))
+    rig.start()
     link = rig.folder / "link.yaml"
     rig.configure(f"DISTJOB_CONFIG={link}")
     for each in ("link1", "link2"):
