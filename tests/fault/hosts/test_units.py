@@ -39,7 +39,7 @@ def test_only_ended_guests_are_released_without_the_daemon(
     host.fails("systemctl is-active libvirtd")
     assert observer.claims().keys() == {"web-1", "web-2", "survives"}
 
-    assert len(host.running()) == 3
+    until(lambda: len(host.running()) == 3)  # the daemon lists an ended guest until it reconnects
     host.shut_down()
     assert observer.claims().keys() == {"survives"}  # it ends after the last unit
 
