@@ -165,7 +165,7 @@ def sync(
         _print_report(report, identity.name)
         failed = 0
         if state is not None:
-            failed = _print_starts(late_starts.repeat(settings, state, conn, client))
+            failed = _print_starts(late_starts.repeat(settings, state, conn, own))
         guests = [] if remote else list(kept_off.find(settings, own, conn))
         for guest in guests:
             print_message(f"{guest.problem}; {guest.remedy}")

@@ -32,6 +32,7 @@ from distjob._util import clock
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
+    ConfigError,
     DistjobError,
     OutcomeUnknown,
     RecordError,
@@ -175,17 +176,30 @@ def _prepare(caller: Caller, request: _Request, settings: HostSettings, source: 
         return _admits(caller, request, settings, source, advice)
     try:
         allowed = _admits(caller, request, settings, source, "distjob libvirt sync will start it")
-    except (BackendUnavailable, OutcomeUnknown):  # such as a store that waits for its replicas
-        start.postpone(cause)
-        raise
-    except Exception:
-        start.forget()
+    except Exception as error:
+        if _lacks_answer(error):
+            start.postpone(cause)
+        else:
+            start.forget()
         raise
     if allowed:
         start.admit(cause)
     else:
         start.postpone(cause)
     return allowed
+
+
+def _lacks_answer(error: BaseException | None) -> bool:
+    """Return whether a start has failed without the store's decision, and may succeed later."""
+    from distjob.backend.identity import WrongStore
+
+    if not isinstance(error, ConfigError):
+        return isinstance(error, BackendUnavailable | OutcomeUnknown)
+    # Settings can seem wrong early in a boot, as when a server's clock is behind a certificate's
+    # date. But an emptied store has lost the claims, so an operator must decide on each guest.
+    while error is not None and not isinstance(error, WrongStore):
+        error = error.__context__
+    return error is None
 
 
 def _admits(
@@ -260,7 +274,7 @@ class _Store:
 
     def send(self, request: _Request, caller: Caller | None) -> bool:
         """Make the request. Return False if the store is unreachable, and raise any other error."""
-        from distjob.hypervisor.outage import Outage, OutageMemory, ask
+        from distjob.hypervisor.outage import BriefTry, Outage, OutageMemory, ask
         from distjob.hypervisor.saves import Image, folder_of
 
         daemon, image = None, Image(None, request.vm, request.name)
@@ -283,6 +297,7 @@ class _Store:
                 partial(self._run, request, daemon, image),
                 retries=is_ordinary and starts,
                 memory=OutageMemory(self._settings) if is_ordinary else None,
+                brief=BriefTry(admits=starts and boot.may_start_unchecked(self._settings)),
                 check=partial(_check_caller, caller if starts else None),
             )
         except Outage as error:

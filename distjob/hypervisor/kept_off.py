@@ -45,6 +45,11 @@ def note(state: Path, name: str, reason: str | None) -> None:
             file.write_text(reason, "utf-8", "replace")
 
 
+def has_note(state: Path, name: str) -> bool:
+    """Return whether a guest has a note. With the lock driver, a start in progress has one."""
+    return os.path.lexists(state / _FOLDER / f"{name}.txt")
+
+
 def state_of(settings: HostSettings, daemon: str | None) -> Path | None:
     """Return the hook's folder for a daemon of this machine, or None if it is another user's."""
     is_own_daemon = (daemon == SYSTEM) == (os.geteuid() == 0)
@@ -77,8 +82,8 @@ def find_pending(state: Path, conn: Any) -> dict[str, Guest]:
     vms = {start.vm for start in pending.find(state)}
     return {
         domain.UUIDString(): Guest(
-            f"guest {domain.name()!r} was kept off by an outage of the store after the boot",
-            "distjob libvirt sync starts it when the store works and no job holds the VM",
+            f"guest {domain.name()!r} was kept off by an outage after the boot",
+            "distjob libvirt sync starts it when the outage is over and no job holds the VM",
             is_fault=True,
         )
         for domain in (conn.listAllDomains(_INACTIVE) if vms else ())

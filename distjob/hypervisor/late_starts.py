@@ -6,16 +6,21 @@ Each start is an ordinary call of libvirt, so the hook and the lock driver decid
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from distjob.client import Client
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
-from distjob.hypervisor import boot, kept_off, pending
+from distjob.hypervisor import boot, kept_off, pending, saves
 from distjob.hypervisor.incoming import state_folder
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
+from distjob.placement.host import Host
 from distjob.rules.status import JobStatus
+
+_NO_AGENT = "the agent does not answer"
+"""A part of the lock driver's error; see data/lock_driver.c."""
 
 
 class Result(NamedTuple):
@@ -34,17 +39,17 @@ def needs_daemon(settings: HostSettings) -> bool:
 
 
 def repeat(
-    settings: HostSettings, state: Path, conn: Any, store: Client | DistjobError
+    settings: HostSettings, state: Path, conn: Any, store: Host | DistjobError
 ) -> Iterator[Result]:
     """Repeat the pending starts in the hook's folder ``state``, and forget the cancelled ones.
 
-    ``store`` is a client that has just worked, or the error that ``sync`` has got instead.
+    ``store`` is the host whose claims were just repaired, or the error that ``sync`` has got.
 
     Raises:
         libvirt.libvirtError: The daemon is unreachable.
         DistjobError: The store has become unreachable.
     """
-    # After any other error, as from an emptied store, the hook's refusal ends the pending start.
+    # After any other error, as from an emptied store, the hook decides whether the start stays.
     is_unavailable = isinstance(store, BackendUnavailable | OutcomeUnknown)
     may_start = not is_unavailable or boot.may_start_unchecked(settings)
     if not is_unavailable:
@@ -52,15 +57,20 @@ def repeat(
     for start in pending.find(state):
         if boot.is_shutting_down():
             return
-        obstacle = _obstacle(store, start.vm) if isinstance(store, Client) else ""
+        obstacle = _obstacle(store.client, start.vm) if isinstance(store, Host) else ""
         domain = next((one for one in conn.listAllDomains() if one.UUIDString() == start.vm), None)
         if domain is not None and domain.isActive():  # the hook is deciding on another start
             continue
+        has_moved = domain is not None and isinstance(store, Host) and _has_moved(store, domain)
         # The file is read last, because the guest may have been started and stopped meanwhile.
         if (refusal := start.read()) is None:
             continue
         if domain is None or _is_cancelled(domain, refusal.cause):
             start.forget()
+        elif has_moved:
+            start.forget()
+            kept_off.note(state, domain.name(), reason := "another host has claimed or saved it")
+            yield Result(start.vm, domain.name(), reason)
         elif obstacle:
             yield Result(start.vm, domain.name(), obstacle)
         elif may_start:
@@ -73,6 +83,16 @@ def _is_cancelled(domain: Any, cause: str) -> bool:
     if cause == pending.AUTOSTART:
         return not domain.autostart()
     return cause == pending.SAVED and not domain.hasManagedSaveImage()
+
+
+def _has_moved(host: Host, domain: Any) -> bool:
+    """Return whether the guest has failed over. The hook would admit it once it is off there."""
+    vm = domain.UUIDString()
+    with suppress(RecordError):  # the hook reports it
+        if host.client.placement(vm).others(host.name):
+            return True
+    # The hook checks a save of this host, whose record may have a former name of the host.
+    return not domain.hasManagedSaveImage() and saves.is_saved_elsewhere(host, vm)
 
 
 def _obstacle(client: Client, vm: str) -> str:
@@ -99,7 +119,9 @@ def _start(state: Path, domain: Any, start: pending.Start, refusal: pending.Refu
         # This call raises if the daemon has ended, so that the start stays pending.
         if domain.isActive():  # another caller was faster
             return Result(start.vm, name, "it is already running")
-        if start.read() == refusal:  # libvirt has refused before it called the hook
+        if _NO_AGENT in str(error):  # the lock driver could not ask the store
+            start.postpone(refusal.cause)
+        elif start.read() == refusal:  # libvirt has refused before it called the hook
             start.forget()
             kept_off.note(state, name, str(error))
         return Result(start.vm, name, str(error), is_fault=refusal.cause != pending.AUTOSTART)

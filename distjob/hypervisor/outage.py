@@ -22,7 +22,7 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
@@ -38,13 +38,20 @@ _BUSY_SECONDS = 120.0
 """How long the host itself may delay a request. It is then refused, which is no outage."""
 _FIRST_DELAY, _MAX_DELAY = 0.1, 1.0
 _REMEMBERED_SECONDS = 60.0
-_BRIEF_SECONDS = 1.0
 _OVERLOAD = 4
 """A host is overloaded if it has more runnable threads than this for each CPU."""
 
 
 class Outage(Exception):
     """The store has not answered."""
+
+
+class BriefTry(NamedTuple):
+    """How long a request waits for the store's first answer in a remembered outage."""
+
+    seconds: float = 1.0
+    admits: bool = False
+    """Whether an outage lets a guest run unchecked, so that it needs more evidence."""
 
 
 class OutageMemory:
@@ -84,6 +91,7 @@ def ask(
     *,
     retries: bool = True,
     memory: OutageMemory | None = None,
+    brief: BriefTry = BriefTry(),  # noqa: B008  it is immutable
     check: Callable[[], object] = lambda: None,
 ) -> T:
     """Return ``request(connect())``, which concerns ``vm``. The caller closes the client.
@@ -99,6 +107,7 @@ def ask(
         Exception: Any other error of the calls.
     """
     follows_outage = memory is not None and memory.is_recent()
+    brief_ticks = 0
 
     def attempt() -> T:
         client = connect()
@@ -108,17 +117,24 @@ def ask(
             attempts.note_answer()
         return request(client)
 
-    def is_brief() -> bool:
+    def is_brief_try_over() -> bool:
+        nonlocal brief_ticks
         if memory is None or not follows_outage or attempts.answered:
             return False
-        # On an overloaded host, a healthy store can miss the brief time. That must admit no guest.
-        return memory.is_recent() and not (settings.allow_without_store and _is_overloaded())
+        if not memory.is_recent():  # another call has had an answer, or the minute is over
+            return False
+        if brief.admits and _is_overloaded():  # the delay may be this host's own
+            return False
+        brief_ticks += 1
+        if brief.admits and attempts.failure is None:  # only the store's first address may be dead
+            return False
+        return brief_ticks / _TICKS_PER_SECOND >= brief.seconds
 
     # A patience of 0 limits no attempt, but must not retry for ever.
     attempts = _Attempts(attempt, memory, retries=retries and settings.patience > 0)
     attempts.start()
     try:
-        seconds = _await(attempts, settings.patience, is_brief, check)
+        seconds = _await(attempts, settings.patience, is_brief_try_over, check)
     finally:
         attempts.ended.set()
     if attempts.result.done():
@@ -196,16 +212,16 @@ class _Attempts(threading.Thread, Generic[T]):
 def _await(
     attempts: _Attempts[T],
     patience: float,
-    is_brief: Callable[[], bool],
+    ends_early: Callable[[], bool],
     check: Callable[[], object],
 ) -> float:
     """Wait for the result or a timeout. Return the seconds that the store has taken.
 
     It counts ticks and reads no clock, so a process that is starved or stopped loses no patience.
-    The ticks also show the launcher that the hook does not hang. Those in which ``is_brief`` is
-    true also count towards the brief time.
+    The ticks also show the launcher that the hook does not hang. ``ends_early`` is called at each
+    tick that counts.
     """
-    waited = brief = 0
+    waited = 0
     for tick in count(1):
         modules = len(sys.modules)  # the request may be waiting for another thread's imports
         if wait([attempts.result], 1 / _TICKS_PER_SECOND).done:
@@ -215,10 +231,7 @@ def _await(
                 raise BackendUnavailable("this host is too busy to ask the store; try again later")
             continue
         waited += 1
-        brief += is_brief()
-        is_over = patience > 0 and (
-            waited / _TICKS_PER_SECOND >= patience or brief / _TICKS_PER_SECOND >= _BRIEF_SECONDS
-        )
+        is_over = patience > 0 and (waited / _TICKS_PER_SECOND >= patience or ends_early())
         if is_over or waited % _TICKS_PER_SECOND == 0:
             check()
         if is_over:

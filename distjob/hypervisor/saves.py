@@ -115,6 +115,12 @@ def record(host: Host, folder: Path | None, vm: str, name: str) -> None:
     Image(folder, vm, name).record(host)
 
 
+def is_saved_elsewhere(host: Host, vm: str) -> bool:
+    """Return whether another host or daemon has a managed save that a start here would outdate."""
+    records = host.update_saves(vm, lambda old: old).values()
+    return any(not save.outdated and save.owner != _owner(host) for save in records)
+
+
 def folder_of(daemon: str | None, settings: Path | None) -> Path | None:
     """Return the folder of a daemon's images, given its name and the folder of its qemu.conf."""
     return settings and (SYSTEM_FOLDER if daemon == SYSTEM else settings / "qemu/save")

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import socket
+import subprocess
+import sys
+import uuid
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 import redis
 
 import distjob
-from distjob.hypervisor.outage import ask
-from distjob.hypervisor.settings import HostSettings
+from distjob.hypervisor import pending
+from distjob.hypervisor.outage import OutageMemory, ask
+from distjob.hypervisor.settings import HostSettings, read_variables
 from distjob.placement.host import Host
+from support.fixtures.hosts import HOOK
 from support.fixtures.stores import settings_of
 from support.names import NAME, FakeResolver
 from support.servers.plan import process_plan
@@ -21,6 +28,7 @@ from support.servers.redis_one import redis_process
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(600)
+VM = str(uuid.UUID(int=1))
 
 
 def start_despite_a_failure(store, repair) -> None:
@@ -84,3 +92,41 @@ def test_start_waits_for_a_redis_that_is_loading(tmp_path) -> None:
         )
     finally:
         server.kill()
+
+
+def refusal_after_an_outage(store, folder: Path) -> str:
+    """Run the hook of a host with ``allow`` that remembers an outage, and return its error."""
+    (config := folder / "distjob.yaml").write_text(json.dumps(store))
+    (folder / "qemu.d").mkdir()
+    (hook := folder / "qemu.d/distjob").symlink_to(HOOK)
+    (settings := folder / "distjob.conf").write_text(
+        f"DISTJOB={Path(sys.executable).with_name('distjob')} DISTJOB_CONFIG={config}\n"
+        f"DISTJOB_HOST=b DISTJOB_HOOK_STATE={folder} DISTJOB_HOOK_REQUIRE_JOB=no\n"
+        "DISTJOB_HOOK_NO_STORE=allow DISTJOB_HOOK_PATIENCE=120\n"
+    )
+    OutageMemory(HostSettings(read_variables(settings))).note_silence(math.inf)
+    command, xml = ("sh", hook, "web", "prepare"), f"<domain><uuid>{VM}</uuid></domain>"
+    end = subprocess.run(command, input=xml, capture_output=True, text=True, check=False)
+    assert end.returncode == 1, end.stderr
+    return end.stderr
+
+
+@pytest.mark.parametrize(("kind", "key"), [("etcd", "endpoints"), ("zookeeper", "hosts")])
+def test_store_that_returns_with_a_silent_member_is_asked(
+    kind, key, request, tmp_path, fresh_namespace
+) -> None:
+    store = settings_of(kind, request, tmp_path, fresh_namespace)
+    with distjob.connect(store) as jobs:
+        Host(jobs, "a").start(VM, "web")
+    server = request.getfixturevalue(f"{kind}_server")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        store[kind][key] = [f"127.0.0.1:{silent.getsockname()[1]}", f"{server.host}:{server.port}"]
+        assert "is on host 'a'" in refusal_after_an_outage(store, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
+def test_emptied_store_ends_a_pending_start(kind, request, tmp_path, fresh_namespace) -> None:
+    store = settings_of(kind, request, tmp_path, fresh_namespace) | {"store_id": str(uuid.uuid4())}
+    (start := pending.Start(tmp_path, VM)).postpone(pending.AUTOSTART)
+    assert "has no identity" in refusal_after_an_outage(store, tmp_path)
+    assert start.read() is None

@@ -7,6 +7,7 @@ import json
 from distjob.hypervisor.settings import SETTINGS_FILE
 from support.stock.host import CONFIG, SETUP, SYNC, until
 
+AGENT = "distjob-libvirt-agent"
 METRICS = "cat /run/distjob-sync/distjob.prom"
 STOP_TIMER = "systemctl stop distjob-libvirt-sync.timer distjob-libvirt-sync.service"
 
@@ -83,10 +84,11 @@ def test_start_stays_pending_if_the_store_fails_after_the_hook(boot, network) ->
     assert host.running() == set()
     host.run(f"journalctl -u libvirtd | grep 'cannot check guest'; rm {other_hook}; {STOP_TIMER}")
     network.start_store()
-    host.run(SYNC)
+    assert "agent does not answer" in host.fails(f"systemctl stop {AGENT}; distjob libvirt sync")
+    host.run(f"systemctl start {AGENT}; {SYNC}")
     assert host.running() == {"web"}
 
-    host.fails("virsh destroy web; systemctl stop distjob-libvirt-agent; virsh start web")
+    host.fails(f"virsh destroy web; systemctl stop {AGENT}; virsh start web")
     assert "by the lock driver" in host.fails("distjob libvirt sync")
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from distjob import BackendUnavailable, ConfigError, DistjobError, WrongHost
 from distjob.hypervisor import agent as agent_module
-from distjob.hypervisor import boot, outage, pending, resumes
+from distjob.hypervisor import boot, kept_off, outage, pending, resumes
 from distjob.hypervisor.agent import Agent
 from distjob.hypervisor.copies import Copies
 from distjob.hypervisor.current_settings import CurrentSettings
@@ -321,11 +321,30 @@ def test_outage_after_a_boot_makes_an_admitted_start_pending(
     rig, monkeypatch, verb, marker, starts
 ):
     (start := pending.Start(Path(), VM)).admit(pending.AUTOSTART)
+    kept_off.note(Path(), "web", "by the lock driver")
     monkeypatch.setattr(boot, "may_start_unchecked", lambda _: False)
     rig.allow_outage()
     rig.mark(marker)
     reply = rig.call(verb, version=NEW)
     assert bool(start.read()) == ("after the boot" in reply) == starts
+
+
+def test_refused_resume_of_a_guest_that_was_started_paused_makes_no_start_pending(rig):
+    (start := pending.Start(Path(), VM)).admit(pending.AUTOSTART)
+    rig.store = "down"
+    rig.mark("new")
+    assert (rig.call("resume", version=NEW)[0], start.read()) == ("-", None)
+
+
+def test_overloaded_agent_admits_a_resume_only_after_the_whole_patience(rig, monkeypatch):
+    rig.variables |= {"DISTJOB_HOOK_PATIENCE": "1h", "DISTJOB_HOOK_NO_STORE": "allow"}
+    outage.OutageMemory(HostSettings(rig.variables)).note_silence(3600)
+    monkeypatch.setattr(outage, "_OVERLOAD", 0)
+    monkeypatch.setattr(agent_module, "BriefTry", partial(outage.BriefTry, 0.1))
+    monkeypatch.setattr(outage, "_FIRST_DELAY", 0.5)
+    monkeypatch.setattr(agent_module, "ask", outage.ask)
+    fail_once(monkeypatch, agent_module._Store, "client", BackendUnavailable("down"))
+    assert (rig.call("resume", version=NEW)[0], rig.holder()) == ("+", "b")
 
 
 def test_agent_remembers_an_outage(rig, monkeypatch):

@@ -414,14 +414,15 @@ def test_only_a_start_of_the_boot_becomes_pending(
 
 
 @pytest.mark.parametrize(
-    "error", [None, ConfigError("wrong store"), DOWN, BackendUnavailable("no", refused=True)]
+    "error",
+    [None, TypeError("a bug"), ConfigError("TLS"), DOWN, BackendUnavailable("no", refused=True)],
 )
 def test_start_stays_pending_only_while_the_store_is_unavailable(daemon, monkeypatch, error):
     (start := pending.Start(daemon.folder / "state", VM)).postpone(pending.AUTOSTART)
     if error:
         monkeypatch.setattr("distjob.client.connect", raises(error))
     daemon.call("prepare")
-    assert bool(start.read()) == isinstance(error, BackendUnavailable)
+    assert bool(start.read()) == isinstance(error, BackendUnavailable | ConfigError)
 
 
 @pytest.mark.parametrize("starts", [1, 2])

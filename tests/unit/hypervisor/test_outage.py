@@ -12,7 +12,7 @@ import pytest
 
 from distjob import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
 from distjob.hypervisor import outage
-from distjob.hypervisor.outage import Outage, OutageMemory, ask
+from distjob.hypervisor.outage import BriefTry, Outage, OutageMemory, ask
 from distjob.hypervisor.settings import HostSettings
 from support.placement import corrupt
 from support.store_requests import raises
@@ -103,16 +103,15 @@ DOWN = raises(UNANSWERED[0])
 @pytest.fixture
 def host(tmp_path, monkeypatch):
     """Provide the settings of a host that remembers an outage, and is not overloaded."""
-    monkeypatch.setattr(outage, "_BRIEF_SECONDS", 0.1)
     monkeypatch.setattr(outage, "_OVERLOAD", 10**6)
     settings = HostSettings({**BRIEF.variables, "DISTJOB_HOOK_STATE": str(tmp_path)})
     assert not is_brief(settings)
     return settings
 
 
-def is_brief(settings):
+def is_brief(settings, *, admits=False):
     with pytest.raises(Outage) as error:
-        ask(settings, DOWN, "vm", print, memory=OutageMemory(settings))
+        ask(settings, DOWN, "vm", print, memory=OutageMemory(settings), brief=BriefTry(0.1, admits))
     return "after another call" in str(error.value)
 
 
@@ -130,8 +129,7 @@ def test_outage_of_another_store_is_not_remembered(host):
 @pytest.mark.parametrize("allows", [True, False])
 def test_overloaded_host_admits_no_guest_after_a_brief_call(host, monkeypatch, allows):
     monkeypatch.setattr(outage, "_OVERLOAD", 0)
-    host.allow_without_store = allows
-    assert is_brief(host) != allows
+    assert is_brief(host, admits=allows) != allows
 
 
 @pytest.mark.parametrize("error", [BackendUnavailable("no", refused=True), RecordError("newer")])
@@ -142,11 +140,14 @@ def test_refusal_ends_the_outage(host, error):
     assert not OutageMemory(host).is_recent()
 
 
-@pytest.mark.parametrize("answered", ["this call", "another call"])
+@pytest.mark.parametrize("answered", ["this call", "this call, read-only folder", "another call"])
 def test_answer_restores_the_whole_patience(host, jobs, monkeypatch, answered):
     host.patience, host.allow_without_store = 600, False
     memory, wait = OutageMemory(host), outage.wait
     has_begun, has_waited = threading.Event(), threading.Event()
+
+    if is_read_only := "read-only" in answered:
+        monkeypatch.setattr(memory, "note_answer", lambda: None)
 
     def work(*_):
         if answered == "another call":
@@ -166,4 +167,4 @@ def test_answer_restores_the_whole_patience(host, jobs, monkeypatch, answered):
         assert ask(host, connect, "vm", work, memory=memory, check=check) is jobs
     finally:
         has_waited.set()
-    assert not memory.is_recent()
+    assert memory.is_recent() == is_read_only

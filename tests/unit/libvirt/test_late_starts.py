@@ -12,6 +12,7 @@ from distjob.hypervisor import boot, kept_off, late_starts, pending
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
+from distjob.placement.saves import Save
 from support.store_requests import raises
 
 
@@ -33,7 +34,7 @@ def repeat(env, settings, start, tmp_path):
     """Return a function that repeats the starts, and returns what has become of the guest."""
 
     def repeat(error=None):
-        list(late_starts.repeat(settings, tmp_path, env.conn, error or env.jobs))
+        list(late_starts.repeat(settings, tmp_path, env.conn, error or Host(env.jobs, "a")))
         return "running" if env.raw.isActive() else "pending" if start.read() else "off"
 
     return repeat
@@ -80,6 +81,18 @@ def test_start_of_an_undefined_guest_is_forgotten(repeat, tmp_path):
 def test_guest_that_was_started_and_stopped_during_the_sync_stays_off(start, repeat, monkeypatch):
     monkeypatch.setattr(late_starts, "_obstacle", lambda *_: start.forget())
     assert repeat() == "off"
+
+
+def test_guest_that_another_host_claims_is_forgotten_even_during_a_job(env, repeat):
+    Host(env.jobs, "b").start(env.vm, "test")
+    with env.jobs.begin(env.vm, "modify"):
+        assert repeat() == "off"
+
+
+@pytest.mark.parametrize(("outdated", "result"), [(False, "off"), (True, "running")])
+def test_guest_that_another_host_has_saved_stays_off(env, repeat, outdated, result):
+    Host(env.jobs, "b").update_saves(env.vm, lambda _: {"1-1": Save("b", outdated)})
+    assert repeat() == result
 
 
 def test_nothing_starts_during_a_shutdown(settings, repeat, monkeypatch):
