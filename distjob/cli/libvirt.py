@@ -143,7 +143,7 @@ def sync(
     _import_libvirt()  # first, so that the daemon has little time to stop after the next check
     if stopped.must_not_connect(uri) and not late_starts.needs_daemon(settings):
         _sync_stopped(identity if settings.placement else None, store, metrics_file)
-    with exit_on_signals(), _open_libvirt(uri) as conn, ExitStack() as stack:
+    with exit_on_signals(), _exit_if_unreadable(), _open_libvirt(uri) as conn, ExitStack() as stack:
         from distjob.libvirt import Domains, orphans, placement
 
         daemon = name_of_uri(conn.getURI())
@@ -278,23 +278,28 @@ def _open_markers(conn: Any, metrics_file: Path | None) -> Iterator[Markers | No
     from distjob.hypervisor.driver_files import markers_of
     from distjob.libvirt.stranded import MarkerSnapshot
 
+    markers = markers_of(conn.getURI())
     try:
-        markers = markers_of(conn.getURI())
-        try:
-            yield markers
-        except DistjobError:
-            if markers is not None:
-                domains = {domain.UUIDString(): domain for domain in conn.listAllDomains()}
-                stranded = MarkerSnapshot(markers).stranded(domains.values())
-                for vm in sorted(stranded):
-                    print_message(
-                        f"guest {domains[vm].name()!r} ({vm}) is stranded: a migration has left it"
-                        " paused, and its resume needs the store. Keep this copy, and make the"
-                        " store reachable"
-                    )
-                if metrics_file is not None:
-                    _write_metrics(metrics_file, stranded_guests=len(stranded))
-            raise
+        yield markers
+    except DistjobError:
+        if markers is not None:
+            domains = {domain.UUIDString(): domain for domain in conn.listAllDomains()}
+            stranded = MarkerSnapshot(markers).stranded(domains.values())
+            for vm in sorted(stranded):
+                print_message(
+                    f"guest {domains[vm].name()!r} ({vm}) is stranded: a migration has left it"
+                    " paused, and its resume needs the store. Keep this copy, and make the"
+                    " store reachable"
+                )
+            if metrics_file is not None:
+                _write_metrics(metrics_file, stranded_guests=len(stranded))
+        raise
+
+
+@contextmanager
+def _exit_if_unreadable() -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         if error.filename is None:
             raise

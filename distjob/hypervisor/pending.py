@@ -74,8 +74,10 @@ class Start:
 
 def find(state: Path) -> list[Start]:
     """Return the pending starts, the one with the oldest refusal first."""
-    times = {}
-    for file in (state / _FOLDER).glob("*.pending"):
+    files, times = [], {}
+    with suppress(OSError):  # the folder is another user's
+        files = list((state / _FOLDER).glob("*.pending"))
+    for file in files:
         with suppress(OSError):  # the guest has just been started
             times[file.stem] = file.stat().st_mtime_ns
     return [Start(state, vm) for vm in sorted(times, key=times.__getitem__)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import uuid
 from importlib import import_module
 
@@ -132,3 +134,13 @@ def test_new_outage_ends_the_round_and_keeps_the_start(env, start, repeat, monke
     monkeypatch.setattr(pending, "find", lambda _: [start, start])
     monkeypatch.setattr(type(env.raw), "create", refuse)
     assert (repeat(), len(calls)) == ("pending", 1)
+
+
+def test_unreadable_folder_causes_no_traceback(env, tmp_path):
+    (settings := tmp_path / "distjob.conf").write_text(
+        f"DISTJOB_HOOK_STATE={tmp_path}/{'x' * 300}\n"  # even root cannot read this name
+        f"DISTJOB_CONFIG=sqlite:///{tmp_path}/jobs.db DISTJOB_HOST=a\n"
+    )
+    command = [sys.executable, "-m", "distjob", "libvirt", "sync", "--connect", "test:///default"]
+    end = subprocess.run([*command, "--hook-settings", settings], capture_output=True, check=False)
+    assert end.returncode in (0, 74), end.stderr  # in newer Pythons, glob finds no notes
