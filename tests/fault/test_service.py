@@ -1,4 +1,4 @@
-"""Run the service in docs/examples/service, and check docs/howto/long-jobs.md against it."""
+"""Run the service in docs/examples/service, and check docs/howto/workers.md against it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from support.workers import Worker
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "docs" / "examples" / "service"
-GUIDE = (ROOT / "docs" / "howto" / "long-jobs.md").read_text()
+GUIDE = (ROOT / "docs" / "howto" / "workers.md").read_text()
 MOVING = [f"vm-{number}" for number in range(1, 8)]
 STAYING = "vm-8"
 LIMIT = 2
