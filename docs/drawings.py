@@ -99,6 +99,11 @@ class Drawing:
             f' stroke-width="1.5"{style}/>'
         )
 
+    def arrow(self, x: float, x2: float, y: float, label: str) -> None:
+        """Add a horizontal arrow from ``x`` to ``x2``, with a label above it."""
+        self.line(x, y, x2, y, arrow=True)
+        self.text((x + x2) / 2, y - 8, label, anchor="middle")
+
     def __str__(self) -> str:
         return "\n".join([*self.parts, "</svg>", ""])
 
@@ -120,7 +125,7 @@ def slots() -> Drawing:
         drawing.box(20, 52 + 84 * index, 190, 60, color, f"{job} of ctl-{'bc'[index]}", label)
     drawing.box(300, 40, 150, 190, AMBER, "mask", *DEFAULT_MASK)
     drawing.text(375, 254, "allows these sync jobs", FAINT, anchor="middle")
-    drawing.text(375, 272, "while the async job runs", FAINT, anchor="middle")
+    drawing.text(375, 272, "while the long job runs", FAINT, anchor="middle")
     drawing.line(212, 82, 294, 82, RED, dashed=True)
     drawing.text(252, 74, "no", RED, anchor="middle")
     drawing.line(212, 166, 296, 166, arrow=True)
@@ -221,7 +226,136 @@ def components() -> Drawing:
     return drawing
 
 
-DRAWINGS = {"slots": slots, "session": session, "components": components}
+def job_states() -> Drawing:
+    """Draw the states of a long job, without and with workers."""
+    drawing = Drawing(
+        610,
+        "The states of a long job",
+        "A running job can be detached or orphaned, and is then adopted or discarded. An accepted"
+        " job waits for a worker instead. Once it is given up, it is retried or discarded.",
+    )
+    drawing.text(20, 30, "A job of begin_async", bold=True)
+    drawing.box(20, 50, 130, 240, GREEN, "running")
+    drawing.box(620, 50, 120, 240, FAINT, "ended")
+    drawing.arrow(152, 616, 76, "end(), distjob evict, or by default the owner's death")
+    for y, state, cause in (
+        (110, "detached", "detach()"),
+        (210, "orphaned", "the owner dies *"),
+    ):
+        drawing.box(340, y, 130, 70, AMBER, state)
+        drawing.arrow(152, 336, y + 18, cause)
+        drawing.arrow(338, 154, y + 56, "adopt()")
+        drawing.arrow(472, 616, y + 38, "distjob discard")
+    drawing.text(170, 304, '* with on_owner_loss="orphan"', FAINT)
+
+    drawing.line(20, 324, 740, 324, dashed=True)
+    drawing.text(20, 354, "A job of worker.accept", bold=True)
+    drawing.box(20, 372, 130, 220, BLUE, "waiting", "for a worker")
+    drawing.box(620, 372, 120, 220, FAINT, "ended", "done, failed", "or aborted")
+    drawing.box(340, 412, 130, 70, GREEN, "running")
+    drawing.box(340, 542, 130, 50, RED, "given up")
+    drawing.arrow(152, 616, 392, "distjob abort, before the first attempt")
+    drawing.arrow(152, 336, 432, "a worker adopts it")
+    drawing.arrow(338, 154, 468, "error, stop or crash")
+    drawing.arrow(472, 616, 444, "return, JobFailed")
+    drawing.text(544, 464, "or the last error", anchor="middle")
+    drawing.line(405, 484, 405, 538, arrow=True)
+    drawing.text(415, 506, "no attempt is left, and")
+    drawing.text(415, 524, "work may be unfinished")
+    drawing.arrow(338, 154, 572, "distjob retry")
+    drawing.arrow(472, 616, 572, "distjob discard")
+    return drawing
+
+
+def host() -> Drawing:
+    """Draw the parts that ``distjob libvirt setup`` installs, and their calls."""
+    drawing = Drawing(
+        400,
+        "One libvirt host",
+        "libvirt runs the hook, which claims guests in the store. A timer runs distjob libvirt"
+        " sync, which repairs the claims. The optional lock driver in libvirt's daemon asks the"
+        " host agent, which moves resume tokens.",
+    )
+    drawing.text(20, 30, "On each host", bold=True)
+    drawing.text(690, 30, "Shared", anchor="middle", bold=True)
+    drawing.box(20, 46, 150, 310, FAINT, "libvirt's daemon")
+    drawing.box(640, 46, 100, 310, GREEN, "store")
+    drawing.box(310, 46, 180, 54, BLUE, "libvirt hook", "admits or refuses")
+    drawing.arrow(172, 306, 76, "start, stop")
+    drawing.arrow(492, 636, 76, "claims, releases")
+    drawing.box(310, 124, 180, 50, BLUE, "distjob libvirt sync")
+    drawing.arrow(308, 174, 152, "lists guests")
+    drawing.arrow(492, 636, 152, "repairs claims")
+    drawing.box(335, 208, 130, 50, BLUE, "timer", "every minute")
+    drawing.line(400, 206, 400, 178, arrow=True)
+    drawing.box(28, 290, 134, 56, AMBER, "lock driver", "checks resumes", dashed=True)
+    drawing.box(310, 290, 180, 56, AMBER, "host agent", dashed=True)
+    drawing.arrow(164, 306, 320, "local socket")
+    drawing.arrow(492, 636, 320, "resume tokens")
+    drawing.text(20, 384, "The dashed parts are optional: setup --lock-driver adds them.", FAINT)
+    return drawing
+
+
+def migration() -> Drawing:
+    """Draw the timeline of a live migration; see distjob/placement/tokens.py."""
+    drawing = Drawing(
+        390,
+        "A live migration with the lock driver",
+        "The source offers the resume token, and the target accepts it before its process starts."
+        " Both hosts have a claim until the source ends. If the switch-over fails and the target"
+        " cannot return the resume token, the source stays paused: the guest is stranded.",
+    )
+    left, offer, accept, pause, resume, end, right = 130, 210, 300, 440, 540, 640, 745
+    for x, host_name, event in (
+        (offer, "source", "offers"),
+        (accept, "target", "accepts"),
+        (pause, "source", "pauses"),
+        (resume, "target", "resumes"),
+        (end, "source", "ends"),
+    ):
+        drawing.text(x, 26, host_name, anchor="middle")
+        drawing.text(x, 44, event, anchor="middle")
+        drawing.line(x, 52, x, 268, dashed=True)
+    rows = {
+        "source's copy": [(left, pause, GREEN, "runs"), (pause, end, AMBER, "paused")],
+        "target's copy": [
+            (accept, resume, AMBER, "receives the memory"),
+            (resume, right, GREEN, "runs"),
+        ],
+        "claims": [
+            (left, accept, BLUE, "source"),
+            (accept, end, BLUE, "source and target"),
+            (end, right, BLUE, "target"),
+        ],
+        "resume token": [
+            (left, offer, BLUE, "source"),
+            (offer, accept, FAINT, "offered"),
+            (accept, right, BLUE, "target"),
+        ],
+    }
+    for index, (name, spans) in enumerate(rows.items()):
+        y = 66 + 52 * index
+        drawing.text(14, y + 22, name, bold=True)
+        for since, until, color, label in spans:
+            drawing.box(since + 2, y, until - since - 4, 34, color, label)
+    drawing.line(pause, 270, resume, 270, RED)
+    drawing.line((pause + resume) / 2, 270, (pause + resume) / 2, 296, arrow=True)
+    stranded = (
+        "The source is paused, and needs the resume token back.",
+        "While the store or the target's host is down, the guest is stranded.",
+    )
+    drawing.box(offer, 300, right - offer, 74, RED, "If the switch-over fails", *stranded)
+    return drawing
+
+
+DRAWINGS = {
+    "slots": slots,
+    "session": session,
+    "components": components,
+    "job-states": job_states,
+    "host": host,
+    "migration": migration,
+}
 
 if __name__ == "__main__":
     for name, draw in DRAWINGS.items():

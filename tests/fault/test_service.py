@@ -1,4 +1,4 @@
-"""Run the service in docs/examples/service, and check docs/howto/workers.md against it."""
+"""Run the service in docs/examples/service, and check the guides against it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from support.workers import Worker
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "docs" / "examples" / "service"
-GUIDE = (ROOT / "docs" / "howto" / "workers.md").read_text()
+GUIDES = ROOT / "docs" / "howto"
 MOVING = [f"vm-{number}" for number in range(1, 8)]
 STAYING = "vm-8"
 LIMIT = 2
@@ -49,9 +49,10 @@ class Api:
     def __init__(self):
         self.port = free_port()
 
-    def __call__(self, method, path):
+    def __call__(self, method, path, headers=None):
         """Return the status and the body of a request for /vms/PATH."""
-        request = Request(f"http://127.0.0.1:{self.port}/vms/{path}", method=method)
+        url = f"http://127.0.0.1:{self.port}/vms/{path}"
+        request = Request(url, headers=headers or {}, method=method)
         try:
             response = build_opener(ProxyHandler({})).open(request, timeout=60)
         except HTTPError as error:
@@ -59,9 +60,9 @@ class Api:
         with response:
             return response.status, json.load(response)
 
-    def answers(self):
+    def answers(self, status=200):
         with suppress(URLError, ConnectionError):
-            return self("GET", STAYING)[0] == 200
+            return self("GET", STAYING)[0] == status
         return False
 
     def migrate(self, vm, target):
@@ -305,7 +306,8 @@ def test_database_refuses_the_late_write_of_an_earlier_holder(monkeypatch, fresh
 def test_command_of_the_guide_starts_the_service_and_ctrl_c_stops_it(start, tmp_path):
     sql.postgresql_program()
     api = Api()
-    [command] = re.findall(r"^pg_virtualenv .*", GUIDE, re.MULTILINE)
+    guide = (GUIDES / "workers.md").read_text()
+    [command] = re.findall(r"^pg_virtualenv .*", guide, re.MULTILINE)
     env = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
     env |= {"PGPORT": str(free_port()), "PYTHONDONTWRITEBYTECODE": "1"}
     process = start([*shlex.split(command), str(api.port)], cwd=ROOT, env=env, process_group=0)
@@ -334,7 +336,8 @@ def answer(api_module, error):
 
 
 def test_statuses_of_the_guide_are_those_of_the_example_and_cover_every_error(api_module):
-    rows = re.findall(r"^\| (\d{3}) \|(.*?)\|", GUIDE, re.MULTILINE)
+    guide = (GUIDES / "errors.md").read_text()
+    rows = re.findall(r"^\| (\d{3}) \|(.*?)\|", guide, re.MULTILINE)
     assert ("503", True) in [(status, "if `paused`" in names) for status, names in rows]
     documented = {
         getattr(distjob, name): int(status)
@@ -358,7 +361,8 @@ def test_answer_to_a_full_resource_shows_nothing_of_other_vms(api_module, tmp_pa
 
 
 def test_guide_says_which_jobs_are_granted_during_a_migration(tmp_path):
-    rows = re.findall(r"\| `(begin\w*)\(vm, \"(.+?)\"\)`.*\| (granted|waits) \|", GUIDE)
+    guide = (GUIDES / "jobs.md").read_text()
+    rows = re.findall(r"\| `(begin\w*)\(vm, \"(.+?)\"\)`.*\| (granted|waits) \|", guide)
     assert len(rows) >= 7
     with (
         distjob.connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs,
@@ -371,14 +375,45 @@ def test_guide_says_which_jobs_are_granted_during_a_migration(tmp_path):
             assert result == documented, job
 
 
-def test_code_of_the_guide_is_in_the_example_which_uses_the_sql_recipe():
+@pytest.mark.parametrize("call", ["asyncio.run(main())", "distjob.worker.run("])
+def test_worker_of_the_guide_runs_a_job_of_its_api_once_and_exits_on_sigterm(call, start, tmp_path):
+    blocks = re.findall(r"```python\n(.*?)```", (GUIDES / "workers.md").read_text(), re.DOTALL)
+    [program] = [block for block in blocks if call in block]
+    (tmp_path / "api.py").write_text("".join(block for block in blocks if "@app." in block))
+    settings = "{sqlite: {path: jobs.db}, history: true, session: {ttl: 120}}"
+    (tmp_path / "distjob.yaml").write_text(settings)
+    api = Api()
+    start([sys.executable, "-m", "uvicorn", "api:app", "--port", str(api.port)], cwd=tmp_path)
+    wait_for(lambda: api.answers(404), "an answer of the API")
+
+    def accept_backup(vm):
+        status, body = api("POST", f"{vm}/backups?pool=cold", {"Idempotency-Key": "monday"})
+        assert status == 202
+        return f"{vm}/backups/{body['ticket']}"
+
+    wanted, cancelled = accept_backup("vm-1"), accept_backup("vm-2")
+    assert api("POST", "vm-1/backups?pool=cold")[0] == 409
+    assert api("DELETE", cancelled)[0] == 202
+    worker = start([sys.executable, "-c", program], cwd=tmp_path, stdout=PIPE)
+    wait_for(lambda: api("GET", wanted)[1]["state"] == "done", "the backup")
+    wait_for(lambda: api("GET", cancelled)[1]["state"] == "aborted", "the abort")
+    assert accept_backup("vm-1") == wanted
+    worker.terminate()
+    assert (worker.stdout.read(), worker.wait()) == (b"copying vm-1 to cold\n", 0)
+
+
+def test_drain_guide_shows_the_files_of_the_example_and_no_other_code():
+    guide = (GUIDES / "drain.md").read_text()
+    included = re.findall(r"\{literalinclude\} \.\./examples/drain/(.*)", guide)
+    assert included == ["service.py", "handlers.py", "recipes.py"]
+    assert "```python" not in guide
+
+
+def test_example_is_short_and_uses_the_sql_recipe():
     code = "".join(file.read_text() for file in EXAMPLE.iterdir() if file.is_file())
     postgresql = recipe("PostgreSQL")
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
-    assert blocks
-    drain = "".join(file.read_text() for file in EXAMPLE.with_name("drain").glob("*.py"))
-    for text in (*blocks, postgresql.create, postgresql.upsert):
-        assert text in code + drain
+    assert postgresql.create in code
+    assert postgresql.upsert in code
     assert code.count("\n") < 250
 
 

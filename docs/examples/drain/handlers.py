@@ -74,5 +74,5 @@ async def migrate(jobs: AsyncClient, job: AsyncJobLease) -> None:
             await worker.step(job, "migrate", dom.migrateToURI3, uri, params, FLAGS)
 
 
-# The example of 0.5.0 has accepted its drains without a name, so they have that of their type.
+# A drain that was accepted without a name has that of its type, "maintenance".
 HANDLERS = {"drain": drain, "maintenance": drain, "migration out": migrate}

@@ -1,6 +1,6 @@
 """Test the effect of each failure on a guest under the lock driver, on real daemons.
 
-Each row of the table of failures in docs/reference/lock-driver.md has a test. For each guest,
+Each failure that is listed in docs/reference/lock-driver.md has a test. For each guest,
 QEMU's own events must show that no second copy and no outdated copy has run.
 """
 
@@ -473,14 +473,14 @@ def test_a_paused_target_never_runs_after_its_source_has_run_and_ended(
 ROWS = {
     "a pause and a resume": TestDuringAnOutage.test_a_paused_guest_resumes,
     "a reboot": TestDuringAnOutage.test_a_guest_reboots,
-    "during a snapshot": TestDuringAnOutage.test_a_guest_runs_after_a_snapshot,
+    "a snapshot": TestDuringAnOutage.test_a_guest_runs_after_a_snapshot,
     "a dump": TestDuringAnOutage.test_a_guest_runs_after_a_dump,
     "a failed save": TestDuringAnOutage.test_a_guest_runs_after_a_failed_save,
-    "a disk is attached": TestDuringAnOutage.test_a_running_or_paused_guest_gets_a_disk,
-    "the beginning": test_a_migration_is_refused_during_an_outage_and_works_afterwards,
-    "is cancelled": test_the_source_runs_if_a_migration_is_cancelled_during_an_outage,
-    "outage at the switch-over": test_a_migration_switches_over_during_an_outage,
+    "a disk's attachment": TestDuringAnOutage.test_a_running_or_paused_guest_gets_a_disk,
+    "cancellation": test_the_source_runs_if_a_migration_is_cancelled_during_an_outage,
+    "the switch-over": test_a_migration_switches_over_during_an_outage,
     "post-copy": test_a_migration_switches_to_post_copy_during_an_outage,
+    "the beginning": test_a_migration_is_refused_during_an_outage_and_works_afterwards,
     "a revert": test_a_revert_is_refused_during_an_outage_and_works_afterwards,
     "cannot start its CPUs": test_the_source_runs_again_if_the_target_cannot_start_its_cpus,
     "switch-over fails": test_sync_resumes_the_source_of_a_switch_over_that_failed_during_an_outage,
@@ -493,8 +493,10 @@ ROWS = {
 
 
 @pytest.mark.second_tier
-def test_each_row_of_the_table_of_failures_has_a_test() -> None:
+def test_each_documented_failure_has_a_test() -> None:
     lines = (ROOT / "docs/reference/lock-driver.md").read_text().splitlines()
-    failures = [line.split("|")[1] for line in lines if line.startswith("| ")][1:]
+    [harmless] = [line for line in lines if line.startswith("An outage does not affect")]
+    failures = harmless.split(", ")
+    failures += [line.split("|")[1] for line in lines if line.startswith("| ")][1:]
     for phrase, failure in zip(ROWS, failures, strict=True):
         assert phrase in failure

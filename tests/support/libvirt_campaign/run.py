@@ -245,7 +245,7 @@ class Campaign:
         """Wait for a random moment: early, while memory is copied, or near a migration's end.
 
         A daemon is never killed near the end. If the target's reply is lost then, libvirt resumes
-        the source without calling a hook; see the limits in docs/howto/placement.md.
+        the source without calling a hook; see "Limitations" in docs/reference/libvirt-hook.md.
         """
         moment, delay = rng.choice(("early", "copy", "end")), rng.random()
         migrations = [pair for pair in running if pair[0].kind in LIVE_MIGRATIONS]
