@@ -2,7 +2,8 @@
 
 Every fenced code block must use a language in `KINDS`, because an example that is never checked
 soon becomes outdated. Blocks of ``text``, ``toml`` and ``json`` are allowed but not checked.
-Those of ``sql`` run in tests/fault/test_sql_recipes.py.
+A ``text`` block after the word "prints:" must be the output of the Python block before it.
+Blocks of ``sql`` run in tests/fault/test_sql_recipes.py.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 KINDS = {"python", "yaml", "console", "sh", "text", "toml", "json", "sql"}
-SPHINX_DIRECTIVES = {"{toctree}", "{literalinclude}"}  # checked by the build in test_site.py
+SPHINX_DIRECTIVES = {"{toctree}", "{literalinclude}", "{include}"}  # checked in test_site.py
 _CODE_BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\]\(([^()\s]+)\)")
 _PATH = re.compile(r"`((?:\.ci|backends|deploy|distjob|docs|tests)/[\w./-]+)`")
@@ -136,7 +137,7 @@ def test_every_code_block_has_a_known_language(block: Block) -> None:
 @pytest.mark.parametrize(
     "page", sorted({block.page for block in _blocks_of_kind("python")}), ids=_page_id
 )
-def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_blocks_run_and_print_the_output_shown(page, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # tmp_path may be on tmpfs
     settings = "{namespace: docs, job: {wait: 5}, sqlite: {path: %s}}"
@@ -148,12 +149,29 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
         require_libvirt()
     # These calls change the whole process.
     if any(re.search(r"libvirt\.install\(|settings\.configure\(", block.text) for block in blocks):
-        done = python("".join(block.text for block in blocks))
+        done = python("__name__ = 'docs'\n" + "".join(block.text for block in blocks))
         assert (done.returncode, "Warning" in done.stderr) == (0, False), done.stderr
+        for block in blocks:
+            assert re.search(_output_pattern(block), done.stdout), f"{block}: {done.stdout}"
         return
     for block in blocks:
         code = "\n" * (block.line - 1) + block.text  # keep line numbers in tracebacks
         exec(compile(code, str(page), "exec"), names)
+        output = capsys.readouterr().out
+        assert re.fullmatch(_output_pattern(block), output), f"{block}: {output}"
+
+
+def _output_pattern(program):
+    """Return a pattern for the output that the page shows. Long numbers and "..." can vary."""
+    later = (block for block in BLOCKS if block.page == program.page and block.line > program.line)
+    output = next(later, None)
+    if output is None or output.kind != "text":
+        return "(?s).*"
+    introduction = program.page.read_text().splitlines()[output.line - 4]
+    if not introduction.endswith("prints:"):
+        return "(?s).*"
+    pattern = ".*".join(map(re.escape, output.text.split("...")))
+    return "(?s)" + re.sub(r"\d{4,}", r"\\d+", pattern)
 
 
 @pytest.mark.parametrize("block", _blocks_of_kind("yaml"), ids=str)
