@@ -1,4 +1,4 @@
-"""Run the examples of docs/howto/services.md in real Celery, gunicorn and uWSGI processes."""
+"""Run the examples of docs/howto/services.md in real Celery and web server processes."""
 
 from __future__ import annotations
 
@@ -154,12 +154,35 @@ def test_each_worker_of_the_django_example_has_its_own_session(store, heading, w
         assert jobs.list() == []
 
 
-def test_django_example_names_the_holder_of_a_busy_vm(settings):
+@pytest.mark.parametrize(("server", "framework"), [("gunicorn", "django"), ("uvicorn", "fastapi")])
+def test_web_example_refuses_a_busy_vm_without_naming_hosts(settings, server, framework):
     with (
         distjob.connect(settings) as jobs,
-        jobs.begin("vm", Job.MODIFY, api="resize"),
-        serving("gunicorn", _example_containing("django")) as reboot,
+        serving(server, _example_containing(framework)) as reboot,
     ):
+        with jobs.begin("vm", Job.MODIFY):
+            [holder] = jobs.status("vm").holders
+            status, body = reboot("vm")
+        assert status == 409
+        [blocker] = json.loads(body)["jobs"]
+        assert blocker.keys() == holder.public().keys()
+        assert "modify" in blocker.values()
+        assert holder.host not in blocker.values()
+
         status, body = reboot("vm")
-    assert status == 409
-    assert "resize" in body
+        assert (status, json.loads(body)) == (200, {"rebooted": "vm"})
+
+
+def test_sigterm_example_ends_its_job(settings):
+    settings.write_text(settings.read_text() + "session: {ttl: 600}\n")
+    with (
+        distjob.connect(settings) as jobs,
+        subprocess.Popen([sys.executable, "-c", _example_containing("signal.pause")]) as program,
+    ):
+        try:
+            until(lambda: jobs.status("vm-42").holders, 60)
+            program.terminate()
+            assert program.wait(60) == 0
+        finally:
+            program.kill()
+        assert jobs.status("vm-42").idle
