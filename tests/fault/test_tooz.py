@@ -199,4 +199,4 @@ def test_locks_beside_a_member_of_0_2_0(
         assert lock.acquire(blocking=False)
         assert lock.release()
         with lock(shared=True):
-            assert earlier("acquire"), "docs/reference/tooz.md states this limit"
+            assert earlier("acquire"), "docs/howto/tooz.md states this limit"

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 PAGE = Path(__file__).parents[2] / "docs" / "explanation" / "fencing.md"
+UPGRADING = PAGE.parents[1] / "reference" / "upgrading.md"
 
 
 class Recipe(NamedTuple):
@@ -19,14 +20,18 @@ class Recipe(NamedTuple):
     """The statements that upgrade the table of an earlier release."""
 
 
+def sql_blocks(page, heading):
+    section = page.read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    return re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
+
+
 def recipe(server: str) -> Recipe:
     """Return the statements under the heading ``server``, and the page's function ``admit``."""
     text = PAGE.read_text()
-    section = text.partition(f"### {server}\n")[2].partition("\n#")[0]
-    sql, *upgrade = re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
+    [sql] = sql_blocks(PAGE, server)
     create, timeout, upsert = map(str.strip, re.sub(r" *--.*", "", sql).split(";")[:-1])
     blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     [code] = [block for block in blocks if "def admit(" in block]
     names: dict[str, Any] = {"RAISE_MARKS": upsert}
     exec(compile(code, str(PAGE), "exec"), names)
-    return Recipe(create, timeout, upsert, names["admit"], upgrade)
+    return Recipe(create, timeout, upsert, names["admit"], sql_blocks(UPGRADING, server))
