@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from sphinx.environment import BuildEnvironment
 
 ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT))
+sys.path[:0] = [str(ROOT), str(ROOT / "docs")]
 
 project = "distjob"
 author = copyright = "The distjob authors"  # noqa: A001  # Sphinx reads it under this name
 release = version = distjob.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "api_links"]
 suppress_warnings = ["misc.highlighting_failure"]  # some JSON and YAML examples are incomplete
 linkcheck_timeout = 20
 
@@ -115,7 +115,7 @@ def resolve_reference(
 def protect_attribute_docstrings(app: Sphinx) -> None:
     """Keep napoleon from reading the text before a colon as the type of an attribute.
 
-    Napoleon's listener has priority 500. The listeners class_name it save and restore the lines.
+    Napoleon's listener has priority 500. The listeners around it save and restore the lines.
     """
     saved: list[str] = []
 

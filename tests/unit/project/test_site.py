@@ -109,3 +109,13 @@ def test_docstring_examples_are_rendered_as_code(site: Path) -> None:
     """Without a preceding ``::``, indented text becomes a block quote and loses its line breaks."""
     for file in (site / "reference" / "api").glob("*.html"):
         assert "<blockquote" not in file.read_text(), file
+
+
+def test_guides_link_names_to_the_api_but_not_job_types(site, pages):
+    anchors = {urlsplit(link).fragment for link in pages[site / "howto" / "jobs.html"].links}
+    assert {"distjob.Client.begin", "distjob.Lease.end", "distjob.JobTimeout"} <= anchors
+    assert "distjob.Job.DESTROY" not in anchors
+
+
+def test_overview_has_the_guarantees_and_limitations_of_the_readme(site, pages):
+    assert {"guarantees", "what-it-does-not-do"} <= pages[site / "index.html"].anchors
