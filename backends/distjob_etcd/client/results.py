@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-import queue
+import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -22,17 +22,33 @@ def results_factory(runtime: Runtime) -> Callable[[], ThreadResults | TaskResult
 
 
 class ThreadResults:
-    """The results of one call, for which a thread waits."""
+    """The results of one call, for which a thread waits.
+
+    On Python 3.11, `queue.SimpleQueue.get` waits forever if a signal handler outlasts its timeout.
+    """
+
+    __slots__ = ("_results", "_wakeup")
 
     def __init__(self) -> None:
-        self._results: queue.SimpleQueue[bytes | Failure] = queue.SimpleQueue()
-        self.put = self._results.put
+        self._results: deque[bytes | Failure] = deque()
+        self._wakeup = threading.Lock()
+        self._wakeup.acquire()
+
+    def put(self, result: bytes | Failure) -> None:
+        try:
+            self._results.append(result)
+        finally:  # a signal handler may raise, and the waiter must still wake up
+            try:  # noqa: SIM105  a signal handler could run in `suppress`
+                self._wakeup.release()
+            except RuntimeError:  # an earlier result has released it
+                pass
 
     async def get(self, seconds: float | None) -> bytes | Failure | None:
-        try:
-            return self._results.get(timeout=seconds)
-        except queue.Empty:
-            return None
+        timeout = -1 if seconds is None else seconds
+        # The lock can still be released for a result that was taken. That round takes no time.
+        while not self._results and self._wakeup.acquire(timeout=timeout):
+            pass
+        return self._results.popleft() if self._results else None
 
 
 class TaskResults:

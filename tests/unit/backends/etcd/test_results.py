@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 
 from distjob_etcd.client.results import TaskResults, Timeouts
 
@@ -34,3 +36,24 @@ def test_later_call_times_out_after_the_earliest_was_cancelled() -> None:
         assert await asyncio.wait_for(second, LONG) is None
 
     asyncio.run(steps())
+
+
+SLOW_HANDLER = """
+import asyncio, signal, time
+from distjob_etcd.client.results import ThreadResults
+
+async def main():
+    results = ThreadResults()
+    signal.signal(signal.SIGALRM, lambda *_: time.sleep(0.5))
+    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    assert await results.get(0.3) is None
+    results.put(b"a")
+    results.put(b"b")
+    assert [await results.get(0) for _ in range(3)] == [b"a", b"b", None]
+
+asyncio.run(main())
+"""
+
+
+def test_wait_ends_after_a_signal_handler_has_outlasted_its_deadline() -> None:
+    subprocess.run([sys.executable, "-c", SLOW_HANDLER], check=True, timeout=30)
