@@ -30,5 +30,6 @@ def install_command(extra: str) -> str:
                 # These commands replace the installation, so they must repeat its extras.
                 earlier = " ".join(re.findall(pattern, file.read_text("utf-8")))
                 extras = sorted({"cli", extra, *re.findall(r"[\w-]+", earlier)})
-                return f'{command} "distjob-vm[{",".join(extras)}]"'
+                return f'{command} ".[{",".join(extras)}]"  # in your clone of distjob'
+    # distjob-vm is on no index, but pip finds it installed, and fetches only the extra's packages.
     return f'pip install "distjob-vm[{extra}]"'

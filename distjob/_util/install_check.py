@@ -12,7 +12,7 @@ import os
 import sys
 
 _OTHER_PROJECT_FILE = "distjob_core.py"
-_REINSTALL = "pip install --force-reinstall --no-deps distjob-vm"
+_REINSTALL = "pip install --force-reinstall --no-deps ."
 
 
 def warn_if_damaged() -> None:
@@ -23,12 +23,12 @@ def warn_if_damaged() -> None:
         _warn(
             f"{folder} also holds the files of another project, named distjob on PyPI, and one"
             " project has overwritten the other's __init__.py."
-            f" To repair it: pip uninstall distjob; {_REINSTALL}"
+            f" To repair it, run in your clone of distjob: pip uninstall distjob; {_REINSTALL}"
         )
     elif getattr(sys.modules.get("distjob"), "__file__", None) is None:
         _warn(
             f"{folder} has no __init__.py: uninstalling another project named distjob removed it."
-            f" To repair it: {_REINSTALL}"
+            f" To repair it, run in your clone of distjob: {_REINSTALL}"
         )
 
 

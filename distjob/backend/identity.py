@@ -116,7 +116,11 @@ class Identity:
         text = f"{where}: namespace {self._namespace!r} has {actual}"
         if self._pinned:
             command = "distjob init --force" if found else "distjob init"
-            advice = f"check the address and the namespace; if they are right, run '{command}'"
+            # An operator's shell does not have the settings of a service or of the libvirt hook.
+            advice = (
+                f"check the address and the namespace; if they are right, run '{command}'"
+                " with --config and the file that has this store_id"
+            )
             return WrongStore(f"{text}, but store_id is {self._pinned}", advice, permanent=True)
         advice = (
             "the store has lost its data, or its address leads to several servers; "

@@ -112,17 +112,17 @@ def test_token_file_may_be_saved_on_windows(tmp_path):
         (
             "pipx_metadata.json",
             '{"main_package": {"package_or_url": "distjob-vm[redis,web]"}}',
-            'pipx install --force "distjob-vm[cli,etcd,redis,web]"',
+            'pipx install --force ".[cli,etcd,redis,web]"  # in your clone of distjob',
         ),
         (
             "uv-receipt.toml",
             '[tool]\nrequirements = [{ name = "distjob-vm" }]',
-            'uv tool install "distjob-vm[cli,etcd]"',
+            'uv tool install ".[cli,etcd]"  # in your clone of distjob',
         ),
         (
             "uv-receipt.toml",
             '[tool]\nrequirements = [{ name = "distjob-vm", extras = ["cli", "redis"] }]',
-            'uv tool install "distjob-vm[cli,etcd,redis]"',
+            'uv tool install ".[cli,etcd,redis]"  # in your clone of distjob',
         ),
     ],
 )

@@ -75,7 +75,7 @@ def test_warns_if_the_other_project_was_installed_first(
     (tmp_path / "distjob" / "distjob_core.py").write_text("theirs = True\n")
     _, stderr = python(f"{script}\nimport distjob.aio, distjob.hooks.metrics; distjob.connect")
     assert stderr.count(MIXED_WARNING) == 1
-    assert "pip uninstall distjob; pip install --force-reinstall --no-deps distjob-vm" in stderr
+    assert "pip uninstall distjob; pip install --force-reinstall --no-deps .\n" in stderr
     assert "Traceback" not in stderr
     _, stderr = python(script, "-W", "error")
     assert f"RuntimeWarning: {tmp_path}/distjob {MIXED_WARNING}" in stderr
