@@ -456,7 +456,8 @@ class Client(BaseClient):
         Args:
             vm: The VM's name.
             kind: The expected type of the job, an `AsyncJob` or its string value.
-            ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+            ticket: The expected `JobStatus.ticket` of the job, or the ticket that
+                `distjob.worker.accept` returned. None accepts any ticket.
             on_error: "detach" detaches the job if any exception leaves the ``with`` block. By
                 default, only the exceptions that `AsyncJobLease` lists do so.
             api: A description of your operation, as for `begin`.
@@ -498,8 +499,8 @@ class Client(BaseClient):
 
         Args:
             vm: The VM's name.
-            ticket: A `JobStatus.ticket` of the job, which can be from before an adoption. None
-                accepts any job.
+            ticket: A `JobStatus.ticket` of the job, which can be from before an adoption, or the
+                ticket that `distjob.worker.accept` returned. None accepts any job.
             reason: An explanation for display, at most 255 printable characters.
             api: Deprecated. If ``api`` or ``wait`` is given and the mask does not allow an abort,
                 the call waits like ``begin(vm, "abort")``.
@@ -531,7 +532,8 @@ class Client(BaseClient):
 
         Args:
             vm: The VM's name.
-            ticket: The expected `JobStatus.ticket` of the job. None accepts any ticket.
+            ticket: The expected `JobStatus.ticket` of the job, or the ticket that
+                `distjob.worker.accept` returned. None accepts any ticket.
 
         Returns:
             The status of the discarded job.
@@ -554,7 +556,8 @@ class Client(BaseClient):
 
         Args:
             vm: The VM's name.
-            tickets: The `JobStatus.ticket` of each job or request to remove.
+            tickets: The `JobStatus.ticket` of each job or request to remove, or the ticket that
+                `distjob.worker.accept` returned.
             reason: An explanation that waiters receive, at most 255 printable characters.
 
         Returns:

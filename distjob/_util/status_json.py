@@ -65,6 +65,9 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     resource: Annotated[
         str | None, msgspec.Meta(description="The resource in whose queue a VM's waiter is.")
     ] = None
+    adding: Annotated[
+        bool, msgspec.Meta(description="Whether this waiter is the VM's async job, in add_limits.")
+    ] = False
 
 
 class VMData(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from distjob.cli.names import resolve
+from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import Seconds, Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import (
     exit_on_signals,
@@ -14,7 +14,7 @@ from distjob.cli.output import (
 )
 from distjob.client import connect
 from distjob.limits.announcements import PermitWaiter
-from distjob.rules.messages import owner_name
+from distjob.rules.messages import owner_name, status_title
 from distjob.rules.status import JobStatus
 
 
@@ -43,7 +43,8 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     with exit_on_signals(), connect(source) as client:
         vm = resolve(client, vm)
         if wait is None:
-            job = client.abort(vm, ticket=ticket, reason=reason)
+            with advising_uuid(client, vm):
+                job = client.abort(vm, ticket=ticket, reason=reason)
         else:
             from distjob._compat.abort import abort_waiting
             from distjob._compat.cli import print_deprecated
@@ -62,7 +63,7 @@ def _describe_result(job: JobStatus) -> str:
         return f"{job.job} of {owner} was cancelled while it waited for resource {job.resource!r}"
     if job.slot is None:
         return f"{job.job} of {owner} was cancelled while it waited"
-    name = f"{job.job} (token {job.token})"
+    name = f"{status_title(job)} (token {job.token})"
     if job.abort is not None:
         reason = f": {job.abort.reason}" if job.abort.reason else ""
         return f"{name} was already asked to abort by {owner_name(job.abort.by)}{reason}"

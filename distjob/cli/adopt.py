@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import click
 
-from distjob.cli.names import resolve
+from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import (
     EnumChoice,
     Source,
@@ -77,7 +77,8 @@ def adopt(
     settings = load(source)
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         vm = resolve(client, vm)
-        lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
+        with advising_uuid(client, vm):
+            lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
         with _detach_on_exit(lease):
             progress, abort = lease.progress, lease.abort_requested
             code = run_under_lease(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from distjob.cli.names import resolve
+from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import (
     exit_on_signals,
@@ -38,7 +38,8 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
         vm = resolve(client, vm)
-        discarded = client.discard(vm, ticket=ticket)
+        with advising_uuid(client, vm):
+            discarded = client.discard(vm, ticket=ticket)
         _report_discarded(vm, discarded)
         if twin := discarded.labels.get(TWIN):
             _discard_twin(client, twin, vm)

@@ -9,7 +9,7 @@ import sys
 
 import click
 
-from distjob.cli.names import resolve
+from distjob.cli.names import resolve, stopped_guest_hint
 from distjob.cli.options import Source, resource_option, store_options, vm_argument
 from distjob.cli.output import (
     EX_USAGE,
@@ -24,6 +24,7 @@ from distjob.cli.output import (
 from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
 from distjob.rules.jobs import Slot
+from distjob.rules.messages import status_title
 from distjob.rules.status import JobStatus, VMStatus
 
 
@@ -85,7 +86,9 @@ def evict(
         subject, selected = describe_subject(status), _select_jobs(status, slot, ticket)
         if not selected:
             cause = _describe_no_match(status, slot, ticket)
-            hint = "" if resource else _resource_hint(client, vm)
+            hint = (
+                "" if resource else _resource_hint(client, vm) or stopped_guest_hint(client, name)
+            )
             fail(f"{subject}: there is nothing to evict: {cause}{hint}", 1)
         if not yes:
             _confirm(subject, selected)
@@ -97,15 +100,17 @@ def evict(
                     1,
                 )
         remove = client.evict_resource if resource else client.evict
-        evicted = remove(name, [job.ticket for job in selected], reason=reason)
-        evicted_tickets = {job.ticket for job in evicted}
-        missed = [job for job in selected if job.ticket not in evicted_tickets]
-        holders = read(name).holders if any(job.slot is None for job in missed) else ()
+        # The ticket from ``accept`` selects the job even if a worker has adopted it meanwhile.
+        tickets = [ticket if ticket == _lasting_ticket(job) else job.ticket for job in selected]
+        evicted = remove(name, tickets, reason=reason)
+        evicted_tickets = set(map(_lasting_ticket, evicted))
+        missed = [job for job in selected if _lasting_ticket(job) not in evicted_tickets]
+        holders = read(name).holders if missed else ()
     for job in evicted:
         description = (
             describe_job(_status_before_eviction(job, selected))
             if yes
-            else f"{job.job} of {job.controller}"
+            else f"{status_title(job)} of {job.controller}"
         )
         click.echo(printable(f"evicted: {description}"))
     # The job of a request with limits has another ticket than the request had while it waited.
@@ -113,14 +118,16 @@ def evict(
     begun = [
         job for job in missed if job.slot is None and (job.session, job.job, job.api) in running
     ]
+    adopted = [job for job in missed if _lasting_ticket(job) in map(_lasting_ticket, holders)]
     for job in missed:
-        fate = (
-            "is running now. Repeat the command to evict it"
-            if job in begun
-            else "had already ended"
-        )
-        print_message(f"{subject}: {job.job} (ticket {job.ticket}) {fate}")
-    if begun or not evicted:
+        if job in begun:
+            fate = "is running now. Repeat the command to evict it"
+        elif job in adopted:
+            fate = "has had a new owner since. Repeat the command to evict it"
+        else:
+            fate = "had already ended"
+        print_message(f"{subject}: {status_title(job)} (ticket {job.ticket}) {fate}")
+    if begun or adopted or not evicted:
         fail(f"{subject}: {'not every job' if evicted else 'nothing'} was evicted", 1)
 
 
@@ -133,7 +140,10 @@ def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[J
     if slot is not None:
         tickets = {job.ticket for job in status.holders if job.slot == slot}
     elif ticket is not None:
-        tickets = {ticket}
+        tickets = {
+            ticket,
+            *(job.ticket for job in status.holders if _lasting_ticket(job) == ticket),
+        }
     else:
         tickets = set(jobs)
     # ``long`` is the VM's async job, if it has one.
@@ -141,6 +151,11 @@ def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[J
     if async_job is not None and async_job.ticket in tickets:
         tickets |= {job.ticket for job in jobs.values() if _is_step_of(async_job, job)}
     return [job for job in reversed(jobs.values()) if job.ticket in tickets]
+
+
+def _lasting_ticket(job: JobStatus) -> str:
+    """Return the ticket from ``accept``, which no adoption changes, or else the job's only one."""
+    return job.accepted.ticket if job.accepted else job.ticket
 
 
 def _is_step_of(async_job: JobStatus, job: JobStatus) -> bool:
@@ -155,7 +170,8 @@ def _describe_no_match(status: Status, slot: str | None, ticket: str | None) -> 
     if slot is not None:
         return f"the {slot} slot is free"
     if ticket is not None:
-        return f"no job has the ticket {ticket!r}"
+        hint = "" if isinstance(status, VMStatus) else "; a permit has a ticket of its own"
+        return f"no job has the ticket {ticket!r}{hint}"
     return "the VM is idle" if isinstance(status, VMStatus) else "the resource is idle"
 
 

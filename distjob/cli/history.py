@@ -110,10 +110,17 @@ def _print_history(result: History, location: str) -> None:
 
         print_history_table(rows)
     elif rows:
-        lines = [COLUMNS, *([row[name] for name in COLUMNS] for row in rows)]
+        lines = [COLUMNS, *map(_piped_cells, rows)]
         click.echo("\n".join("\t".join(line) for line in lines))
     elif result.enabled:
         print_note(f"VM {result.vm!r} has no recorded jobs{_describe_period(result)}{location}")
+
+
+def _piped_cells(row: Row) -> list[str]:
+    # A further column would break scripts, so a job's name joins the only free text.
+    if row["job_name"] != "-":
+        row = {**row, "summary": f"{row['summary']} (job name {row['job_name']})"}
+    return [row[name] for name in COLUMNS]
 
 
 def _describe_period(result: History) -> str:
@@ -129,7 +136,7 @@ def _format_time(time: float) -> str:
 def history_rows(result: History) -> list[Row]:
     """Return one row for each entry and each gap, in the order of their starts.
 
-    The keys ``waited`` and ``held`` are not columns: they hold durations for the terminal table.
+    The keys ``waited``, ``held`` and ``job_name`` are not columns, but serve the terminal table.
     """
     now = clock.wall()
     timed = [
@@ -137,7 +144,10 @@ def history_rows(result: History) -> list[Row]:
         *((gap.start, _gap_values(gap)) for gap in result.gaps),
     ]
     return [
-        {name: printable(values.get(name, "")) or "-" for name in (*COLUMNS, "waited", "held")}
+        {
+            name: printable(values.get(name, "")) or "-"
+            for name in (*COLUMNS, "waited", "held", "job_name")
+        }
         for _, values in sorted(timed, key=lambda pair: pair[0])
     ]
 
@@ -149,6 +159,7 @@ def _entry_values(entry: HistoryEntry, now: float) -> Row:
         "granted": _iso(entry.granted),
         "ended": _iso(entry.ended),
         "job": entry.job,
+        "job_name": entry.job_name or "",
         "token": str(entry.token or ""),
         "controller": entry.controller,
         "host": entry.host,

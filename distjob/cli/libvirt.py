@@ -49,6 +49,7 @@ from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_st
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
 from distjob.placement.rules import Placement
+from distjob.rules.messages import status_title
 from distjob.store import Guarantees
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ def sync(
         for orphan in orphans.reconcile_host(Domains(client)._settings, conn):  # noqa: SLF001
             verb = "ended" if orphan.ended else "kept"
             name = orphan.job.labels.get("name") or guest_name(client, orphan.vm)
-            text = f"{verb} {orphan.job.job} of {name!r} ({orphan.vm}): {orphan.reason}"
+            text = f"{verb} {status_title(orphan.job)} of {name!r} ({orphan.vm}): {orphan.reason}"
             click.echo(printable(text))
     has_conflict = report.duplicated or report.leftover or report.stranded or report.errors
     if has_conflict or off or failed:

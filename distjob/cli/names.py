@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import click
@@ -12,7 +12,7 @@ from distjob._internal import run_on_shard_of
 from distjob.cli.options import LITERAL
 from distjob.cli.output import known_names, print_message
 from distjob.client import Client
-from distjob.errors import BackendUnavailable
+from distjob.errors import BackendUnavailable, RecordError, WrongJob
 from distjob.placement import twins
 from distjob.placement.names import is_uuid, name_in_labels, placed_names
 from distjob.rules.status import VMStatus
@@ -29,6 +29,33 @@ def resolve(client: Client, name: str) -> str:
     else:
         _look_up(client, [vm])
     return vm
+
+
+@contextmanager
+def advising_uuid(client: Client, vm: str) -> Iterator[None]:
+    """Add the `stopped_guest_hint` to a `WrongJob` that leaves the block."""
+    try:
+        yield
+    except WrongJob as error:
+        raise WrongJob(f"{error}{stopped_guest_hint(client, vm)}") from None
+
+
+def stopped_guest_hint(client: Client, vm: str) -> str:
+    """Return a further sentence if the idle ``vm`` may be a stopped guest with a job, or else "".
+
+    A guest's placement, and with it its name, is removed when the guest stops.
+    """
+    if is_uuid(vm) or _is_literal():
+        return ""
+    with suppress(BackendUnavailable, RecordError):
+        orphans = client.orphans() if client.status(vm).idle else []
+        note_names(client, orphans)
+        if any(is_uuid(one.vm) and not known_names().get(one.vm) for one in orphans):
+            return (
+                ". If it is a stopped guest, give its UUID (see distjob ls --orphans), or set"
+                " LIBVIRT_DEFAULT_URI"
+            )
+    return ""
 
 
 def resolve_for_begin(

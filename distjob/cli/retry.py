@@ -5,10 +5,11 @@ from __future__ import annotations
 import click
 
 from distjob._internal import run_on_shard_of
-from distjob.cli.names import resolve
+from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import exit_on_signals, mute_controller_warnings, print_result
 from distjob.client import connect
+from distjob.rules.messages import status_title
 from distjob.worker.retry import retry as retry_job
 
 
@@ -28,6 +29,7 @@ def retry(vm: str, ticket: str | None, source: Source) -> None:
     mute_controller_warnings()
     with exit_on_signals(), connect(source) as client:
         vm = resolve(client, vm)
-        job = run_on_shard_of(client, vm, lambda state: retry_job(state, vm, ticket))
+        with advising_uuid(client, vm):
+            job = run_on_shard_of(client, vm, lambda state: retry_job(state, vm, ticket))
     abort = "; the request to abort it remains" if job.abort else ""
-    print_result(f"VM {vm!r}: {job.job} waits for a worker again{abort}")
+    print_result(f"VM {vm!r}: {status_title(job)} waits for a worker again{abort}")

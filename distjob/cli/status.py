@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 
 import click
 
 from distjob.cli.filters import column_options, read_conflicts, read_statuses
+from distjob.cli.names import stopped_guest_hint
 from distjob.cli.options import (
     Source,
     complete_vms,
@@ -60,6 +62,9 @@ def status(
     with connect(settings) as client:
         statuses = read_statuses(client, vms, resource=resource, columns=columns)
         conflicts = [] if resource else read_conflicts(client, statuses if vms else None)
+        # The hint costs a scan, which a script that polls an idle VM must not pay.
+        wants_hint = len(vms) == 1 and not resource and sys.stdout.isatty()
+        hint = stopped_guest_hint(client, name_of(statuses[0])) if wants_hint else ""
     if json_:
         from distjob.cli.output.json_format import status_json
 
@@ -71,7 +76,7 @@ def status(
         busy = {name_of(each) for each in statuses if not each.idle}
         for each in statuses:
             if name_of(each) not in busy:
-                print_note(f"{describe_subject(each)} is idle{location}")
+                print_note(f"{describe_subject(each)} is idle{location}{hint}")
         for conflict in conflicts:
             print_message(conflict.message)
     exit_if_unreadable(statuses)

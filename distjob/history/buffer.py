@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Any, TypeAlias
 
+import msgspec
+
 from distjob.history.rules import (
     HistoryEntry,
     HistoryGap,
@@ -31,8 +33,8 @@ MAX_PENDING = 20_000
 _MAX_SPARED = 32
 """How many entries of async jobs are passed over when a VM has more than ``keep`` entries."""
 
-_Ended: TypeAlias = tuple[Ticket, int, float, float, bool, str, str]
-"""A job's ticket, token, grant time, end time, whether it was detached, its error and its note."""
+_Ended: TypeAlias = tuple[Ticket, int, float, float, bool, str, str, msgspec.Raw]
+"""A job's ticket, token, grant and end times, whether it was detached, error, note and ``more``."""
 Pending: TypeAlias = HistoryEntry | _Ended
 """An entry, or an ended job whose entry is built only if it is written or read."""
 
@@ -66,7 +68,16 @@ class HistoryBuffer:
         """Record a job that was ended or detached at ``now``, on the local clock."""
         offset, ticket = self._clock.wall() - self._clock.monotonic(), held.ticket
         granted, ended = held.granted_at + offset, now + offset
-        item = ticket, held.token, granted, ended, held.detaches, held.error, held.end_note
+        item = (
+            ticket,
+            held.token,
+            granted,
+            ended,
+            held.detaches,
+            held.error,
+            held.end_note,
+            held.more,
+        )
         self._add(held.key.name, ticket, item)
 
     def add_lost(self, held: HeldJob, reason: str, cause: How) -> None:
@@ -83,7 +94,9 @@ class HistoryBuffer:
         expiry = held.dependency.expiry if held.dependency else now
         end = min(now, held.session.deadline, held.hold_until, expiry)
         period = held.granted_at + offset, end + offset
-        entry = _held_entry(held.ticket, held.token, period, outcome, reason=reason or None)
+        entry = _held_entry(
+            held.ticket, held.token, period, outcome, more=held.more, reason=reason or None
+        )
         self._add(held.key.name, held.ticket, entry)
 
     # -- any client's requests -----------------------------------------------------------------
@@ -166,10 +179,12 @@ def _is_async(item: Pending) -> bool:
 def _entry(item: Pending) -> HistoryEntry:
     if isinstance(item, HistoryEntry):
         return item
-    ticket, token, granted, ended, detached, error, note = item
+    ticket, token, granted, ended, detached, error, note, more = item
     outcome = Outcome.DETACHED if detached else Outcome.FAILED if error else Outcome.ENDED
     period = granted, ended
-    return _held_entry(ticket, token, period, outcome, error=error or None, reason=note or None)
+    return _held_entry(
+        ticket, token, period, outcome, more=more, error=error or None, reason=note or None
+    )
 
 
 def _held_entry(

@@ -312,6 +312,8 @@ def _to_columns(entries: Sequence[HistoryEntry]) -> dict[str, list[Any]]:
     names = HistoryEntry.__struct_fields__
     columns = dict(zip(names, map(list, zip(*rows, strict=True)), strict=False))
     if columns:
+        if not any(columns["job_name"]):  # the usual case, for which `_DICTIONARY` was made
+            del columns["job_name"]
         starts = [round(1000 * time) for time in columns["requested"]]
         for name in _LATER_TIMES:  # as milliseconds after the request
             pairs = zip(columns[name], starts, strict=True)

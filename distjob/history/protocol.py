@@ -351,7 +351,7 @@ def _report_accepted(
                 fields = {"by": job.abort.by, "reason": job.abort.reason or None}
             wall = round(state.clock.wall(), 3)
             entry = accepted_entry(
-                job.ticket, accepted.ticket, job.since, outcome, ended=wall, **fields
+                job.ticket, accepted.ticket, job.since, outcome, more=job.more, ended=wall, **fields
             )
             with suppress(RecordError, ConfigError, *_STORE_ERRORS):
                 yield from write_now(state, state.session, vm, [entry])

@@ -20,7 +20,8 @@ import msgspec
 from distjob.errors import BadRequest
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import job_name, owner_name, shown
-from distjob.rules.ticket import AsyncHolder, Holder, Left, Owner, Ticket
+from distjob.rules.ownerless import accepted_name
+from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, Left, Owner, Ticket
 
 MAX_WRITE_DELAY = 5.0
 """The longest time, in seconds, for which a controller collects entries before it writes them."""
@@ -94,6 +95,8 @@ class HistoryBlocker(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The description that was passed as ``api`` to the job's begin."""
     controller: str
     """The name of the controller that held the job."""
+    job_name: str | None = None
+    """The ``name`` that was passed to `distjob.worker.accept`; None if there is none."""
 
 
 class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -137,6 +140,8 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """When the async job lost its owner, or when another controller noticed that."""
     self_reported: bool = False
     """Whether the request's own controller has reported it, which a killed one cannot do."""
+    job_name: str | None = None
+    """The ``name`` that was passed to `distjob.worker.accept`; None if there is none."""
 
     @property
     def summary(self) -> str:
@@ -147,7 +152,9 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if self.by:
             text += f" by {owner_name(self.by)}"
         if self.behind:
-            jobs = (f"{job.job} ({job.api}) of {job.controller}" for job in self.behind)
+            jobs = (
+                f"{job.job_name or job.job} ({job.api}) of {job.controller}" for job in self.behind
+            )
             text += f" behind {' and '.join(jobs)}"
         cause = "; ".join(filter(None, (self.error, self.reason)))
         return shown(f"{text}: {cause}" if cause else text)
@@ -193,12 +200,18 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this client has the ``history`` setting, or the store has a history of the VM."""
 
 
-def entry_of(ticket: Ticket, outcome: Outcome, **fields: Any) -> HistoryEntry:
-    """Return the entry of a request. ``fields`` are those that the ticket does not have."""
+def entry_of(
+    ticket: Ticket, outcome: Outcome, more: msgspec.Raw = NO_EXTENSION, **fields: Any
+) -> HistoryEntry:
+    """Return the entry of a request. ``fields`` are those that the ticket does not have.
+
+    ``more`` is the extension data of the request's job, if it was granted.
+    """
     slots = [] if ticket.job is None else [Slot.ASYNC if ticket.job is Job.ASYNC else Slot.SYNC]
     return HistoryEntry(
         ticket=ticket.id,
         job=job_name(ticket),
+        job_name=accepted_name(ticket, more) or None,
         slots=(*slots, Slot.AGENT) if ticket.agent else tuple(slots),
         api=str(ticket.api),
         controller=ticket.owner.controller,
@@ -219,7 +232,7 @@ def entry_in_record(job: Holder | Ticket, outcome: Outcome, **fields: Any) -> Hi
     if job.token:
         # An adopted job keeps the `since` of its first owner.
         fields |= {"token": job.token, "granted": max(round(job.since, 3), job.ticket.asked)}
-    return entry_of(job.ticket, outcome, **fields)
+    return entry_of(job.ticket, outcome, job.more, **fields)
 
 
 def accepted_entry(
@@ -266,6 +279,7 @@ def blocker_of(holder: Holder) -> HistoryBlocker:
         job=job_name(ticket),
         api=str(ticket.api),
         controller=ticket.owner.controller,
+        job_name=accepted_name(ticket, holder.more) or None,
     )
 
 
@@ -293,6 +307,8 @@ def _combine(*reports: HistoryEntry) -> HistoryEntry:
         ended=min(ends, default=None),
         left=best.left or next((entry.left for entry in reports if entry.left), None),
         left_at=min(left_at + ends) if left_at else None,
+        # The report of an earlier release has no name.
+        job_name=next((entry.job_name for entry in reports if entry.job_name), None),
         self_reported=any(entry.self_reported for entry in reports),
     )
 

@@ -46,6 +46,8 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True):
     api: str
     """The ``api`` label that the holder passed when it began the job."""
     token: int
+    job_name: str = ""
+    """The ``name`` that was passed to `distjob.worker.accept`; empty if there is none."""
 
 
 class JobEvent(Event, frozen=True, kw_only=True):
@@ -66,6 +68,8 @@ class JobEvent(Event, frozen=True, kw_only=True):
     """Whether the request is for a resource (see `Client.acquire`). ``vm`` is then the resource's
     name, and ``job`` is ``shared`` or ``exclusive``.
     """
+    job_name: str = ""
+    """The ``name`` that was passed to `distjob.worker.accept`; empty if there is none."""
 
 
 class Waiting(JobEvent, frozen=True, kw_only=True):

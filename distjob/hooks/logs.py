@@ -35,7 +35,7 @@ from distjob.hooks import (
     TimedOut,
     Waiting,
 )
-from distjob.rules.messages import owner_name, shown
+from distjob.rules.messages import job_title, owner_name, shown
 
 log = logging.getLogger("distjob")
 
@@ -98,36 +98,37 @@ def _message(event: Event) -> tuple[Any, ...]:
 
 
 def _job_message(event: JobEvent) -> tuple[Any, ...]:  # noqa: C901, PLR0912  one case per event
+    job = job_title(event.job, event.job_name)
     match event:
         case Waiting():
             text = "VM %r: %s is waiting behind %d job(s); blocked by %s"
             blockers = ", ".join(map(_describe_blocker, event.blockers)) or "earlier waiters"
-            return text, event.vm, event.job, event.depth, blockers
+            return text, event.vm, job, event.depth, blockers
         case Begun():
             text = "VM %r: %s was granted after %.3f s, token %d"
-            return text, event.vm, event.job, event.waited, event.token
+            return text, event.vm, job, event.waited, event.token
         case TimedOut():
             text = "VM %r: %s was not granted in %.1f s; blocked by %s"
             blockers = ", ".join(map(_describe_blocker, event.blockers)) or "earlier waiters"
-            return text, event.vm, event.job, event.waited, blockers
+            return text, event.vm, job, event.waited, blockers
         case GaveUp():
-            return "VM %r: %s stopped waiting after %.1f s", event.vm, event.job, event.waited
+            return "VM %r: %s stopped waiting after %.1f s", event.vm, job, event.waited
         case Refused():
             text = "VM %r: %s was refused: the queue is full, with %d held or waiting jobs"
-            return text, event.vm, event.job, event.depth
+            return text, event.vm, job, event.depth
         case Ended():
             text = "VM %r: %s ended after %.3f s, token %d%s"
             failure = f", with {shown(event.error)}" if event.error else ""
-            return text, event.vm, event.job, event.held, event.token, failure
+            return text, event.vm, job, event.held, event.token, failure
         case Lost():
             text = "VM %r: the lease of %s is lost after %.1f s, token %d: %s"
-            return text, event.vm, event.job, event.held, event.token, event.why
+            return text, event.vm, job, event.held, event.token, event.why
         case AbortRequested():
             reason = f": {shown(event.reason)}" if event.reason else ""
             text = "VM %r: %s is asked to abort by %s%s"
-            return text, event.vm, event.job, owner_name(event.by), reason
+            return text, event.vm, job, owner_name(event.by), reason
         case Stalled():
-            return "VM %r: %s has made no progress for %.0f s", event.vm, event.job, event.seconds
+            return "VM %r: %s has made no progress for %.0f s", event.vm, job, event.seconds
         case Evicted():
             holder, outcome = owner_name(event.owner), _EVICTION_OUTCOMES[event.how]
             if event.resource and event.how == "orphaned":
@@ -136,7 +137,7 @@ def _job_message(event: JobEvent) -> tuple[Any, ...]:  # noqa: C901, PLR0912  on
             if not event.token:
                 state = f"waited {event.seconds:.1f} s"
             text = "VM %r: %s of %s, %s, ticket %r, %s"
-            return text, event.vm, event.job, holder, state, event.ticket, outcome
+            return text, event.vm, job, holder, state, event.ticket, outcome
         case _:
             return "%r", event
 
@@ -168,7 +169,7 @@ def _session_message(event: Event) -> tuple[Any, ...]:
 
 
 def _describe_blocker(blocker: Blocker) -> str:
-    return f"{blocker.job} of {owner_name(blocker.owner)}"
+    return f"{job_title(blocker.job, blocker.job_name)} of {owner_name(blocker.owner)}"
 
 
 def _extra_fields(event: Event) -> dict[str, Any]:

@@ -37,7 +37,7 @@ from distjob.hooks import (
     TimedOut,
     Waiting,
 )
-from distjob.rules.messages import owner_name
+from distjob.rules.messages import job_title, owner_name
 
 _TRACE_IDS = re.compile(r" trace=([0-9a-f]{32})-([0-9a-f]{16})$")
 
@@ -146,7 +146,8 @@ class Spans:
 
 
 def _describe_blocker(blocker: Blocker) -> str:
-    return f"{blocker.job} of {owner_name(blocker.owner)}, api {blocker.api}"
+    job = job_title(blocker.job, blocker.job_name)
+    return f"{job} of {owner_name(blocker.owner)}, api {blocker.api}"
 
 
 def _links_to_blockers(blockers: tuple[Blocker, ...]) -> list[trace.Link]:

@@ -69,6 +69,8 @@ class PermitWaiter(JobStatus, frozen=True, kw_only=True):
     """The request's ticket in that resource."""
     position: int | None = None
     """The position in the resource's queue, from 1; None if it has just left, or is unreadable."""
+    adding: bool = False
+    """Whether the VM's async job waits in ``add_limits``, so that this is not a further job."""
 
 
 class Target(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -97,7 +99,7 @@ class Announced(JobStatus, frozen=True, kw_only=True):
         to = fields.pop("target")
         if to.is_vm:
             return JobStatus(**fields)
-        return PermitWaiter(**fields, resource=to.name, resource_ticket=to.ticket)
+        return PermitWaiter(**fields, resource=to.name, resource_ticket=to.ticket, adding=to.adding)
 
 
 class Announcements(Record, frozen=True, gc=False, omit_defaults=True):

@@ -20,7 +20,7 @@ from distjob.protocol.state import ClientState
 from distjob.protocol.status import scan, status
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import ARRIVING, PLACED, SOURCE, TARGET, callers_phase, own_labels
-from distjob.rules.messages import given_up_remedy
+from distjob.rules.messages import given_up_remedy, status_title
 from distjob.rules.status import JobStatus
 from distjob.rules.vm import VM
 
@@ -47,7 +47,7 @@ def end_or_report(
         vm, job = each.vm, each.long
         if job is None or job.accepted is None or not (vm in released or host in _hosts_of(job)):
             continue
-        name = f"VM {vm!r}: {job.job}"
+        name = f"VM {vm!r}: {status_title(job)}"
         if not job.accepted.given_up:
             if job.phase:
                 again = f"distjob placement release --host {quote(host)} --all --powered-off"

@@ -27,7 +27,7 @@ from distjob.rules.eviction import evict_tickets, eviction_of, still_waiting
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
-from distjob.rules.ownerless import acceptance_of
+from distjob.rules.ownerless import acceptance_of, tickets_of
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
@@ -159,7 +159,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
         if not (update.committed or update.maybe_applied):
             expired_job = None  # another client has removed it
         if removed := _discarded_job(update):
-            state.outbox.emit_evicted(key, removed.ticket, removed.since, removed.token, "force")
+            state.outbox.emit_evicted(key, removed, "force")
         if job := removed or expired_job:
             yield from _notify(state, key, [job], "discarded" if removed else "expired")
             yield from _confirm_removal(state, key, job)
@@ -252,7 +252,10 @@ def _evict(
     state: ClientState, key: Key, tickets: Collection[str], reason: str, record: Record
 ) -> tuple[Record, _Evicted]:
     wall = state.clock.wall()
-    new = evict_tickets(record, tickets, state.owner, reason, wall=wall)
+    # An accepted job's ticket stands for that of its owner at the time of this commit.
+    ids = set(tickets)
+    ids |= {job.ticket.id for _, job in record.holders() if ids.intersection(tickets_of(job))}
+    new = evict_tickets(record, ids, state.owner, reason, wall=wall)
     remaining = {holder.ticket.id for _, holder in new.holders()}
     remaining.update(ticket.id for ticket in new.queue)
     removed = {
@@ -272,7 +275,7 @@ def _report_evicted(
 ) -> Op[list[JobStatus]]:
     reported = [job for job, _ in evicted.values() if not key.kind.is_duplicate(job.ticket)]
     for holder in reported:
-        state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, "force")
+        state.outbox.emit_evicted(key, holder, "force")
     yield from _notify(state, key, reported, "evicted", reason)
     for holder in reported:
         yield from _confirm_removal(state, key, holder)

@@ -49,6 +49,7 @@ from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
 from distjob.rules.keys import Key
 from distjob.rules.messages import delays_text, owner_name, shown
+from distjob.rules.ownerless import accepted_name
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Verdict
@@ -571,6 +572,7 @@ class _Attempt:
         self.outcome_event_due = False
         if self.state.outbox.has_hooks:
             fields, waited = self.event_fields(), self.waited()
+            fields["job_name"] = held.accepted_name  # the request of an adoption has none
             event = Begun(**fields, token=held.token, waited=waited, queued=self.queued)
             self.state.outbox.emit(event)
 
@@ -589,6 +591,7 @@ class _Attempt:
         return {
             **self.key.fields,
             "job": self.key.kind.job_name(ticket),
+            "job_name": accepted_name(ticket),
             "ticket": ticket.id,
             "api": str(ticket.api),
             "controller": ticket.owner.controller,
@@ -602,6 +605,7 @@ class _Attempt:
             Blocker(
                 slot=slot,
                 job=self.key.kind.job_name(holder.ticket),
+                job_name=accepted_name(holder.ticket, holder.more),
                 owner=holder.ticket.owner,
                 api=holder.ticket.api,
                 token=holder.token,

@@ -64,7 +64,7 @@ def refresh(state: ClientState, held: HeldJob) -> Op[None]:
 
 def not_held_error(held: HeldJob) -> NotOwner | LeaseLost | ClientClosed:
     """Return the error that explains why the job is no longer held."""
-    name = f"{held.key}: {held.name} (token {held.token})"
+    name = f"{held.key}: {held.title} (token {held.token})"
     if held.ended:
         return NotOwner(f"{name} was {'detached' if held.detaches else 'ended'} already")
     # The cause "hold" is the hold limit; "closed" means that the client was closed.
@@ -97,7 +97,7 @@ def _lease_lost_error(held: HeldJob) -> LeaseLost:
             f": its session has ended ({session.loss_reason or session.timeout_reason}). Stop"
             f" working on the {noun}: another controller may hold the job"
         )
-    text = f"{held.key}: the lease of {held.name} (token {held.token}) is lost{text}"
+    text = f"{held.key}: the lease of {held.title} (token {held.token}) is lost{text}"
     return LeaseLost(text, job=held.name, token=held.token, **held.key.fields)
 
 
@@ -218,7 +218,7 @@ def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[boo
 
 def _unconfirmed_end_error(state: ClientState, held: HeldJob, cause: Exception) -> OutcomeUnknown:
     """Return the error for an end or a detach that the store has not confirmed."""
-    name = f"{held.name} (token {held.token})"
+    name = f"{held.title} (token {held.token})"
     done = "been detached" if held.detaches else "ended"
     problem = f"it is not known whether {name} has {done}"
     if isinstance(cause, BackendUnavailable):  # no commit can have been applied

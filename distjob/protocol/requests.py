@@ -160,7 +160,7 @@ class AdoptRequest(Request, frozen=True, gc=False):
 
     kind: AsyncJob | None = None
     last_ticket: str = ""
-    """Adopt only the job whose last owner had this ticket id. Empty means any."""
+    """Adopt only the job that this ticket id selects (see `tickets_of`). Empty means any."""
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         ticket = super().ticket(session, owner, wall)

@@ -42,7 +42,7 @@ from distjob.protocol.state.locks import LockTimeout, LockToken
 from distjob.rules.eviction import clear
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
-from distjob.rules.ticket import AsyncHolder
+from distjob.rules.ticket import AsyncHolder, Holder
 from distjob.store import ABSENT, Committed, Gone, Paused, Reply, Stale, Versioned
 
 R = TypeVar("R")
@@ -267,10 +267,10 @@ def _note_committed(
             if holder.ticket.session in ended:
                 orphaned = isinstance(holder, AsyncHolder) and holder.outlives
                 fate: Fate = "orphaned" if orphaned else "ended"
-                state.outbox.emit_evicted(key, holder.ticket, holder.since, holder.token, fate)
+                state.outbox.emit_evicted(key, holder, fate)
         for ticket in old.queue:
             if ticket.session in ended:
-                state.outbox.emit_evicted(key, ticket, ticket.asked, 0, "ended")
+                state.outbox.emit_evicted(key, Holder(ticket, ticket.asked), "ended")
     if new.idle:
         snapshot = Snapshot(ABSENT, key.kind.empty)
     else:

@@ -23,7 +23,7 @@ from distjob.rules.labels import (
     decode_labels,
     with_callers_phase,
 )
-from distjob.rules.ownerless import is_manual_hold, was_manual_hold, with_fields
+from distjob.rules.ownerless import is_manual_hold, tickets_of, was_manual_hold, with_fields
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
 
@@ -80,9 +80,9 @@ def confirm(record: JobRecord, ticket_id: str) -> JobRecord:
 
 
 def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
-    """Return the async job if its current or last owner has this ticket id; "" matches any job."""
+    """Return the async job if this ticket id selects it (see `tickets_of`); "" matches any job."""
     running = record.async_
-    return running if running and ticket_id in ("", running.ticket.id) else None
+    return running if running and ticket_id in ("", *tickets_of(running)) else None
 
 
 def find_to_abort(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
@@ -112,7 +112,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     """Make ``ticket`` the owner of an async job that has none.
 
     The job keeps its phase, progress, labels, mask and abort request. If ``last`` is not empty, it
-    must be the ticket id of the last owner. The record is unchanged after a refusal, and if
+    must be one of `tickets_of` the job. The record is unchanged after a refusal, and if
     ``ticket`` already owns the job.
     """
     if record.owned(ticket.id):

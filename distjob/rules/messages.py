@@ -10,7 +10,7 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.ownerless import acceptance_of, is_manual_hold
+from distjob.rules.ownerless import acceptance_of, accepted_name, is_manual_hold, tickets_of
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AsyncHolder, Holder, JobFields, Owner, Ticket
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from distjob.rules.delays import Delay
+    from distjob.rules.status import JobStatus
 
 HOLD_API_PREFIX = "held by "
 """The ``api`` of a manual hold is this prefix followed by the user's name."""
@@ -37,6 +38,25 @@ def job_name(ticket: JobFields) -> str:
     if ticket.agent:
         names.append(f"agent {ticket.agent}")
     return " + ".join(names)
+
+
+def job_title(job: str, name: str | None) -> str:
+    """Return a job's type, with its name if it has one: ``resize (async maintenance)``."""
+    return f"{shown(name)} ({job})" if name else job
+
+
+def status_title(job: JobStatus) -> str:
+    """Return the `job_title` of a holder or a waiter."""
+    return job_title(job.job, job.accepted.name if job.accepted else "")
+
+
+def _request_title(ticket: Ticket) -> str:
+    return job_title(job_name(ticket), accepted_name(ticket))
+
+
+def _name_suffix(holder: Holder) -> str:
+    name = accepted_name(holder.ticket, holder.more)
+    return f" named {name!r}" if name else ""
 
 
 def libvirt_text(record: Record, ticket: Ticket, *, full: bool = False) -> str:
@@ -66,8 +86,8 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
     job = {Slot.SYNC: ticket.job, Slot.AGENT: ticket.agent, Slot.ASYNC: ticket.kind}[slot]
     name = job_name(ticket) if slot is Slot.SYNC and ticket.nested else job
     text = (
-        f"{slot} job '{name}', held for {seconds:.1f} s by {owner_name(ticket.owner)},"
-        f" api {shown(ticket.api)}, token {holder.token}"
+        f"{slot} job '{name}'{_name_suffix(holder)}, held for {seconds:.1f} s"
+        f" by {owner_name(ticket.owner)}, api {shown(ticket.api)}, token {holder.token}"
     )
     if isinstance(holder, AsyncHolder):
         if holder.phase:
@@ -108,8 +128,8 @@ def timeout_text(
     if pause:
         details.append(pause)
     return (
-        f"{libvirt_text(record, ticket)}: VM {vm!r}: {job_name(ticket)} waited {waited:.1f} s; "
-        + ("; ".join(details) or "older requests were granted first")
+        f"{libvirt_text(record, ticket)}: VM {vm!r}: {_request_title(ticket)}"
+        f" waited {waited:.1f} s; " + ("; ".join(details) or "older requests were granted first")
     )
 
 
@@ -122,7 +142,7 @@ def delays_text(delays: Sequence[Delay]) -> str:
     for delay in longest:
         ticket = delay.holder.ticket
         unseen = f" and up to {delay.unseen} more" if delay.unseen else ""
-        job = f"{shown(ticket.api)} of {owner_name(ticket.owner)}"
+        job = f"{shown(ticket.api)}{_name_suffix(delay.holder)} of {owner_name(ticket.owner)}"
         parts.append(f"{delay.seconds:.1f} s behind {job}{unseen}")
     return f". Longest delays: {'; '.join(parts)}"
 
@@ -130,6 +150,8 @@ def delays_text(delays: Sequence[Delay]) -> str:
 def _own_job_advice(slot: Slot, holder: Holder, ticket: Ticket) -> str:
     """Return advice if the blocking job belongs to the requester's own session, else ""."""
     if holder.ticket.session != ticket.session:
+        return ""
+    if isinstance(holder, AsyncHolder) and holder.owner_gone:  # the client has no lease to use
         return ""
     if slot is Slot.ASYNC:
         advice = "use nested() for its steps, or allow() to permit other jobs"
@@ -153,7 +175,7 @@ def full_text(vm: str, record: Record, ticket: Ticket, limit: int, wall: float) 
         cause = "the store accepts no larger record"
     count = f"{record.count()} jobs are held or queued, {cause}"
     return (
-        f"{libvirt_text(record, ticket, full=True)}: VM {vm!r}: {job_name(ticket)} refused:"
+        f"{libvirt_text(record, ticket, full=True)}: VM {vm!r}: {_request_title(ticket)} refused:"
         f" {'; '.join([count, *details])}"
     )
 
@@ -183,12 +205,12 @@ def masked_text(vm: str, running: AsyncHolder, wall: float) -> str:
 
 
 def unadoptable_text(vm: str, record: JobRecord, ticket: Ticket, last: str, wall: float) -> str:
-    """Explain why ``ticket`` cannot adopt the job whose last owner had the ticket id ``last``.
+    """Explain why ``ticket`` cannot adopt the job that the ticket id ``last`` selects.
 
-    An empty ``last`` matches any last owner.
+    An empty ``last`` matches any job.
     """
     running = record.async_
-    if running is None or last not in ("", running.ticket.id):
+    if running is None or last not in ("", *tickets_of(running)):
         return absent_text(vm, running, last, "adopt", wall)
     details = describe_holder(Slot.ASYNC, running, wall)
     if running.ticket.kind is not ticket.kind:

@@ -13,7 +13,7 @@ import msgspec
 
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import EXCLUSIVE, decode_labels
-from distjob.rules.ticket import AsyncHolder, Holder, Left
+from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, JobFields, Left
 
 
 class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -71,6 +71,24 @@ def acceptance_of(more: msgspec.Raw) -> Acceptance | None:
     """Return the acceptance in the extension data of a holder or a ticket, if it has one."""
     extension = _decode(more)
     return extension.named or extension.accepted
+
+
+def tickets_of(job: Holder) -> tuple[str, ...]:
+    """Return the ticket ids that select ``job``: its last owner's, and the one from ``accept``.
+
+    The ticket of an earlier owner is not among them. Callers pass an owner's ticket so that their
+    call fails if the job has had another owner since they looked at it.
+    """
+    accepted = acceptance_of(job.more)
+    return (job.ticket.id, accepted.ticket) if accepted else (job.ticket.id,)
+
+
+def accepted_name(ticket: JobFields, holder_more: msgspec.Raw = NO_EXTENSION) -> str:
+    """Return the name that ``accept`` has given to a request or to its job, or ""."""
+    if ticket.kind is None:  # spare the frequent sync jobs the decoding
+        return ""
+    accepted = acceptance_of(holder_more) or acceptance_of(ticket.more)
+    return accepted.name if accepted else ""
 
 
 def with_acceptance(more: msgspec.Raw, accepted: Acceptance, **new: object) -> msgspec.Raw:

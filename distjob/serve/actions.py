@@ -18,6 +18,7 @@ from distjob._util import clock
 from distjob._util.redact import Secret
 from distjob.aio import AsyncClient
 from distjob.errors import DistjobError, WrongJob
+from distjob.rules.messages import status_title
 from distjob.rules.status import JobStatus
 from distjob.serve.auth import TokenFile
 from distjob.serve.guests import busy_vm_named
@@ -153,7 +154,7 @@ class ActionHandlers:
             raise
         finally:
             self._poller.request_poll()
-        affected = ", ".join(f"{job.job} of {job.controller}" for job in jobs)
+        affected = ", ".join(f"{status_title(job)} of {job.controller}" for job in jobs)
         log.warning("%s: %s", description, affected or "none")
         now = clock.wall()
         data = msgspec.to_builtins(jobs)

@@ -73,7 +73,7 @@ def accept(
         wait: The timeout for reserving the VM, as for `~distjob.Client.begin`.
 
     Returns:
-        The ticket, for `outcome` and `~distjob.Client.abort`.
+        The ticket, for `outcome` and for every method and command that selects a job by ticket.
 
     Raises:
         JobTimeout: The VM is busy. The job was not accepted.

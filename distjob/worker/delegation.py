@@ -262,6 +262,8 @@ class Delegation:
                 yield from async_job.set_progress(state, held, progress, timeout=GRACE)
             if not call.is_open:
                 return
+            if any(part.ticket and not part.state for part in jobs):
+                state.holdings.postpone_stall(held)  # a delegated job reports its own stall
             # Spend at most half of the time on reads.
             yield from protocol.sleep(max(interval, min(state.clock.monotonic() - started_at, 2.0)))
             interval = min(2 * interval, protocol.MAX_INTERVAL)

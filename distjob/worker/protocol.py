@@ -189,7 +189,7 @@ def _hand_over(state: ClientState, held: HeldJob) -> Op[None]:
     def explain(cause: object) -> str:
         reason = str(cause).removeprefix(f"{held.key}: ")
         return (
-            f"{held.key}: it is not known whether {held.name} is accepted: {reason}. A worker"
+            f"{held.key}: it is not known whether {held.title} is accepted: {reason}. A worker"
             " may still run it, so repeat the call only if it has a key"
         )
 
@@ -357,7 +357,9 @@ def write_outcome(
     if not held.ended:  # a handler may end its job itself
         lease.require_held(state, held)
     ticket, wall = cast("Acceptance", acceptance_of(held.more)).ticket, state.clock.wall()
-    entry = accepted_entry(held.ticket, ticket, wall - age, outcome, ended=round(wall, 3), **fields)
+    entry = accepted_entry(
+        held.ticket, ticket, wall - age, outcome, more=held.more, ended=round(wall, 3), **fields
+    )
     try:
         is_kept = yield from history.write_now(state, held.session, held.key.name, [entry])
     except SessionEnded:

@@ -12,6 +12,7 @@ from distjob.protocol.status import status
 from distjob.protocol.update import update_with_any_session
 from distjob.rules.async_job import find_async_job
 from distjob.rules.keys import Key
+from distjob.rules.messages import status_title
 from distjob.rules.ownerless import Acceptance, acceptance_of, with_acceptance
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
@@ -31,12 +32,13 @@ def retry(state: ClientState, vm: str, ticket: str | None = None) -> Op[JobStatu
     """
     job = (yield from status(state, vm)).long
     if job is None or job.accepted is None or not job.accepted.given_up:
-        found = "there is no async job" if job is None else f"{job.job} is not given up"
+        found = "there is no async job" if job is None else f"{status_title(job)} is not given up"
         raise WrongJob(f"VM {vm!r}: nothing to retry: {found}; see distjob status")
     if ticket not in (None, job.ticket, job.accepted.ticket):
         raise WrongJob(f"VM {vm!r}: the job to retry has ticket {job.ticket}, not {ticket!r:.60}")
+    title = status_title(job)
     if job.left is None:
-        raise NotOwner(f"VM {vm!r}: {job.controller} owns {job.job}; retry it once it is detached")
+        raise NotOwner(f"VM {vm!r}: {job.controller} owns {title}; retry it once it is detached")
 
     def edit(record: JobRecord) -> tuple[JobRecord, bool]:
         holder = find_async_job(record, job.ticket)
@@ -47,7 +49,7 @@ def retry(state: ClientState, vm: str, ticket: str | None = None) -> Op[JobStatu
 
     update = yield from update_with_any_session(state, Key(VM, vm), edit)
     if not (update.result or any(update.maybe_applied)):
-        raise WrongJob(f"VM {vm!r}: another controller has changed {job.job}; see distjob status")
+        raise WrongJob(f"VM {vm!r}: another controller has changed {title}; see distjob status")
     yield from confirm(state, Key(VM, vm), "the retry", lambda record: not edit(record)[1])
     return job
 

@@ -22,7 +22,7 @@ from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.placement.names import name_in_labels
 from distjob.rules.jobs import Slot
-from distjob.rules.messages import owner_name
+from distjob.rules.messages import owner_name, status_title
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Progress
 
@@ -30,8 +30,9 @@ Status = VMStatus | ResourceStatus
 Row = Mapping[str, str]
 """One job as text, keyed by column name. An empty value is ``-``.
 
-The keys ``amount``, ``percent`` and ``guests`` are not columns. For terminal tables, they hold the
-progress, and ``vms`` with the guests' names.
+The `TABLE_KEYS` are not columns, and serve terminal tables. ``amount`` and ``percent`` hold the
+progress. ``guests`` is ``vms`` with the guests' names, and ``blockers`` is ``waits_for`` with the
+jobs' names. ``repeats`` marks a wait for a permit that the row of the waiting job shows, too.
 """
 
 COLUMNS = (
@@ -73,15 +74,17 @@ EXTRA_COLUMNS = (
     "last_error",
     "next_try",
     "failed_parts",
+    "accepted_ticket",
 )
 """The columns that tab-separated output has only if ``--columns`` names them."""
+TABLE_KEYS = ("amount", "percent", "guests", "blockers", "repeats")
 ON_HOLD = "held by a person"
 """The value of ``left`` for a manual hold: an ownerless job made by ``distjob hold``."""
 AWAITS_WORKER, AWAITS_PERMITS, GIVEN_UP = "waiting for a worker", "waiting for permits", "given up"
 """The values of ``left`` for an accepted job."""
 STALE_PROGRESS = 10.0
 """Seconds without a change after which a table, like the web page, shows the progress's age."""
-_EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent", "guests"), "-")
+_EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, *TABLE_KEYS), "-")
 _SIZE_UNITS = (("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
 _TIME_UNITS = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
 
@@ -121,8 +124,8 @@ def describe_job(job: JobStatus) -> str:
         where = f"waits for resource {job.resource!r}"
     state = _format_left(job) or ("session alive" if job.alive else "session ended")
     return (
-        f"{job.job} of {job.controller} ({job.host}, pid {job.pid}), api {job.api}, {where},"
-        f" {job.seconds:.1f} s, token {job.token or '-'}, {state}, ticket {job.ticket}"
+        f"{status_title(job)} of {job.controller} ({job.host}, pid {job.pid}), api {job.api},"
+        f" {where}, {job.seconds:.1f} s, token {job.token or '-'}, {state}, ticket {job.ticket}"
     )
 
 
@@ -162,13 +165,17 @@ def _vm_rows(status: VMStatus) -> list[Row]:
         return [_unreadable_row(status)]
     mask = ", ".join(status.mask) if status.mask is not None else ""
     names = {job.ticket: f"{job.controller}'s {job.job}" for job in status.holders}
+    titles = {job.ticket: f"{job.controller}'s {status_title(job)}" for job in status.holders}
+    awaited = [name for job in status.holders if job.accepted for name in job.accepted.waits_for]
 
     def waiter_row(job: JobStatus, place: int) -> Row:
         if isinstance(job, PermitWaiter):
             position, waits_for = str(job.position or ""), f"resource {job.resource}"
-            return _job_row(status, job, place=position, waits_for=waits_for, waits_in=job.resource)
+            row = _job_row(status, job, place=position, waits_for=waits_for, waits_in=job.resource)
+            return {**row, "repeats": "yes"} if job.adding and job.resource in awaited else row
         waits_for = ", ".join(names[ticket] for ticket in job.waits_for)
-        return _job_row(status, job, place=str(place), waits_for=waits_for)
+        blockers = ", ".join(titles[ticket] for ticket in job.waits_for)
+        return _job_row(status, job, place=str(place), waits_for=waits_for, blockers=blockers)
 
     return [
         *(_job_row(status, job, lets_in=mask) for job in status.holders),
@@ -204,6 +211,7 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "progress_seconds": "" if job.progress_seconds is None else f"{job.progress_seconds:.1f}",
         "amount": _format_amount(progress) + _format_age(job.progress_seconds) if progress else "",
         "percent": _format_percent(progress),
+        "blockers": more.get("waits_for", ""),
         **_accepted_values(job),
     }
     return _EMPTY_ROW | {name: printable(value) for name, value in (values | more).items() if value}
@@ -215,6 +223,7 @@ def _accepted_values(job: JobStatus) -> dict[str, str]:
     has_backoff = job.awaits_worker and accepted.retry_at
     return {
         "job_name": accepted.name,
+        "accepted_ticket": accepted.ticket,
         "attempt": str(accepted.attempts or ""),
         "last_error": accepted.error or accepted.last_error,
         "next_try": _format_time(accepted.retry_at) if has_backoff else "",

@@ -22,7 +22,7 @@ from rich.text import Text
 from distjob._util import clock
 from distjob.cli.output.rows import GIVEN_UP, ON_HOLD, Row, row_color, sections
 from distjob.history.rules import Outcome
-from distjob.rules.jobs import OnOwnerLoss, Slot
+from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.messages import given_up_remedy
 
 _GAP = 2
@@ -115,21 +115,21 @@ _NOTES = (  # the label and the column of each note
     ("target ", "target"),
     ("api ", "api"),
     ("for VM ", "guests"),
-    ("waits for ", "waits_for"),
+    ("waits for ", "blockers"),
     ("allows ", "lets_in"),
     ("phase ", "phase"),
     ("progress ", "amount"),
     ("asked to abort ", "abort"),
     ("on owner loss: ", "on_owner_loss"),
-    ("ticket ", "ticket"),
 )
 _WIDE_TERMINAL = 110
+_INDENT = 4
 
 
 class JobTable:
     """A table of jobs, with the values that have no column as notes below each job.
 
-    A narrow terminal gets no token, host and pid. Text that is too wide is wrapped, not truncated.
+    A narrow terminal gets no fencing token. Text that is too wide is wrapped, not truncated.
     """
 
     def __init__(self, rows: Sequence[Row], heading: str = "vm") -> None:
@@ -140,7 +140,7 @@ class JobTable:
         """Render the table, with each job's notes below its row (rich's console protocol)."""
         width, heading = options.max_width, self._heading
         wide, slot = width >= _WIDE_TERMINAL, "slot" if heading == "vm" else "permit"
-        lines = [_status_cells(row, wide=wide) for row in self._rows]
+        lines = [_status_cells(row) for row in self._rows]
         names = ("vm", "slot", "job", *["token"] * wide, "seconds", "controller", "api")
         widths = _measure(lines, names)
         longest = max((len(row["vm"]) for row in lines), default=0)
@@ -161,9 +161,23 @@ class JobTable:
             table.add_row(*texts, style=Style(meta={"row": number}))
         for index, group in groupby(console.render_lines(table, options, pad=False), _row_index):
             yield from _join_lines(list(group))
-            row = None if index is None else self._rows[index]
-            if row and (notes := "; ".join(_notes(row, api="api" not in shown))):
-                yield Padding(Text(notes, row_color(row)), (0, 0, 0, 4))
+            if index is None:
+                continue
+            row = self._rows[index]
+            for notes in _identifiers(row), _notes(row, api="api" not in shown):
+                for line in _fill_lines(notes, width - _INDENT):
+                    yield Padding(Text(line, row_color(row)), (0, 0, 0, _INDENT))
+
+
+def _fill_lines(notes: Iterable[str], width: int) -> list[str]:
+    """Join notes into lines. A note that fits on a line is not split, so that it can be copied."""
+    lines: list[str] = []
+    for note in notes:
+        if lines and cell_len(joined := f"{lines[-1]}; {note}") <= width:
+            lines[-1] = joined
+        else:
+            lines.append(note)
+    return lines
 
 
 def _row_index(line: list[Segment]) -> int | None:
@@ -172,14 +186,24 @@ def _row_index(line: list[Segment]) -> int | None:
     return next((meta["row"] for meta in metas if "row" in meta), None)
 
 
-def _status_cells(row: Row, *, wide: bool) -> Row:
+def _status_cells(row: Row) -> Row:
     if row["unreadable"] != "-":
         blank = dict.fromkeys(("token", "seconds", "controller", "api"), "")
         return {**row, **blank, "slot": "?", "job": "unreadable"}
-    controller = row["controller"] + (f" ({row['host']}, pid {row['pid']})" if wide else "")
     held = row["slot"] if row["taken"] == "-" else row["taken"]
     slot = f"waits {row['place']}".removesuffix(" -") if row["state"] == "waits" else held
-    return {**row, "slot": slot, "controller": controller}
+    return {**row, "slot": slot}
+
+
+def _identifiers(row: Row) -> Iterator[str]:
+    """Yield what an operator needs to stop a job's process, or to select the job in a command."""
+    if row["unreadable"] != "-":
+        return
+    yield f"host {row['host']}"
+    yield f"pid {row['pid']}"
+    yield f"ticket {row['ticket']}"
+    if row["accepted_ticket"] != "-":
+        yield f"accepted job's ticket {row['accepted_ticket']}"
 
 
 def _notes(row: Row, *, api: bool) -> Iterator[str]:
@@ -196,10 +220,6 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
     hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
     if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
         hidden.add("on_owner_loss")
-    # abort, adopt and discard need only the async job's ticket, and evict that of a permit or of
-    # a request for one.
-    if row["slot"] not in (Slot.ASYNC, "resource") and row["waits_in"] == "-":
-        hidden.add("ticket")
     for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:
             text = ", ".join(_progress(row)) if name == "amount" else row[name]
@@ -282,6 +302,7 @@ class JobList:
 
 def distinct_jobs(rows: Sequence[Row]) -> list[Row]:
     """Return one row for each job. A combined sync and agent job has two adjacent rows."""
+    rows = [row for row in rows if row["repeats"] == "-"]
     return [next(group) for _, group in groupby(rows, lambda row: (row["vm"], row["ticket"]))]
 
 
@@ -330,7 +351,7 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
         yield "abort requested"
     if row["state"] == "waits":
         waits = f"waits #{row['place']}".removesuffix(" #-")
-        yield waits + f" for {row['waits_for']}" * (row["waits_for"] != "-")
+        yield waits + f" for {row['blockers']}" * (row["blockers"] != "-")
     # The line is cut off. A job without an owner makes no progress, so its error comes first.
     attempt = list(_attempt(row))
     if row["last_error"] != "-":
@@ -396,6 +417,8 @@ class WatchScreen:
 _HISTORY = ("time", "waited", "held", "job", "api", "controller", "host", "pid", "token")
 _HISTORY_OPTIONAL = ("controller", "api", "host", "pid", "token")
 """The columns that are added while they fit. The first two otherwise follow on the next line."""
+_NAME_WIDTH = 30
+"""A longer name of a job is truncated in its column, and follows in full on the next line."""
 _OUTCOME_COLORS: dict[str, str] = {
     Outcome.ENDED: "",
     Outcome.RUNNING: "green",
@@ -420,7 +443,7 @@ class HistoryTable:
     """
 
     def __init__(self, rows: Sequence[Row]) -> None:
-        self._rows = [{**row, "time": _format_time(row["requested"], "%H:%M:%S")} for row in rows]
+        self._rows = [_history_cells(row) for row in rows]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the table (rich's console protocol)."""
@@ -435,6 +458,12 @@ class HistoryTable:
                 yield from _history_lines(row, widths, options.max_width)
 
 
+def _history_cells(row: Row) -> Row:
+    job = row["job"] if row["job_name"] == "-" else _truncate(row["job_name"], _NAME_WIDTH)
+    time = _format_time(row["requested"], "%H:%M:%S")
+    return {**row, "time": time, "job": job, "type": row["job"]}
+
+
 def _history_lines(row: Row, widths: dict[str, int], available: int) -> Iterator[Text | Padding]:
     if row["outcome"] == "gap":
         same_day = _format_time(row["ended"], "%F") == _format_time(row["requested"], "%F")
@@ -443,14 +472,16 @@ def _history_lines(row: Row, widths: dict[str, int], available: int) -> Iterator
         return
     color, start = _OUTCOME_COLORS.get(row["outcome"], "red"), _align(row, widths)
     notes = [f"{name} {row[name]}" for name in _HISTORY_OPTIONAL[:2] if name not in widths]
-    if "api" not in widths and row["job"].endswith(row["api"]):
+    if "api" not in widths and row["type"].endswith(row["api"]):
         notes.pop()  # the default, which adds nothing
+    if row["job_name"] not in ("-", row["job"]):
+        notes.append(f"job name {row['job_name']}")
     fits = cell_len(start + row["summary"]) <= available
     yield Text(start + row["summary" if fits else "outcome"], color)
     if not fits and row["summary"] != row["outcome"]:
         notes.append(row["summary"])
     if notes:
-        yield Padding(Text("; ".join(notes), color), (0, 0, 0, 4), expand=False)
+        yield Padding(Text("; ".join(notes), color), (0, 0, 0, _INDENT), expand=False)
 
 
 def _format_time(iso_time: str, pattern: str) -> str:

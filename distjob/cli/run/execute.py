@@ -26,7 +26,7 @@ from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.limits.kind import MAX_NAMED_HOLDERS
-from distjob.rules.messages import owner_name
+from distjob.rules.messages import job_title, owner_name
 
 _JOB_VARIABLES = re.compile(
     r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TICKET|TOKEN|FENCE)(_\d+)?)"
@@ -256,7 +256,10 @@ def _report_holders(client: Client, lease: Lease) -> None:
 def _report_waiting(event: Event) -> None:
     """On a terminal, report the blocking jobs, so that the wait does not look like a hang."""
     if isinstance(event, Waiting) and sys.stderr.isatty():
-        blockers = [f"{job.job} of {owner_name(job.owner)}, {job.api}" for job in event.blockers]
+        blockers = [
+            f"{job_title(job.job, job.job_name)} of {owner_name(job.owner)}, {job.api}"
+            for job in event.blockers
+        ]
         if (more := len(blockers) - MAX_NAMED_HOLDERS) > 0:
             blockers[-more:] = [f"{more} more"]
         print_message(

@@ -12,6 +12,8 @@ from distjob.protocol.state.session import Session
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Job
 from distjob.rules.keys import Key
+from distjob.rules.messages import job_title
+from distjob.rules.ownerless import accepted_name
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Progress
 
@@ -123,6 +125,16 @@ class HeldJob:
     def name(self) -> str:
         """The job's name, such as ``modify``."""
         return self.key.kind.job_name(self.ticket)
+
+    @property
+    def accepted_name(self) -> str:
+        """The name that ``accept`` has given to the job, or ""."""
+        return accepted_name(self.ticket, self.more)
+
+    @property
+    def title(self) -> str:
+        """The job's type and its `accepted_name`, for messages."""
+        return job_title(self.name, self.accepted_name)
 
     @property
     def is_async(self) -> bool:

@@ -102,6 +102,7 @@ class Holdings:
             Ended(
                 **held.key.fields,
                 job=job,
+                job_name=held.accepted_name,
                 ticket=held.ticket.id,
                 api=str(held.ticket.api),
                 controller=held.ticket.owner.controller,
@@ -126,6 +127,7 @@ class Holdings:
             Lost(
                 **held.key.fields,
                 job=held.name,
+                job_name=held.accepted_name,
                 ticket=held.ticket.id,
                 api=str(held.ticket.api),
                 controller=held.ticket.owner.controller,
@@ -209,6 +211,11 @@ class Holdings:
         """Stop housekeeping from writing the job's progress."""
         self.with_pending_progress.discard(held)
 
+    def postpone_stall(self, held: HeldJob) -> None:
+        """Note that the job's work goes on, although its progress has not changed."""
+        if held in self._progress_changed_at:
+            self._progress_changed_at[held] = self._clock.monotonic()
+
     def report_stalls(self, now: float) -> None:
         """Report the jobs whose progress has not changed for `STALL_AFTER` seconds."""
         for held, changed_at in tuple(self._progress_changed_at.items()):
@@ -258,6 +265,7 @@ def _event_fields(held: HeldJob) -> dict[str, Any]:
     return {
         **held.key.fields,
         "job": held.name,
+        "job_name": held.accepted_name,
         "ticket": ticket.id,
         "api": str(ticket.api),
         "controller": ticket.owner.controller,

@@ -13,7 +13,8 @@ from distjob.hooks import Event, Evicted, Fate
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.extension import Extension
 from distjob.rules.keys import Key
-from distjob.rules.ticket import Ticket
+from distjob.rules.ownerless import accepted_name
+from distjob.rules.ticket import Holder
 from distjob.rules.vm import SWEEPER
 
 
@@ -39,19 +40,19 @@ class Outbox:
         if (self.has_hooks or event.grave) and getattr(event, "vm", "") != SWEEPER.name:
             self.events.append(event)
 
-    def emit_evicted(self, key: Key, ticket: Ticket, since: float, token: int, how: Fate) -> None:
+    def emit_evicted(self, key: Key, job: Holder, how: Fate) -> None:
         """Queue the event that this client has removed another client's job or request.
 
         ``how`` is "orphaned" for an async job that stays in the record and has only lost its owner.
-        ``since`` is the wall-clock time of the grant, and ``token`` is the grant's number. For a
-        waiter, they are the time of the request and 0.
+        For a waiter, ``job`` has the time of the request and the token 0.
         """
-        seconds = max(0.0, self._clock.wall() - since)
+        ticket, seconds = job.ticket, max(0.0, self._clock.wall() - job.since)
         self.emit(
             Evicted(
                 **key.fields,
                 job=key.kind.job_name(ticket),
-                token=token,
+                job_name=accepted_name(ticket, job.more),
+                token=job.token,
                 ticket=ticket.id,
                 api=str(ticket.api),
                 controller=ticket.owner.controller,

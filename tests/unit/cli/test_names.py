@@ -14,6 +14,7 @@ from distjob.cli.names import resolve, resolve_for_begin
 from distjob.placement.host import Host
 from distjob.placement.twins import begin_async_jobs
 from distjob.rules.shards import shard_of
+from support.accepted import store_job
 from support.cli import invoke, process
 from support.servers import require_libvirt
 from support.shards import Shards, sharded_client
@@ -214,3 +215,18 @@ def test_an_unreachable_libvirt_refuses_a_hold(client, tmp_path, monkeypatch) ->
     assert "cannot ask libvirt for a guest named 'test'" in invoke("status", "test").stderr
     result = invoke("hold", "test", "--reason", "new disk")
     assert (result.exit_code, "--literal" in result.stderr, busy(client)) == (75, True, [])
+
+
+@pytest.mark.parametrize("command", ["retry", "discard", "abort", "evict --all --yes"])
+def test_unknown_name_of_a_stopped_guest_gets_advice(client, host, command) -> None:
+    store_job(client, UUID, given_up=True)
+    assert "stopped guest" not in invoke(*command.split(), "web-2").stderr
+    host.release(UUID)
+    result = invoke(*command.split(), "web-1")
+    assert (result.exit_code, "stopped guest, give its UUID" in result.stderr) == (1, True)
+    assert UUID in invoke("ls", "--orphans").stdout
+
+
+def test_retry_finds_a_stopped_guest_by_the_label_of_its_job(client) -> None:
+    store_job(client, UUID, labels={"name": "web-1"}, given_up=True)
+    assert invoke("retry", "web-1").exit_code == 0

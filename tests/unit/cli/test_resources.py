@@ -202,7 +202,7 @@ def test_vm_shows_the_resource_and_position_of_its_waiting_request(command: str)
         (True, None, "waits for resource out"),
         (False, 2, "vm waits 2 async"),
         (False, None, "vm waits async"),
-        (False, 2, "waits for resource out; ticket"),
+        (False, 2, "ticket {ticket} waits for resource out"),
     ],
 )
 def test_terminal_shows_a_request_that_waits_for_a_permit(
@@ -215,6 +215,7 @@ def test_terminal_shows_a_request_that_waits_for_a_permit(
     status = client.status("vm")
     status = replace(status, waiters=(replace(status.waiters[0], position=position),))
     print_table(job_rows([status]), brief=brief)
+    expected = expected.format(ticket=status.waiters[0].ticket)
     assert expected in " ".join(capsys.readouterr().out.split())
 
 

@@ -11,14 +11,14 @@ from rich.console import Console
 from rich.text import Text
 
 from distjob.cli.demo.processes import wrap_after
-from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, job_rows
+from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, TABLE_KEYS, job_rows
 from distjob.cli.output.tables import JobTable, WatchScreen
 from distjob.errors import RecordError
 from distjob.protocol.status import unreadable_status
 
 
 def _row(vm: str, **values: str) -> dict[str, str]:
-    empty = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, "amount", "percent", "guests"), "-")
+    empty = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, *TABLE_KEYS), "-")
     return empty | {"vm": vm, "slot": "sync", "job": "modify"} | values
 
 
@@ -88,3 +88,14 @@ def test_error_of_an_unreadable_record_is_shown_below_the_vm(width: int) -> None
     rendered = _render(JobTable(rows), width)
     assert rendered[1].split() == ["vm-7", "?", "unreadable"]
     assert rendered[2].strip() == "it is broken: delete it"
+
+
+@pytest.mark.parametrize("slot", ["sync", "async", "resource", "-"])
+@pytest.mark.parametrize("width", [72, 80, 100, 110, 200])
+def test_host_pid_and_tickets_are_shown_unbroken(width: int, slot: str) -> None:
+    host = "controller-17.rack-4.frankfurt-2.compute.internal.example.com"
+    values = {"host": host, "pid": "4194303", "ticket": "e" * 32 + ".12.3456"}
+    row = _row("V" * 36, slot=slot, controller=host, accepted_ticket="a" * 33, **values)
+    rendered = "\n".join(_render(JobTable([row]), width))
+    for name, value in (*values.items(), ("accepted job's ticket", "a" * 33)):
+        assert f"{name} {value}" in rendered

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import distjob
+from distjob import worker
 from distjob.protocol.state import holdings
 from support.sessions import shorten_intervals
 from support.wait import until
@@ -29,3 +33,20 @@ def test_each_stall_is_logged_once(fresh_namespace, caplog, monkeypatch):
             until(lambda count=count: caplog.text.count("has made no progress") == count)
             job.set_progress(count)
     assert caplog.text.count("has made no progress") == 2
+
+
+def test_job_that_waits_for_a_delegated_job_does_not_stall(fresh_namespace):
+    stop = threading.Event()
+    handlers = {"maintenance": lambda job: worker.delegate(job, "backup", {"vm": None})}
+    settings = {"memory": {"name": fresh_namespace}, "history": True}
+    with distjob.connect(settings) as jobs, ThreadPoolExecutor(1) as pool:
+        worker.accept(jobs, "host", "maintenance")
+        pool.submit(worker.run, jobs, handlers, stop=stop)
+        try:
+            until(lambda: jobs.status("host").long.progress)
+            changed_at = jobs._state.holdings._progress_changed_at
+            for _ in range(2):
+                [(held, before)] = changed_at.items()
+                until(lambda held=held, before=before: changed_at[held] > before)
+        finally:
+            stop.set()
