@@ -502,7 +502,7 @@ def test_permit_of_a_detached_job_has_no_owner_and_links_to_its_vm(
 ) -> None:
     jobs.begin_async("db-9", "migration out", on_owner_loss="orphan", limits={"hv9": 2}).detach()
     page.get(server.url + "?only=lost&filter=db-9")
-    until(lambda: texts(page, ".lost h2") == ["hv9", "db-9"])
+    until(lambda: texts(page, ".lost h2") == ["db-9", "hv9"])
     save_screenshot(page, "resources-detached")
     assert text(page, ".hosts") == "for db-9"
     assert find(page, ".hosts a").get_property("href") == f"{server.url}history?vm=db-9"
@@ -562,7 +562,11 @@ def test_page_shows_requests_that_wait_for_a_permit_and_cancels_one(
             calls.append(pool.submit(jobs.begin_async, vm, "migration out", **options))
             until(lambda count=count: f"(position {count})" in text(page, "#vms"))  # type: ignore[misc]
         assert text(page, "#count") == "2 VMs, 1 resource, 2 waiting"
-        assert "for <i>web-2" in texts(page, ".waiters .hosts")
+        assert len(texts(page, ".waiters .job")) == 2
+        assert text(page, "p.waiters") == "2 waiters are listed under their VMs"
+        page.get(server.url + "?only=resources")
+        until(lambda: "for <i>web-2" in texts(page, ".waiters .hosts"))
+        page.get(server.url)
         until(lambda: len(texts(page, "[data-key=abort]")) == 2)
         save_screenshot(page, "permit-waiters")
         find(page, "[data-row='vm web-1'] [data-key=abort]").click()

@@ -7,9 +7,10 @@ import itertools
 import json
 import re
 import socket
+import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -27,6 +28,7 @@ from distjob.placement.conflicts import publish
 from distjob.placement.host import Host
 from distjob.rules import async_job
 from distjob.store import ABSENT, Committed
+from distjob.testing import crash
 from support.accepted import ERROR, store_job
 from support.cli import invoke
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
@@ -145,7 +147,7 @@ def test_page_loads_quickly_fits_the_screen_and_has_enough_contrast(
     assert scroll_width <= width
     assert (brightness(background) > brightness(foreground)) == (scheme == "light")
     assert page.execute_script(FIND_LOW_CONTRAST) == []
-    save_screenshot(page, f"serve-{width}-{scheme}")
+    save_screenshot(page, f"fleet-{width}-{scheme}")
 
 
 def brightness(colour: str) -> int:
@@ -405,6 +407,77 @@ def test_page_shows_why_a_drain_is_stuck(browser: Any, quick_folder: Path, monke
         assert browser.execute_script(FIND_LOW_CONTRAST) == []
         save_screenshot(browser, "serve-drain")
         browser.get("about:blank")
+
+
+@pytest.fixture
+def incident(quick_folder: Path) -> Iterator[Any]:
+    """The settings of a store with a healthy drain, and with problems whose names sort last."""
+    settings: Any = {"sqlite": {"path": str(quick_folder / "jobs.db")}, "session": {"ttl": 600}}
+    settings |= {"history": True, "controller": "ctl-a"}
+    stop, route = threading.Event(), {"source": "hv1", "target": "hv2"}
+
+    def drain(job: Any) -> None:
+        worker.delegate(job, "migration out", dict.fromkeys(("app-1", "app-2", "app-3"), route))
+
+    def migrate(job: Any) -> None:
+        job.add_limits({"hv1/out": 1}, wait=600)
+        stop.wait()
+
+    with ThreadPoolExecutor(2) as pool, connect(settings) as jobs, ExitStack() as stack:
+        store = open_backend(load(settings))
+        stack.callback(store.close)
+        store.commit("web-9", ABSENT, b"junk", store.open_session(60.0, "corrupter"), ())
+        store_job(jobs, "web-8", "backup", attempts=5, error="OSError: disk full", given_up=True)
+        with connect(settings | {"controller": "ctl-b"}) as dying:
+            keep(dying.begin_async("web-7", "snapshot", on_owner_loss="orphan"))
+            crash(dying)
+        stack.enter_context(jobs.begin_async("web-6", "dump")).set_progress(1, 4, "GiB")
+        hung = jobs.begin("web-5", "modify", api="attach-disk")
+        stack.callback(pool.submit(lambda: jobs.begin("web-5", "destroy", wait=600).end()).result)
+        stack.callback(hung.end)
+        worker.accept(jobs, "web-4", "maintenance", name="resize")
+        hold = jobs.begin_async("web-3", "maintenance", api="held by eve")
+        hold.set_phase("new disk")
+        hold.detach()
+        stack.enter_context(jobs.begin("db-1", "modify", api="set-memory"))
+        worker.accept(jobs, "hv1", "maintenance", name="drain")
+        handlers = {"drain": drain, "migration out": migrate}
+        stack.callback(pool.submit(worker.run, jobs, handlers, stop=stop).result)
+        stack.callback(stop.set)
+        yield settings
+
+
+def test_urgent_rows_come_first_and_each_job_appears_once(browser, incident, quick_folder) -> None:
+    urgent = ["web-9", "web-7", "web-8", "web-6", "web-5", "web-4", "web-3"]
+    healthy = ["hv1/out", "app-1", "app-2", "app-3", "db-1", "hv1"]
+    # By the server's clock, all jobs are a minute old.
+    later = "import time; from distjob._util import clock; clock.wall = lambda: time.time() + 60"
+    with run_serve(incident, quick_folder, setup=later) as server:
+        browser.get(server.url)
+        until(lambda: "0 of 3 jobs" in text(browser, "[data-row='vm hv1']"))
+        until(lambda: text(browser, "p.waiters") == "2 waiters are listed under their VMs")
+        until(lambda: texts(browser, "#vms h2") == urgent + healthy)
+        assert texts(browser, "#vms > :has(.stalled:not([hidden])) h2") == ["web-6"]
+        assert len(texts(browser, "[data-row^='vm app-'] .job")) == 3
+        assert len(texts(browser, "[data-row='resource hv1/out'] .job")) == 1
+        assert text(browser, "#vms").count("waits for resource hv1/out (position") == 2
+        for width, scheme in itertools.product((1400, 390), ("light", "dark")):
+            set_screen(browser, width, 940, scheme)
+            assert browser.execute_script("return document.documentElement.scrollWidth") <= width
+            assert browser.execute_script(FIND_LOW_CONTRAST) == []
+            save_screenshot(browser, f"serve-{width}-{scheme}")
+        browser.get(server.url + "history?vm=web-4")
+        until(lambda: "resize (async maintenance)" in texts(browser, "td strong"))
+        browser.get("about:blank")
+
+
+@pytest.mark.parametrize("action", ["abort", "retry", "discard", "evict"])
+def test_action_takes_the_ticket_from_accept(env: PageEnv, action: str) -> None:
+    ticket = store_job(env.jobs, "a", given_up=True)
+    selection = {"tickets": [ticket]} if action == "evict" else {"ticket": ticket}
+    reply = env.server.request(f"/v1/{action}", {"vm": "a", **selection}, token=TOKEN)
+    env.jobs.evict("a", [ticket])
+    assert [job["accepted"]["ticket"] for job in reply.json["jobs"]] == [ticket]
 
 
 def test_accepted_jobs_show_their_state_and_a_given_up_one_is_retried(page, env) -> None:

@@ -1,6 +1,6 @@
 // Sign-in, and the dialogs for abort, retry, discard and evict. The token is kept until the tab is closed.
 
-import { element } from "./dom.js";
+import { element, jobTitle } from "./dom.js";
 import { asyncJob, displayName, guestName, isResource, uniqueJobs } from "./row.js";
 
 const $ = (id) => document.getElementById(id);
@@ -83,7 +83,7 @@ function signIn() {
 async function runAction(path, body, resultPrefix, noResult = "the selected jobs had already ended") {
   const name = guestName(body.vm); // before the VM becomes idle
   const { jobs } = await callApi(path, sessionStorage.getItem(TOKEN_KEY), body);
-  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${name}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${job.job} of ${job.controller}`).join(", ")}` : noResult}`);
+  onChange(`${body.resource ? `Resource ${body.resource}` : `VM ${name}`}: ${jobs.length ? `${resultPrefix} ${jobs.map((job) => `${jobTitle(job)} of ${job.controller}`).join(", ")}` : noResult}`);
 }
 
 function abort(vm, job) {
@@ -91,7 +91,7 @@ function abort(vm, job) {
   const [text, confirmLabel, result] = job.resource
     ? [`waits for resource ${job.resource}, and will be cancelled. Its caller gets an error that names ${userName}.`, "Cancel the request", "cancelled:"]
     : [`will be asked to stop. Its owner sees that ${userName} sent the request, and decides whether to stop.`, "Ask to abort", "asked to abort:"];
-  showDialog(`Abort on ${displayName(vm)}`, confirmLabel, [element("p", {}, `${job.job} of ${job.controller} ${text}`), element("label", {}, "Reason ", reason)], () =>
+  showDialog(`Abort on ${displayName(vm)}`, confirmLabel, [element("p", {}, `${jobTitle(job)} of ${job.controller} ${text}`), element("label", {}, "Reason ", reason)], () =>
     runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, result),
   );
 }
@@ -104,7 +104,7 @@ function retry(vm, job) {
 function discard(vm, job) {
   const text = job.on_hold
     ? `The VM is on hold${job.phase ? `: "${job.phase}"` : ""}. Discarding releases the hold.`
-    : `${job.job} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
+    : `${jobTitle(job)} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
   showDialog(`Discard on ${displayName(vm)}`, "Discard", [element("p", {}, text)], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
 }
 
@@ -112,7 +112,7 @@ function evict(vm) {
   const jobs = [...uniqueJobs(vm.holders), ...vm.waiters];
   const boxes = jobs.map((job) => element("input", { type: "checkbox", value: job.ticket }));
   const labels = jobs.map((job, index) =>
-    element("label", { class: "check" }, boxes[index], ` ${job.job} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.map(guestName).join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : job.resource ? `waits for resource ${job.resource}` : "waits"}`),
+    element("label", { class: "check" }, boxes[index], ` ${jobTitle(job)} of ${job.controller} (${job.host}, pid ${job.pid})${job.vms?.length ? ` for ${job.vms.map(guestName).join(", ")}` : ""}, ${job.slot ? `holds, token ${job.token}` : job.resource ? `waits for resource ${job.resource}` : "waits"}`),
   );
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const [title, risk] = isResource(vm)

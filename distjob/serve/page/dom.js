@@ -88,5 +88,10 @@ export function updateAges(root) {
   }
 }
 
+// Return the type of a job or of a history entry, with its name if it has one.
+export function jobTitle({ job, accepted, job_name: name = accepted?.name }) {
+  return name ? `${name} (${job})` : job;
+}
+
 export const plural = (count, singularForm, pluralForm = `${singularForm}s`) =>
   `${count.toLocaleString()} ${count === 1 ? singularForm : pluralForm}`;

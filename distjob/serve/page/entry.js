@@ -1,6 +1,6 @@
 // Describes one entry of a history: its periods, the symbol of its outcome, and its table row.
 
-import { element } from "./dom.js";
+import { element, jobTitle } from "./dom.js";
 import { dateTime, duration } from "./times.js";
 
 // Each outcome other than "ended" has its own symbol, so colour is never the only difference.
@@ -28,14 +28,14 @@ const process = (entry) => note(`${entry.host}, pid ${entry.pid}`);
 
 // Return the entry as one line, for a tooltip or a screen reader.
 export const describe = (entry) =>
-  [`${entry.job} (${entry.api}) of ${entry.controller}`, `requested ${dateTime(entry.start)}`, `waited ${waited(entry)}`, held(entry) && `held ${held(entry)}`, entry.summary].filter(Boolean).join(", ");
+  [`${jobTitle(entry)} (${entry.api}) of ${entry.controller}`, `requested ${dateTime(entry.start)}`, `waited ${waited(entry)}`, held(entry) && `held ${held(entry)}`, entry.summary].filter(Boolean).join(", ");
 
 export function details(entry) {
   const times = { requested: entry.requested, granted: entry.granted, [entry.left]: entry.left_at, ended: entry.ended };
   const moments = Object.entries(times).filter(([, time]) => time !== null).map(([name, time]) => `${name} ${dateTime(time, true)}`);
   const facts = [...moments, `waited ${waited(entry)}`, ...(held(entry) ? [`held ${held(entry)}`, `token ${entry.token}`] : [])];
   return [
-    element("p", {}, element("strong", {}, entry.job), " ", api(entry), " of ", element("b", {}, entry.controller), " ", process(entry)),
+    element("p", {}, element("strong", {}, jobTitle(entry)), " ", api(entry), " of ", element("b", {}, entry.controller), " ", process(entry)),
     element("p", {}, symbol(entry.outcome), entry.summary),
     element("p", {}, ...facts.map((fact) => element("small", { class: "fact" }, `${fact} `))),
   ];
@@ -46,7 +46,7 @@ export const tableRow = (entry, onclick) =>
     "tr",
     {},
     element("td", {}, element("button", { type: "button", title: "Show in the timeline", onclick }, dateTime(entry.start, true))),
-    element("td", {}, element("strong", {}, entry.job), " ", api(entry)),
+    element("td", {}, element("strong", {}, jobTitle(entry)), " ", api(entry)),
     element("td", {}, entry.controller, " ", process(entry)),
     element("td", { "data-label": "waited" }, waited(entry)),
     element("td", { "data-label": "held" }, held(entry)),

@@ -2,7 +2,8 @@
 
 import * as actions from "./actions.js";
 import { asyncJob, displayName, guestName, guestNames, historyUrl, isResource, renderHistory, renderRow, rowKey, uniqueJobs, vmState } from "./row.js";
-import { element, isStale, now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
+import { element, now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
+import { shownWaiters, triage } from "./triage.js";
 
 const $ = (id) => document.getElementById(id);
 const PAGE_SIZE = 100; // rows shown at first, and added by each click on "more"
@@ -123,9 +124,8 @@ const FILTERS = {
 const oldest = (jobs) => Math.min(Infinity, ...jobs.map((job) => job.since));
 const byName = new Intl.Collator(undefined, { numeric: true }).compare;
 const compare = (a, b) => (a === b ? 0 : a < b ? -1 : 1);
-const isStalled = (vm) => vm.holders.some((job) => isStale(job.progress_since));
 const SORTS = {
-  name: (a, b) => isStalled(b) - isStalled(a),
+  name: (a, b) => a.rank - b.rank,
   held: (a, b) => compare(oldest(a.holders), oldest(b.holders)),
   waiting: (a, b) => compare(oldest(a.waiters), oldest(b.waiters)),
   crowd: (a, b) => b.waiters.length - a.waiters.length,
@@ -141,7 +141,20 @@ function searchText(vm) {
   return vm.searchText;
 }
 
+// Set the `rank` and `isWorking` of each row. Return whether a rank has changed.
+function updateRanks() {
+  const { rank, isWorking } = triage([...vms.values()]);
+  let changed = false;
+  for (const vm of vms.values()) {
+    const before = vm.rank;
+    [vm.rank, vm.isWorking] = [rank(vm), isWorking(vm)];
+    changed ||= vm.rank !== before;
+  }
+  return changed;
+}
+
 function matchingVms() {
+  updateRanks();
   const words = controls.filter.toLowerCase().split(/\s+/).filter(Boolean);
   const passesFilter = FILTERS[controls.only];
   const sort = SORTS[controls.sort];
@@ -163,6 +176,7 @@ function renderList(all) {
   const list = $("vms");
   const visible = all.slice(0, limit);
   const names = new Set(visible.map(rowKey));
+  const shownElsewhere = shownWaiters(all);
   let focusRemoved = false; // whether a removed row had the keyboard focus
   for (const [name, item] of items) {
     if (names.has(name)) continue;
@@ -176,8 +190,10 @@ function renderList(all) {
       items.set(rowKey(vm), (item = document.createElement("li")));
       item.dataset.row = rowKey(vm);
     }
-    if (item.vm !== vm) renderRow(item, vm, span, actions.actionButtons(vm));
-    item.vm = vm;
+    const elsewhere = shownElsewhere(vm);
+    const context = [vm.isWorking, ...elsewhere].join(); // what a change of other rows can change
+    if (item.vm !== vm || item.context !== context) renderRow(item, vm, span, actions.actionButtons(vm), new Set(elsewhere));
+    [item.vm, item.context] = [vm, context];
     if (list.children[index] !== item) list.insertBefore(item, list.children[index] ?? null);
   });
   if (focusRemoved) (visible.length ? list : $("filter")).focus();
@@ -185,7 +201,7 @@ function renderList(all) {
 }
 
 function renderCounts(all, visible) {
-  // A request that waits for a permit is in the rows of its VM and of its resource, but counts once.
+  // A request that waits for a permit is among the waiters of its VM and of its resource, but counts once.
   const listed = new Set(all.filter(isResource).map((row) => row.resource));
   const waiting = all.reduce((sum, vm) => sum + vm.waiters.filter((job) => !listed.has(job.resource)).length, 0);
   const countResources = (rows) => rows.filter(isResource).length;
@@ -230,13 +246,10 @@ $("more").addEventListener("click", () => {
   next?.setAttribute("tabindex", "-1");
   next?.focus();
 });
-let stalledRows = "";
 setInterval(() => {
   updateAges($("vms"));
   // A job stalls without an update from the server.
-  const stalled = [...vms.values()].filter(isStalled).map(rowKey).join();
-  if (stalled !== stalledRows) scheduleRender();
-  stalledRows = stalled;
+  if (updateRanks()) scheduleRender();
 }, 1_000);
 setInterval(() => {
   for (const item of items.values()) if (item.vm) renderHistory(item, item.vm, span);

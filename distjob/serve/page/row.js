@@ -1,7 +1,7 @@
 // Renders the row of a VM or resource: its holders, its waiters, and a VM's recent history as a strip.
 // Unless a comment says otherwise, `vm` can also be a resource.
 
-import { ageElement, element, now, plural, staleElement, startTime, updateChildren } from "./dom.js";
+import { ageElement, element, jobTitle, now, plural, staleElement, startTime, updateChildren } from "./dom.js";
 
 const VISIBLE_JOBS = 3; // further holders or waiters are collapsed
 const SVG = "http://www.w3.org/2000/svg";
@@ -9,7 +9,7 @@ const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", 
 const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 10, "KiB"]];
 
 // A job that was detached or orphaned is not alive. A manual hold has no owner on purpose.
-const isLost = (job) => !job.alive && !job.on_hold && !job.awaits_worker;
+export const isLost = (job) => !job.alive && !job.on_hold && !job.awaits_worker;
 
 // Return why an async job has no owner, or null.
 const leftText = (job) => (job.left && job.accepted ? (job.awaits_worker ? `waiting for ${job.accepted.waits_for?.length ? "permits" : "a worker"}` : "given up") : job.left);
@@ -39,7 +39,8 @@ export const asyncJob = (vm) => vm.holders.find((job) => job.slot === "async");
 // A job that holds two slots is listed twice. Keep one entry per ticket.
 export const uniqueJobs = (jobs) => [...new Map(jobs.map((job) => [job.ticket, job])).values()];
 
-export function renderRow(item, vm, span, actions) {
+// `elsewhere` has the tickets of the waiters that other rows show.
+export function renderRow(item, vm, span, actions, elsewhere) {
   const focused = item.contains(document.activeElement) ? document.activeElement.dataset.key : null;
   const open = [...item.querySelectorAll("details[open] > summary")].map((summary) => summary.dataset.key);
   item.className = vmState(vm);
@@ -48,11 +49,22 @@ export function renderRow(item, vm, span, actions) {
     vm.unreadable
       ? element("p", { class: "holders" }, vm.unreadable)
       : jobList("ul", "holders", "holding", uniqueJobs(vm.holders).map((job) => holder(vm, job)), open),
-    vm.waiters.length ? jobList("ol", "waiters", "waiting", vm.waiters.map((job) => waiter(vm, job)), open) : element("div", { class: "no-waiters" }),
+    waiterList(vm, elsewhere, open),
     element("div", { class: "actions" }, ...actions),
   ]);
   renderHistory(item, vm, span);
   if (focused) item.querySelector(`[data-key="${focused}"]`)?.focus();
+}
+
+// An async job that waits in add_limits is shown as a holder, and not also as a waiter.
+const otherWaiters = (vm) => vm.waiters.filter((job) => !(job.adding && asyncJob(vm)));
+
+function waiterList(vm, elsewhere, open) {
+  const items = otherWaiters(vm).filter((job) => !elsewhere.has(job.ticket)).map((job) => waiter(vm, job));
+  const list = items.length > 0 && jobList("ol", "waiters", "waiting", items, open);
+  if (!elsewhere.size) return list || element("div", { class: "no-waiters" });
+  const text = plural(elsewhere.size, "waiter is listed under its VM", "waiters are listed under their VMs");
+  return element("div", {}, list, element("p", { class: "waiters" }, note(text)));
 }
 
 function vmName(vm) {
@@ -96,8 +108,9 @@ function badge(vm) {
   if (vm.unreadable) return element("span", { class: "badge" }, "unreadable");
   const ownerless = vm.holders.find((job) => job.left);
   const ownerlessReason = ownerless?.on_hold ? "on hold" : ownerless && leftText(ownerless);
-  const text =
-    ownerlessReason ?? (vmState(vm) === "lost" ? "session ended" : vm.waiters.length ? plural(vm.waiters.length, "waiter") : "");
+  const others = otherWaiters(vm).length;
+  const waiting = others ? plural(others, "waiter") : vm.waiters.length ? "waiting for permits" : "";
+  const text = ownerlessReason ?? (vmState(vm) === "lost" ? "session ended" : waiting);
   return text && element("span", { class: "badge" }, text);
 }
 
@@ -108,24 +121,28 @@ function holder(vm, job) {
   return element(
     "li",
     { class: isLost(job) ? "job ownerless" : "job" },
-    element("p", { class: "job-title" }, element("strong", {}, job.accepted?.name ? `${job.accepted.name} (${job.job})` : job.job), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${place}token ${job.token}`)),
+    element("p", { class: "job-title" }, element("strong", {}, jobTitle(job)), " ", ageElement(job.since), " ", note(`started ${startTime(job.since)}, ${place}token ${job.token}`)),
     element("p", { class: "owner" }, ...owner(job)),
     permitVms(job),
     hosts(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
-    job.progress && progress(job),
-    ...(job.accepted ? attempt(job) : []),
+    job.progress && progress(job, vm.isWorking),
+    ...attempt(job, job.slot === "async" && vm.waiters.find((other) => other.adding)),
     job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
     maskText && element("p", {}, note(maskText)),
   );
 }
 
-// Show an accepted job's attempt, what the job waits for, and its last error.
-function attempt({ accepted, awaits_worker: isWaiting }) {
+const permitText = (job) => `resource ${job.resource}${job.place ? ` (position ${job.place})` : ""}`;
+
+// Show a job's attempt, what it waits for, and its last error. `adding` is its request for a permit.
+function attempt(job, adding) {
+  const accepted = job.accepted ?? {};
+  const awaited = adding ? permitText(adding) : accepted.waits_for?.join(", ");
   const parts = [
     accepted.attempts && `attempt ${accepted.attempts}`,
-    isWaiting && accepted.retry_at && `next try ${startTime(accepted.retry_at)}`,
-    accepted.waits_for?.length && `waits for ${accepted.waits_for.join(", ")}`,
+    job.awaits_worker && accepted.retry_at && `next try ${startTime(accepted.retry_at)}`,
+    awaited && `waits for ${awaited}`,
   ].filter(Boolean);
   const error = accepted.error || accepted.last_error;
   return [parts.length > 0 && element("p", { class: "attempt" }, parts.join(", ")), error && element("p", { class: "attempt" }, "last error: ", element("bdi", {}, error))];
@@ -149,7 +166,7 @@ function owner(job) {
   return [job.left ? "last owner " : "", element("b", {}, job.controller), " ", note(`${job.host}, pid ${job.pid}${api}`), state && " ", state && element("span", { class: "badge" }, state)];
 }
 
-function progress({ job, accepted, progress_since: changed, progress: { done, total, unit: ownUnit } }) {
+function progress({ job, accepted, progress_since: changed, progress: { done, total, unit: ownUnit } }, isWorking) {
   const isSize = ownUnit === "bytes" || ownUnit === "B";
   const [size, unit] = (isSize && SIZE_UNITS.find(([bytes]) => Math.max(done, total ?? 0) >= bytes)) || [1, ownUnit];
   const digits = size > 1 ? { minimumFractionDigits: 1, maximumFractionDigits: 1 } : {};
@@ -159,7 +176,7 @@ function progress({ job, accepted, progress_since: changed, progress: { done, to
   const known = total > 0;
   const bar = element("progress", { max: known ? total : 1, value: known ? Math.min(done, total) : null, "aria-label": `progress of ${job}` });
   const share = known ? `${Math.round((100 * done) / total)} %, ` : "";
-  return element("p", { class: "progress" }, bar, " ", note(share + text + failed), " ", changed != null && staleElement(changed));
+  return element("p", { class: "progress" }, bar, " ", note(share + text + failed), " ", isWorking && changed != null && staleElement(changed));
 }
 
 // Return a list of holders or waiters. `open` has the keys of the lists that the user has expanded.
@@ -175,9 +192,9 @@ function waiter(vm, job) {
   const names = job.waits_for
     .map((ticket) => vm.holders.find((other) => other.ticket === ticket))
     .filter(Boolean)
-    .map((other) => `${other.job} of ${other.controller}`);
+    .map((other) => `${jobTitle(other)} of ${other.controller}`);
   const blockers = isResource(vm) && names.length ? (job.shared ? "a permit" : plural(names.length, "holder")) : names.join(" and ");
-  const permit = job.resource && `resource ${job.resource}${job.place ? ` (position ${job.place})` : ""}`;
+  const permit = job.resource && permitText(job);
   return element(
     "li",
     { class: job.alive ? "job" : "job ownerless" },

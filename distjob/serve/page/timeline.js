@@ -94,7 +94,7 @@ function entryBar(entry, x, isVisible) {
   const mark = isVisible({ start: entry.end, end: entry.end }) && symbol(entry.outcome);
   const width = parts.reduce((sum, part) => sum + part.width, mark ? SYMBOL : 0);
   const node = button([entry], describe(entry), ...parts.map((part) => part.node), mark);
-  const label = `${entry.controller} · ${entry.job.replace(/^async /, "")}${entry.outcome === "ended" ? "" : ` · ${entry.outcome}`}`;
+  const label = `${entry.controller} · ${entry.job_name ?? entry.job.replace(/^async /, "")}${entry.outcome === "ended" ? "" : ` · ${entry.outcome}`}`;
   return { node, left, width, label, inside: parts.find((part) => part.kind === "holding") };
 }
 
