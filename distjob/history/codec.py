@@ -37,6 +37,7 @@ from distjob._util.keys import HISTORIES
 from distjob.errors import RecordError
 from distjob.history.rules import (
     MAX_WRITE_DELAY,
+    HistoryBlocker,
     HistoryEntry,
     HistoryGap,
     is_accepted,
@@ -314,6 +315,7 @@ def _to_columns(entries: Sequence[HistoryEntry]) -> dict[str, list[Any]]:
     if columns:
         if not any(columns["job_name"]):  # the usual case, for which `_DICTIONARY` was made
             del columns["job_name"]
+        columns["behind"] = [jobs and [*map(_stored_blocker, jobs)] for jobs in columns["behind"]]
         starts = [round(1000 * time) for time in columns["requested"]]
         for name in _LATER_TIMES:  # as milliseconds after the request
             pairs = zip(columns[name], starts, strict=True)
@@ -322,6 +324,10 @@ def _to_columns(entries: Sequence[HistoryEntry]) -> dict[str, list[Any]]:
         for name, numbers in ("requested", starts), ("token", tokens):
             columns[name] = [number - previous for previous, number in pairwise((0, *numbers))]
     return columns
+
+
+def _stored_blocker(job: HistoryBlocker) -> dict[str, str]:
+    return {name: value for name, value in msgspec.structs.asdict(job).items() if value is not None}
 
 
 def _from_columns(columns: dict[str, list[Any]]) -> list[HistoryEntry]:
