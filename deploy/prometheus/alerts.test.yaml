@@ -20,6 +20,7 @@ tests:
             exp_annotations:
               summary: "ctl-a cannot renew its session and is about to lose its jobs"
               what_to_do: Check the store and the network. Run distjob doctor on that host.
+              runbook: docs/howto/runbooks.md#the-store-is-down-or-slow
       - {eval_time: 85s, alertname: DistjobLeaseLost, exp_alerts: []}
       - eval_time: 95s
         alertname: DistjobLeaseLost
@@ -28,6 +29,7 @@ tests:
             exp_annotations:
               summary: "ctl-a lost modify jobs because its session ended"
               what_to_do: Another controller may be changing the same VM. Look for process pauses and network faults.
+              runbook: docs/howto/runbooks.md#a-lease-was-lost
       - {eval_time: 120s, alertname: DistjobNoSession, exp_alerts: []}
       - eval_time: 155s
         alertname: DistjobNoSession
@@ -36,6 +38,7 @@ tests:
             exp_annotations:
               summary: "ctl-a has no session and cannot hold or begin jobs"
               what_to_do: Check the store and the network. The controller's log has the last error.
+              runbook: docs/howto/runbooks.md#the-store-is-down-or-slow
       - {eval_time: 195s, alertname: DistjobNoSession, exp_alerts: []}
       - {eval_time: 300s, alertname: DistjobStoreDown, exp_alerts: []}
   - name: at the default scrape interval, a silent store alerts, but one failed renewal does not
@@ -54,6 +57,7 @@ tests:
             exp_annotations:
               summary: "ctl-a cannot renew its session and is about to lose its jobs"
               what_to_do: Check the store and the network. Run distjob doctor on that host.
+              runbook: docs/howto/runbooks.md#the-store-is-down-or-slow
   - name: a lasting overload alerts, but a burst does not
     interval: 1m
     input_series:
@@ -69,6 +73,7 @@ tests:
             exp_annotations:
               summary: "calls of ctl-a are waiting for a slow store"
               what_to_do: Check the store's disk, CPU and network, or lower the rate of jobs.
+              runbook: docs/howto/runbooks.md#the-store-is-down-or-slow
   - name: a modify job alerts after an hour, but a backup does not
     interval: 1m
     input_series:
@@ -87,6 +92,7 @@ tests:
             exp_annotations:
               summary: ctl-a has held a permit in a resource for more than a day
               what_to_do: Find the permit with distjob ls --resources --sort age.
+              runbook: docs/howto/runbooks.md#a-vm-is-stuck
       - {eval_time: 60m, alertname: DistjobHeldVeryLong, exp_alerts: []}
       - eval_time: 62m
         alertname: DistjobHeldVeryLong
@@ -95,10 +101,18 @@ tests:
             exp_annotations:
               summary: ctl-a has held a modify job for more than an hour
               what_to_do: Find the job with distjob ls --sort age. If the holder hangs, stop it or run distjob evict.
+              runbook: docs/howto/runbooks.md#a-vm-is-stuck
       - {eval_time: 90m, alertname: DistjobLongJobHeldVeryLong, exp_alerts: []}
-  - name: no target exports metrics
+  - name: no target has ever exported metrics
     interval: 1m
     input_series: []
+    alert_rule_test:
+      - {eval_time: 20m, alertname: DistjobGone, exp_alerts: []}
+  - name: the metrics of the last controller disappear
+    interval: 30s
+    input_series:
+      - series: 'distjob_session_up{instance="ctl-a"}'
+        values: 1 stale
     alert_rule_test:
       - {eval_time: 4m, alertname: DistjobGone, exp_alerts: []}
       - eval_time: 6m
@@ -108,6 +122,7 @@ tests:
             exp_annotations:
               summary: no target exports distjob metrics
               what_to_do: Check that the controllers are running and are being scraped.
+              runbook: docs/howto/runbooks.md#metrics-are-missing
   - name: a guest runs on two hosts, and then the sync stops
     interval: 1m
     input_series:
@@ -124,6 +139,7 @@ tests:
             exp_annotations:
               summary: a guest of host-a is also on another host
               what_to_do: Find it with distjob placement ls. Destroy a copy only if another one runs and neither is in post-copy. Then check the disks.
+              runbook: docs/howto/runbooks.md#a-guest-is-on-two-hosts
       - {eval_time: 12m, alertname: DistjobSyncFails, exp_alerts: []}
       - eval_time: 14m
         alertname: DistjobSyncFails
@@ -132,6 +148,7 @@ tests:
             exp_annotations:
               summary: distjob libvirt sync has not finished on host-a for ten minutes
               what_to_do: Read the log with journalctl -u distjob-libvirt-sync on that host.
+              runbook: docs/howto/runbooks.md#a-host-does-not-sync
   - name: the source of a failed migration stays paused for five minutes
     interval: 1m
     input_series:
@@ -146,6 +163,7 @@ tests:
             exp_annotations:
               summary: a migration has left a guest of host-a paused
               what_to_do: Keep the paused copy. Make the store and both hosts' agents available. If the guest stays paused, distjob placement ls prints the remedy.
+              runbook: docs/howto/runbooks.md#a-guest-is-stranded
       - {eval_time: 8m, alertname: DistjobGuestStranded, exp_alerts: []}
   - name: after a boot, sync starts the guests of host-b, and those of host-a stay off
     interval: 1m
@@ -163,6 +181,7 @@ tests:
             exp_annotations:
               summary: guests of host-a are still off after its boot, because distjob has refused their start
               what_to_do: Run distjob doctor --host on that host. If the store is unreachable, bring it back, and sync starts the guests. Otherwise doctor prints the reason and the remedy.
+              runbook: docs/howto/runbooks.md#a-guest-is-kept-off
       - {eval_time: 10m, alertname: DistjobGuestKeptOff, exp_alerts: []}
   - name: one of two hosts has never had data
     interval: 1m
@@ -182,6 +201,7 @@ tests:
             exp_annotations:
               summary: host-a exports no result of distjob libvirt sync, so its guests are not monitored
               what_to_do: Check that the host and its node_exporter are up, and that the textfile folder has a link to /run/distjob-sync/distjob.prom. Then read journalctl -u distjob-libvirt-sync there.
+              runbook: docs/howto/runbooks.md#metrics-are-missing
   - name: the exporter of the only host goes down
     interval: 1m
     input_series:
@@ -242,6 +262,7 @@ tests:
             exp_annotations:
               summary: "a guest of host-a cannot migrate: another host has kept its claim"
               what_to_do: distjob ls names the host. Run distjob libvirt sync there, or power it off and run distjob placement release.
+              runbook: docs/howto/runbooks.md#a-host-is-dead
       - {eval_time: 8m, alertname: DistjobLeftoverClaim, exp_alerts: []}
   - name: migrations wait for permits, and resizes have no worker while a drain runs
     interval: 1m
@@ -260,6 +281,7 @@ tests:
             exp_annotations:
               summary: accepted resize jobs are waiting, and no worker runs one
               what_to_do: Check that a worker has a handler for these jobs, and read its log.
+              runbook: docs/howto/runbooks.md#a-vm-is-stuck
   - name: backups wait behind a running one, and migrations have no worker for 15 minutes
     interval: 1m
     input_series:
@@ -280,4 +302,5 @@ tests:
             exp_annotations:
               summary: accepted async migration out jobs are waiting, and no worker runs one
               what_to_do: Check that a worker has a handler for these jobs, and read its log.
+              runbook: docs/howto/runbooks.md#a-vm-is-stuck
       - {eval_time: 16m, alertname: DistjobNoWorker, exp_alerts: []}

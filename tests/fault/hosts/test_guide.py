@@ -15,6 +15,7 @@ from contextlib import ExitStack
 import pytest
 
 from support.production import ROOT, blocks_of
+from support.runbooks import releases_of
 from support.stock import images, mirror
 from support.stock.container import Container
 from support.stock.host import CONFIG, SYNC, until
@@ -111,8 +112,7 @@ def test_clone_starts_the_guests_only_after_the_dead_original_is_released(hosts:
     a.cut_power()
     assert listed_claims(b) == {("web-1", "host-a"), ("web-2", "host-a")}
 
-    [releases] = blocks_of(GUIDE, "When a host is dead")
-    for guest, release in zip(("web-1", "web-2"), releases.splitlines(), strict=True):
+    for guest, release in zip(("web-1", "web-2"), releases_of("host-a"), strict=True):
         assert "is on host 'host-a'" in b.fails(f"virsh start {guest}")
         b.run(in_new_shell(release))
         b.run(f"virsh start {guest}")
@@ -135,7 +135,7 @@ def test_prometheus_reports_a_guest_on_two_hosts_and_missing_data(hosts: Hosts) 
 
     # host-a is falsely declared dead. Its sync must not claim the guest before the second start.
     a.run("systemctl stop 'distjob-libvirt-sync.*'")
-    follow(b, "When a host is dead")
+    b.run(in_new_shell("".join(releases_of("host-a"))))
     b.run("virsh start web-1")
     assert a.running() & b.running() == {"web-1"}
     a.run("systemctl start distjob-libvirt-sync.timer")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from support.production import GUIDE, ROOT, blocks_of
+from support.runbooks import releases_of
 from support.stock.container import Container
 from support.stock.host import SETUP, SYNC, until
 
@@ -71,5 +72,5 @@ def test_controller_serve_and_hook_share_the_settings(boot: Callable[..., Contai
     host.define("web-1")
     host.run(f"{SETUP} --lock-driver; systemctl restart libvirtd; virsh start web-1; {SYNC}")
     assert "web-1" in host.run("distjob placement ls")
-    for line in blocks_of("howto/placement.md", "When a host is dead")[0].splitlines():
-        assert "released the claim" in host.run(f"{SYNC}; {line}")
+    for release in releases_of("host-a"):
+        assert "released the claim" in host.run(f"{SYNC}; {release}")
