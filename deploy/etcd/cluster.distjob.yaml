@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on an etcd cluster, 3.4 or later. No granted job is lost while a majority is up.
-# Needs pip install "distjob-vm[etcd]". Every key is optional;
+# Needs the extra "etcd". Every key is optional;
 # docs/reference/configuration.md explains each.
 
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on one etcd server, 3.4 or later: for evaluation, or if a single point of failure is
-# acceptable. Needs pip install "distjob-vm[etcd]". Every key is optional;
+# acceptable. Needs the extra "etcd". Every key is optional;
 # docs/reference/configuration.md explains each. compose.yaml starts such a server.
 
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.

@@ -1,4 +1,4 @@
-# A Redis Cluster on one host, for trying out fail-overs: three primaries with one replica each.
+# A Redis Cluster on one host, for trying out failovers: three primaries with one replica each.
 # The tests use this file too.
 #
 #   docker compose -f deploy/redis/cluster.compose.yaml up -d

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a Redis or Valkey server, 6.2 or later: for controllers on several hosts. Needs
-# pip install "distjob-vm[redis]". Every key is optional; docs/reference/configuration.md explains
+# the extra "redis". Every key is optional; docs/reference/configuration.md explains
 # each.
 
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.
@@ -26,7 +26,7 @@ redis:
   # is never shown. Or keep the whole URL in a file: url_file: /run/secrets/distjob-redis-url
   url: "rediss://distjob:${REDIS_PASSWORD}@redis1.example.org:6380/0"
   timeout: 2                          # seconds to wait for a connection or a reply
-  failover_pause: true                # after a restart or fail-over, grant nothing for one TTL
+  failover_pause: true                # after a restart or failover, grant nothing for one TTL
   # TLS, for rediss:// only. Default: the system's CAs, and no client certificate.
   # ca_file: /etc/distjob/tls/ca.pem
   # cert_file: /etc/distjob/tls/client.pem

@@ -1,4 +1,4 @@
-# A Redis primary, its replica and three Sentinels on one host, for trying out fail-overs.
+# A Redis primary, its replica and three Sentinels on one host, for trying out failovers.
 # The tests use this file too.
 #
 #   docker compose -f deploy/redis/sentinel.compose.yaml up -d

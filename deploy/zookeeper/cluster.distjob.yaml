@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a ZooKeeper ensemble, 3.5 or later. No granted job is lost while a majority is up.
-# Needs pip install "distjob-vm[zookeeper]". Every key is optional;
+# Needs the extra "zookeeper". Every key is optional;
 # docs/reference/configuration.md explains each.
 
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.

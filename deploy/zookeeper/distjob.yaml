@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on one ZooKeeper server, 3.5 or later: for evaluation, or if a single point of failure is
-# acceptable. Needs pip install "distjob-vm[zookeeper]". Every key is optional;
+# acceptable. Needs the extra "zookeeper". Every key is optional;
 # docs/reference/configuration.md explains each. compose.yaml starts such a server.
 
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.

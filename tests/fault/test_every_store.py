@@ -20,6 +20,7 @@ from support.wait import until
 
 SINGLE_NODE_STORES = ["sqlite", "redis", "etcd", "zookeeper"]
 MAINTENANCE_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "maintenance.md"
+OPERATIONS_PAGE = Path(__file__).parents[2] / "docs" / "howto" / "operations.md"
 
 
 def distjob(*args: str | Path) -> subprocess.CompletedProcess[str]:
@@ -71,9 +72,8 @@ def test_config_check_reaches_the_store(config: Path) -> None:
 def test_idle_controller_has_the_documented_number_of_connections(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:
-    documented = re.search(
-        rf"^\| {kind} \| (\d)", MAINTENANCE_PAGE.read_text(), re.IGNORECASE | re.MULTILINE
-    )
+    _, capacity = OPERATIONS_PAGE.read_text().split("### Capacity\n")
+    documented = re.search(rf"^\| {kind} \| (\d)", capacity, re.IGNORECASE | re.MULTILINE)
     assert documented
     settings = settings_of(kind, request, tmp_path, fresh_namespace) | {"session": {"ttl": 30}}
     before = count_connections()

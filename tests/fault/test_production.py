@@ -9,7 +9,7 @@ import distjob
 from distjob import worker
 from distjob.fencing import Guard
 from distjob.placement.host import Host
-from support.production import GUIDE, ROOT, deployed
+from support.production import GUIDE, ROOT, blocks_of, deployed, shell
 from support.wait import until
 from support.workers import Worker, nothing
 
@@ -129,3 +129,30 @@ def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
         use_all_features(site, guard, "rebuilt")
         checks.assert_refuses_strangers(site)
         site.follow("Check the store", GUIDE)
+
+
+@pytest.mark.parametrize("store", ["redis", "etcd", "zookeeper"])
+def test_job_stays_held_while_the_servers_restart_with_renewed_certificates(store, tmp_path):
+    renew, check = blocks_of("reference/maintenance.md", "Renewing certificates")
+    [checklist] = blocks_of("howto/operations.md", "Checklist")
+    dates = 'for file in */secrets/*.pem; do openssl x509 -in "$file" -noout -enddate; done'
+    with deployed(store, tmp_path) as site:
+        site.follow("Create the namespace", GUIDE)
+        site.on_controller(checklist.replace("/etc/distjob/", ""))
+        site.on_controller("echo 'session: {ttl: 30}' >>distjob.yaml; cp -r . ../../late")
+        folder = site.secrets.parent
+        old_dates = set(shell(dates, folder).stdout.splitlines())
+
+        # The holder keeps the old certificates, like a client that gets its copy last.
+        with distjob.connect(tmp_path / "late/distjob.yaml") as late:
+            lease = late.begin("vm", "modify", wait=WAIT)
+            shell(renew, folder)
+            assert old_dates.isdisjoint(shell(dates, folder).stdout.splitlines())
+            site.follow("Restart the servers")
+            await_store(site)
+            site.on_controller(check)
+            with connect(site) as jobs:
+                assert [job.token for job in jobs.status("vm").holders] == [lease.token]
+                lease.check()
+                lease.end()
+                jobs.begin("vm", "modify", wait=WAIT).end()
