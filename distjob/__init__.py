@@ -26,8 +26,8 @@ job
     The right to work on a VM. A *sync job* is short, an *agent job* uses the guest agent, and an
     *async job* is long, such as a migration; it is unrelated to asyncio. A VM has one *slot* for
     each of the three.
-step, mask
-    An async job works in steps, which are nested sync jobs. Its mask lists the other sync jobs that
+nested job, mask
+    An async job works in nested jobs, in the sync slot. Its mask lists the other sync jobs that
     it allows.
 store, record
     The store keeps one versioned record for each busy VM, with its holders and its queue of

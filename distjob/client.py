@@ -290,7 +290,7 @@ class Client(BaseClient):
         """Begin an async job, such as a migration, waiting until it is granted.
 
         "Async" is libvirt's term for a long-running job and is unrelated to asyncio. The job starts
-        when the sync slot is free, but does not occupy that slot. Do its work in steps with
+        when the sync slot is free, but does not occupy that slot. Do its work in nested jobs with
         `AsyncJobLease.nested`. ``max_queued`` does not apply to it. The libvirt equivalent is
         ``virDomainObjBeginAsyncJob``.
 
@@ -348,7 +348,7 @@ class Client(BaseClient):
         A job that is lost during the wait for a later one is requested again. If it is an async job
         that was or may have been aborted, the call raises JobEvicted or BackendUnavailable instead.
         A sync job is also released and requested again if, during that wait, it would block the
-        steps of an async job for more than 0.5 s.
+        nested jobs of an async job for more than 0.5 s.
 
         If this raises, you hold none of the jobs. After OutcomeUnknown or Ctrl-C, the client
         withdraws the requests in the background.
@@ -491,7 +491,7 @@ class Client(BaseClient):
         """Ask the VM's async job to stop.
 
         The owner is notified immediately and decides whether to stop. This call needs no slot and
-        does not wait, even while a step is running. If the job has no owner, the request is kept
+        does not wait, even during a nested job. If the job has no owner, the request is kept
         for the job's next owner. The libvirt equivalent is ``virDomainAbortJob``.
 
         If no async job is running, this evicts the oldest waiting request for one with ``limits=``.

@@ -152,8 +152,8 @@ class ResourceLease(Lease, BaseResourceLease):
 class AsyncJobLease(Lease, BaseAsyncJobLease):
     """The lease of an async job, such as a migration or a backup.
 
-    `Client.begin_async` and `Client.adopt` return it. Do the work in steps with `nested`. Between
-    steps, other callers can begin the sync jobs that the mask allows.
+    `Client.begin_async` and `Client.adopt` return it. Do the work in `nested` jobs. Between
+    them, other callers can begin the sync jobs that the mask allows.
 
     Leaving the block ends the job. But a job that was adopted or has ``on_owner_loss="orphan"`` is
     detached if the exception is SystemExit, KeyboardInterrupt, a cancellation, LeaseLost or an
@@ -170,24 +170,24 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> Lease:
-        """Begin a nested job, which is one step of this async job.
+        """Begin a nested job, which does a part of the work of this async job.
 
-        The step takes the sync slot regardless of the mask. It ends at the latest when the async
+        It takes the sync slot regardless of the mask. It ends at the latest when the async
         job ends. The libvirt equivalent is ``virDomainObjBeginNestedJob``.
 
         Args:
-            api: A description of the step, for display.
+            api: A description of the nested job, for display.
             wait: The timeout, as for `Client.begin`.
-            hold: The time limit of the step, as for `Client.begin`.
+            hold: The time limit of the nested job, as for `Client.begin`.
             cancel: An event that cancels the wait, as for `Client.begin`.
 
         Returns:
-            The lease of the step.
+            The lease of the nested job.
 
         Raises:
             NotOwner: The async job was ended.
             LeaseLost: The async job was lost.
-            DistjobError: Any error of `Client.begin`. The step is not held.
+            DistjobError: Any error of `Client.begin`. The nested job is not held.
         """
         self._require_held()
         request = arguments.nested_request(self._held, api)
@@ -327,8 +327,8 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
     def detach(self) -> None:
         """Give up ownership without ending the job, so that it can be taken with `Client.adopt`.
 
-        The job keeps its slot, mask, phase and progress, but you no longer hold it. Steps that are
-        still waiting fail. A running step keeps the sync slot until it ends. The libvirt equivalent
+        The job keeps its slot, mask, phase and progress, but you no longer hold it. Waiting nested
+        jobs fail. A running one keeps the sync slot until it ends. The libvirt equivalent
         is ``qemuDomainObjReleaseAsyncJob``.
 
         Raises:

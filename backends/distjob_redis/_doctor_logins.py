@@ -61,7 +61,7 @@ def check_sentinel_logins(
         )
     for peer in filter(_is_down, peers):
         yield warning(
-            f"{name} cannot reach or log in to the sentinel at {_address(peer)}: a fail-over needs "
+            f"{name} cannot reach or log in to the sentinel at {_address(peer)}: a failover needs "
             "the votes of a majority",
             "if that sentinel is up, run `SENTINEL CONFIG SET sentinel-pass PASSWORD` on each "
             "sentinel (and set sentinel-user, unless it is default); all must accept this login",

@@ -26,9 +26,9 @@ from distjob_redis.safety import APPEND_ONLY_ADVICE
 OLDEST_MAINTAINED = (7, 0)
 """Older versions no longer receive upstream fixes."""
 MAX_CLOCK_SKEW = 1.0
-"""The tolerated clock difference in seconds: about the duration of the fastest fail-over.
+"""The tolerated clock difference in seconds: about the duration of the fastest failover.
 
-Fencing tokens can decrease if a new primary's clock is behind by more than the fail-over takes.
+Fencing tokens can decrease if a new primary's clock is behind by more than the failover takes.
 """
 _PROBE_CONNECTIONS = 8
 """The number of connections opened to detect a load balancer.
@@ -160,7 +160,7 @@ def _check_replicas(name: str, info: Mapping[str, Any], *, required: bool) -> It
 
 
 def _advice_to_set(setting: str) -> str:
-    """Return the advice to change a setting so that it outlasts a restart and a fail-over."""
+    """Return the advice to change a setting so that it outlasts a restart and a failover."""
     return (
         f"on each primary and replica, run `CONFIG SET {setting}`, and save it with "
         "`CONFIG REWRITE` or in the server's command line"
@@ -228,14 +228,14 @@ def _check_cluster_node(name: str, info: Mapping[str, Any], ttl: float) -> Itera
 def _check_failover_time(
     name: str, setting: str, milliseconds: int, ttl: float
 ) -> Iterator[Finding]:
-    """Warn if the timeout that triggers a fail-over is too long for the session TTL.
+    """Warn if the timeout that triggers a failover is too long for the session TTL.
 
     Sessions cannot be renewed for that long, plus a second or two for the election.
     """
     if milliseconds / 1000 > ttl / 2:
         yield warning(
-            f"{name} has {setting} {milliseconds}: sessions expire during a fail-over "
-            f"(session.ttl is {ttl:g} s), so every fail-over loses all jobs",
+            f"{name} has {setting} {milliseconds}: sessions expire during a failover "
+            f"(session.ttl is {ttl:g} s), so every failover loses all jobs",
             f"set {setting} to less than {500 * ttl:.0f}, or raise session.ttl",
         )
 
@@ -275,7 +275,7 @@ def _check_cluster(router: ClusterRouter) -> Iterator[Finding]:
     servers = run_sync(router.servers())
     if len(servers) < 3:
         yield warning(
-            f"the cluster has {len(servers)} primaries: a fail-over needs at least three",
+            f"the cluster has {len(servers)} primaries: a failover needs at least three",
             "run three or more primaries",
         )
     for server in servers:

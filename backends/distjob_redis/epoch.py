@@ -1,4 +1,4 @@
-"""Protection against the writes that Redis loses at a fail-over or a restart.
+"""Protection against the writes that Redis loses at a failover or a restart.
 
 An *epoch* is a period in which Redis has lost no writes; its start time is its id. When the scripts
 detect a possible loss, they start a new epoch and pause the commits that grant jobs for the longest
@@ -58,7 +58,7 @@ class Epoch:
         """Return the id of the current epoch, given the reply to `register_command`.
 
         A session that is ``opening`` with a new longest TTL waits until the replicas know that TTL.
-        Otherwise the pause of grants after a fail-over could be shorter than its leases.
+        Otherwise the pause of grants after a failover could be shorter than its leases.
 
         Raises:
             StoreError: The server refused the script, or the replicas did not confirm the TTL.
@@ -104,14 +104,14 @@ class Epoch:
             replicas: How many must confirm it; see epoch.lua. All connected ones must as well.
 
         Raises:
-            StoreError: The write was made, but a fail-over may lose it.
+            StoreError: The write was made, but a failover may lose it.
         """
         if not replicas:
             return
         try:
             await self._wait_for_replicas(replication_id, replicas)
         except StoreError as fault:
-            text = f"a write that must survive a fail-over was not confirmed: {fault.text}"
+            text = f"a write that must survive a failover was not confirmed: {fault.text}"
             raise StoreError(text, "check INFO replication", applied="unknown") from fault.__cause__
 
     async def _wait_for_replicas(self, replication_id: bytes, replicas: int) -> None:

@@ -42,7 +42,7 @@ class FaultKind(Enum):
     FULL = auto()
     """The server has reached its memory limit."""
     NO_EPOCH = auto()
-    """The server does not tell scripts what they need to detect a fail-over; see epoch.lua."""
+    """The server does not tell scripts what they need to detect a failover; see epoch.lua."""
 
 
 class Redirection(NamedTuple):
@@ -99,7 +99,7 @@ _ERROR_RULES = (
     ),
     _ErrorRule(
         "NOEPOCH",
-        "a fail-over cannot be detected: use another server, or set redis.failover_pause to false "
+        "a failover cannot be detected: use another server, or set redis.failover_pause to false "
         "and use guards",
         FaultKind.NO_EPOCH,
         permanent=True,

@@ -148,8 +148,8 @@ class ResourceLease(Lease, BaseResourceLease):
 class AsyncJobLease(Lease, BaseAsyncJobLease):
     """The lease of an async job, such as a migration or a backup.
 
-    `AsyncClient.begin_async` and `AsyncClient.adopt` return it. Do the work in steps with `nested`.
-    Between steps, other callers can begin the sync jobs that the mask allows.
+    `AsyncClient.begin_async` and `AsyncClient.adopt` return it. Do the work in `nested` jobs.
+    Between them, other callers can begin the sync jobs that the mask allows.
 
     Leaving the block ends the job. But a job that was adopted or has ``on_owner_loss="orphan"`` is
     detached if the exception is SystemExit, KeyboardInterrupt, a cancellation, LeaseLost or an
@@ -163,7 +163,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
     async def nested(
         self, *, api: str = "", wait: Seconds | None = None, hold: Seconds | None = None
     ) -> Lease:
-        """Begin a nested job, which is one step of this async job."""
+        """Begin a nested job, which does a part of the work of this async job."""
         self._require_held()
         request = arguments.nested_request(self._held, api)
         self._held.used = True

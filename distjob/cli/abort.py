@@ -30,7 +30,7 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     """Ask the async job of VM to stop.
 
     The job's owner is notified immediately and decides whether to stop. This command does not wait,
-    not even for a running step of the job. Only the first request is recorded. If the job has no
+    not even for a running nested job. Only the first request is recorded. If the job has no
     owner, the request is kept for its next owner (see "distjob adopt").
 
     If no async job is running, this cancels the oldest waiting async request that has limits.

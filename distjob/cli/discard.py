@@ -25,7 +25,7 @@ from distjob.rules.status import JobStatus
 def discard(vm: str, ticket: str | None, source: Source) -> None:
     """End the async job of VM if it has no owner, or release a hold.
 
-    The job's steps end, too, and its permits in resources are released. The job's work is not
+    Its nested jobs end, too, and its permits in resources are released. The job's work is not
     undone, so check "distjob status VM" first.
 
     To stop a job that still has an owner, use "distjob abort". To remove any job by force, use

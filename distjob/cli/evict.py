@@ -60,7 +60,7 @@ def evict(
 
     The holder may still be changing the VM, which only a guard can prevent: stop it first if you
     can. The holder is notified immediately that its lease is lost. Evicting an async job also
-    evicts its steps. An evicted waiter gets an error that says who evicted it and why. A job whose
+    evicts its nested jobs. An evicted waiter's error says who evicted it and why. A job whose
     session has ended needs no eviction: the next request removes it.
 
     --ticket and --all also cancel the VM's waiting requests with limits.

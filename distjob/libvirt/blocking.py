@@ -364,7 +364,7 @@ class Domain(Part):
         Calls on this VM that the same thread or task makes inside the block run under the block's
         job. Such a call raises BadRequest if the job is too weak for it, and LeaseLost if the job
         is lost. In an async job, long calls of the same kind run under the job itself, and calls
-        that need a sync job run as its nested steps. A ``maintenance`` job covers every call.
+        that need a sync job run as its nested jobs. A ``maintenance`` job covers every call.
 
         In a block, ``backupBegin`` returns at once. The exit of the outermost block waits for the
         backup, and raises if it has failed. Use the backup's files only after that exit.

@@ -1,4 +1,4 @@
-"""Confirm that what a VM's record shows will survive a fail-over.
+"""Confirm that what a VM's record shows will survive a failover.
 
 A read shows only what the primary has. So the record is committed again, unchanged, as
 `Marked.replicated`. The change to confirm is an earlier, ordinary commit: it takes effect even if a
@@ -47,7 +47,7 @@ def confirm(
     except (BackendUnavailable, OutcomeUnknown, ClientClosed) as error:
         yield from _delete_if_idle(state, key)
         cause = str(error).removeprefix(f"{key}: ")
-        text = f"{key}: {change} is in effect, but a fail-over could undo it: {cause}"
+        text = f"{key}: {change} is in effect, but a failover could undo it: {cause}"
         raise OutcomeUnknown(text, **key.fields) from error
     if update.snapshot.record.idle:
         yield from _delete_if_idle(state, key)

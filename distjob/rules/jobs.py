@@ -47,7 +47,7 @@ class AgentJob(StrEnum):
 
 
 class AsyncJob(StrEnum):
-    """The types of async jobs: long operations that work in nested steps.
+    """The types of async jobs: long operations that work in nested jobs.
 
     All except ``MAINTENANCE`` are libvirt's.
     """

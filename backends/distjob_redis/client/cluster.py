@@ -141,7 +141,7 @@ class ClusterRouter(DiscoveringRouter):
     async def confirm_primary(self) -> None:
         """Check that at least half of the primaries, the owner included, agree who has the slot.
 
-        A replica is promoted by a majority, so at least one of those asked knows of a fail-over.
+        A replica is promoted by a majority, so at least one of those asked knows of a failover.
         Asking the old primary alone is not enough: it may accept writes for another
         ``cluster-node-timeout``. Raises `StoreError`.
         """
@@ -154,7 +154,7 @@ class ClusterRouter(DiscoveringRouter):
             self._suspects.add(disagreeing)
             self.invalidate(owner)
         msg = f"Redis {self.name}: the primaries disagree on the owner of slot {self.slot}"
-        raise StoreError(msg, "a fail-over is in progress", why=FaultKind.LOST)
+        raise StoreError(msg, "a failover is in progress", why=FaultKind.LOST)
 
     async def _find_disagreeing_node(self, owner: Server) -> Server | None:
         """Return a primary that names another owner; None if enough agree. Raises `StoreError`."""

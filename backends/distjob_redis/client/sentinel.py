@@ -1,13 +1,13 @@
 """Discovery of the primary through a majority of Redis sentinels.
 
-A replaced primary may keep responding before it learns of the fail-over. So a server counts as the
+A replaced primary may keep responding before it learns of the failover. So a server counts as the
 primary only while a majority of the configured sentinels name it. This is checked for each new
 connection, and before a session is opened or renewed. Any two majorities overlap, so once one
-client uses the new primary, no client can renew a session on the old one. After a fail-over, grants
+client uses the new primary, no client can renew a session on the old one. After a failover, grants
 of jobs pause until the jobs that Redis may have forgotten have expired (see `distjob_redis.epoch`).
 That pause would be too short if their sessions could still be renewed on the old primary.
 
-A *config epoch* is the sentinels' own counter, which increases with each fail-over.
+A *config epoch* is the sentinels' own counter, which increases with each failover.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class SentinelRouter(DiscoveringRouter):
         self._order = list(self.sentinels)
         """The order in which to query the sentinels. Those that failed come last."""
         self._switch_count = 0
-        """The number of fail-over notifications received."""
+        """The number of failover notifications received."""
         self._handled_switch_count = 0
         """The number of notifications that had arrived before the last discovery began."""
 
@@ -56,7 +56,7 @@ class SentinelRouter(DiscoveringRouter):
     async def state(self, sentinel: Server) -> Mapping[str, str]:
         """Return one sentinel's SENTINEL MASTER fields for the primary. Raises `StoreError`.
 
-        The leader of a fail-over reports the old address in those fields until all replicas follow
+        The leader of a failover reports the old address in those fields until all replicas follow
         the new primary, which can take minutes (Redis issue 2615). So the address is queried
         separately.
         """
@@ -109,9 +109,9 @@ class SentinelRouter(DiscoveringRouter):
         return server
 
     async def _majority_address(self) -> Address:
-        """Return the address that a majority of the sentinels name after the latest fail-over.
+        """Return the address that a majority of the sentinels name after the latest failover.
 
-        Raises `StoreError` if too few answer, or too few know of that fail-over yet.
+        Raises `StoreError` if too few answer, or too few know of that failover yet.
         """
         majority = len(self.sentinels) // 2 + 1
         reports: list[tuple[int, Address, str]] = []
@@ -130,7 +130,7 @@ class SentinelRouter(DiscoveringRouter):
         if len(reports) >= majority:
             msg = f"Redis Sentinel: fewer than {majority} sentinels agree on the primary"
             raise StoreError(
-                f"{msg} {self._primary_name!r}", "a fail-over is in progress", why=FaultKind.LOST
+                f"{msg} {self._primary_name!r}", "a failover is in progress", why=FaultKind.LOST
             )
         # Permanent errors, such as a wrong password, are the cause if they rule out a majority.
         permanent = [failure for failure in failures if failure.permanent]
@@ -173,7 +173,7 @@ class SentinelRouter(DiscoveringRouter):
             raise StoreError(msg, why=FaultKind.LOST)
         if "role:master" not in _text(await execute("INFO", "replication")):
             msg = f"{where}: the sentinels name it as the primary, but it is a replica"
-            raise StoreError(msg, "a fail-over may be in progress", why=FaultKind.LOST)
+            raise StoreError(msg, "a failover may be in progress", why=FaultKind.LOST)
 
 
 def _check_peer_count(sentinel: Server, state: Mapping[str, str], majority: int) -> None:
@@ -193,7 +193,7 @@ class SwitchSubscriber(Subscriber):
     """Receives the ``+switch-master`` messages of one sentinel.
 
     They make the router look up the new primary at once. Without them it would keep using a
-    replaced primary that is still running, which takes seconds to learn of the fail-over.
+    replaced primary that is still running, which takes seconds to learn of the failover.
     """
 
     vital = False  # no events of the store are missed while this subscription is down
@@ -219,7 +219,7 @@ class SwitchSubscriber(Subscriber):
     def failed(self, fault: StoreError) -> None:
         if fault.permanent and not self._warned:
             self._warned = True
-            log.warning("%s: fail-overs will be detected late", fault)
+            log.warning("%s: failovers will be detected late", fault)
 
 
 def _text(value: Any) -> str:

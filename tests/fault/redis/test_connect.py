@@ -311,7 +311,7 @@ def test_doctor_reports_sentinel_problems(
             assert (
                 level_of(
                     findings_of(all_sentinels, fresh_namespace),
-                    "sessions expire during a fail-over",
+                    "sessions expire during a failover",
                 )
                 == "nothing"
             )
@@ -319,7 +319,7 @@ def test_doctor_reports_sentinel_problems(
             assert (
                 level_of(
                     findings_of(all_sentinels, fresh_namespace),
-                    "sessions expire during a fail-over",
+                    "sessions expire during a failover",
                 )
                 == "warning"
             )
@@ -357,6 +357,6 @@ def test_doctor_reports_cluster_problems(redis_cluster: RedisCluster, fresh_name
             admin.config_set(timeout_key, original_timeout)
     assert level_of(findings, "stops serving when any slot") == "warning"
     assert (
-        level_of(findings, f"{timeout_key} 15000: sessions expire during a fail-over") == "warning"
+        level_of(findings, f"{timeout_key} 15000: sessions expire during a failover") == "warning"
     )
     assert "danger" not in findings.values()
