@@ -11,7 +11,7 @@ from support.stock.host import CONFIG, SETUP, SYNC, until
 def host(boot):
     """Provide a protected host that runs web-1."""
     host = boot()
-    host.write(CONFIG, "redis: {url: 'redis://127.0.0.1'}\n")
+    host.write(CONFIG, "namespace: prod\nredis: {url: 'redis://127.0.0.1'}\n")
     host.run(f'echo "store_id: $(distjob init --config {CONFIG})" >>{CONFIG}; {SETUP}')
     host.define("web-1", "web-2")
     host.run(f"virsh start web-1; {SYNC}")

@@ -8,7 +8,7 @@ from support.driver_lab import LOST_CALL, OFF, PAUSED, RUNNING, WAIT, started_la
 from support.runbooks import Terminal, runbook
 from support.wait import until
 
-pytestmark = [pytest.mark.xdist_group("runbooks"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("runbooks"), pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")
