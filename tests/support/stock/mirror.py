@@ -66,7 +66,8 @@ def _apt_for(root: Path, state: Path) -> list[str]:
         "Dir::Etc::SourceList": state / "sources.list",
         "Dir::Etc::SourceParts": state / "empty",
         "Dir::Etc::PreferencesParts": state / "empty",
-        "Dir::Etc::TrustedParts": root / "etc/apt/trusted.gpg.d",
+        # That user may be unable to enter the home folder, which has the system.
+        "Dir::Etc::TrustedParts": shutil.copytree(root / "etc/apt/trusted.gpg.d", state / "keys"),
     }
     return ["apt-get", "-qq", *(f"-o{name}={value}" for name, value in options.items())]
 
