@@ -145,7 +145,7 @@ class RedisSettings(Private, frozen=True, kw_only=True):
     failover_pause: Annotated[
         bool,
         msgspec.Meta(
-            description="After a fail-over or a restart, grant no job until the longest TTL in use "
+            description="After a failover or a restart, grant no job until the longest TTL in use "
             "has passed; and wait for the replicas to confirm jobs that outlive their lease. With "
             "false, a grant that Redis has lost can be made twice."
         ),
@@ -249,6 +249,6 @@ GUARANTEES: Mapping[str, Guarantees] = {
 }
 """The guarantees of each topology, assuming that servers sync each write before replying.
 
-Replication is asynchronous, so a Sentinel or cluster fail-over may lose the last acknowledged
+Replication is asynchronous, so a Sentinel or cluster failover may lose the last acknowledged
 writes. No job is then granted until forgotten ones have expired; see `distjob_redis.epoch`.
 """
