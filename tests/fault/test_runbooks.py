@@ -101,7 +101,7 @@ def test_stuck_vm_is_freed_by_a_kill_an_abort_or_an_eviction(site):
         [waiting] = site.jobs.status(VM).waiters
         assert VM in book.run("ls --sort")
         assert {str(holder.pid), ticket, waiting.ticket} <= words_of_status(book)
-        book.run("no longer wanted", TICKET=waiting.ticket)
+        book.run("no longer wanted", WAITER=waiting.ticket)
         assert "no longer wanted" in waiter.communicate(timeout=WAIT)[1]
         book.run("holder hangs", codes=(1,))  # the operator has not set TICKET
         site.assert_is_blocked()

@@ -52,8 +52,10 @@ def test_claims_are_rebuilt_after_the_store_has_lost_its_data(host):
         book.run("distjob ls", codes=(78,))
         host.run(*blocks_of("reference/maintenance.md", "Stopping all clients"))
         book.run("init")
-        book.run("hold")
+        book.run("hold", VM=(uuid := host.run("virsh domuuid web-1").strip()))
         host.run(*blocks_of("reference/maintenance.md", "Starting the clients"))
         book.check()
+    change = f"distjob run --config /etc/distjob/distjob.yaml {uuid} --job modify --wait 0 -- true"
+    assert "maintenance" in host.fails(change)
     host.run("virsh start web-2")
     assert host.claims() == {"web-1": ["host-a"], "web-2": ["host-a"]}
