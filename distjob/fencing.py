@@ -312,7 +312,7 @@ _ERRORS: dict[FileFault, tuple[Callable[[str], DistjobError], str]] = {
     FileFault.DENIED: (BackendUnavailable, permissions.ADVICE.capitalize()),
     FileFault.NOT_SQLITE: (RecordError, "Use another path"),
     FileFault.FOREIGN: (RecordError, "It is not a guard's file; use another path"),
-    FileFault.DAMAGED: (RecordError, "Restore it, or remove it when no old holder is running"),
+    FileFault.DAMAGED: (RecordError, "Stop all old holders, then remove it and its side files"),
     FileFault.LOST: (
         RecordError,
         "A deleted or replaced file loses its marks: stop all old holders, then create a new Guard",
