@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -41,7 +42,9 @@ from distjob_etcd.connecting import parse_version
 from distjob_etcd.faults import Code, EtcdError, Failure
 from distjob_etcd.store_connection import resolve_commit
 from support.backends.etcd import connection_of, open_async_etcd, open_etcd
-from support.servers import EtcdNode
+from support.production import blocks_of, shell
+from support.servers import EtcdNode, etcd_fixtures
+from support.servers.plan import process_plan
 from support.wait import until
 
 TTL = 10.0
@@ -151,6 +154,30 @@ def fill_from_outside(node: EtcdNode) -> None:
         pytest.skip("this release of etcd rejects every transaction when it is full")
     with contextlib.closing(open_etcd(settings_for(node), "other", TTL)) as store:
         failed(lambda: fill(store, store.open_session(60.0, "me"), set()))
+
+
+def test_documented_commands_free_a_server_that_is_full_of_old_revisions(tmp_path, request):
+    plan = process_plan("etcd")  # etcd's official image has no shell
+    small_server = etcd_fixtures._process(
+        plan, tmp_path, "http", (), "--quota-backend-bytes=2000000"
+    )
+    request.addfinalizer(small_server.kill)
+    small_server.start()
+
+    def overwrite(store, session):
+        version = ABSENT
+        for _ in range(3000):
+            version = store.commit("big", version, b"x" * 100_000, session, ()).version
+
+    with contextlib.closing(open_etcd(settings_for(small_server), "other", TTL)) as store:
+        assert "NOSPACE" in str(failed(lambda: overwrite(store, store.open_session(HOUR, "me"))))
+        [commands] = blocks_of("reference/stores/etcd.md", "Full etcd")
+        programs = f"{Path(plan.target).parent}:{os.environ['PATH']}"
+        variables = {"PATH": programs, "ETCDCTL_ENDPOINTS": small_server.address}
+        shell(commands, tmp_path, **{**plan.env, **variables})
+        assert store.read("big").value == b"x" * 100_000
+    with Client(connected(small_server)) as client:
+        client.begin("vm", Job.MODIFY).end()
 
 
 def test_full_server_refuses_at_once_and_lets_the_client_close(
