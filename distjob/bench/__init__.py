@@ -4,5 +4,5 @@ Each measure (a benchmark in `measures`) compares distjob with a baseline from t
 plain writes to the store (`baselines`). Some measures also include the locks of other libraries
 (`locks`). The entry point is `distjob.bench.run.run`.
 
-docs/explanation/benchmarks.md explains the method and the output.
+docs/development/benchmarks.md explains the method and the output.
 """

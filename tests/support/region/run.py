@@ -1,6 +1,6 @@
 """Measure a region, and a tenth of it, on one server. Exit with 1 if a target is missed.
 
-docs/explanation/benchmarks.md describes the method.
+docs/development/benchmarks.md describes the method.
 """
 
 from __future__ import annotations
