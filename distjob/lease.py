@@ -172,8 +172,8 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
     ) -> Lease:
         """Begin a nested job, which does a part of the work of this async job.
 
-        It takes the sync slot regardless of the mask. It ends at the latest when the async
-        job ends. The libvirt equivalent is ``virDomainObjBeginNestedJob``.
+        It takes the sync slot regardless of the mask. It keeps the slot until you end it, even
+        if the async job ends first. The libvirt equivalent is ``virDomainObjBeginNestedJob``.
 
         Args:
             api: A description of the nested job, for display.
