@@ -32,8 +32,10 @@ def candidates(code: str) -> list[str]:
     match = _NAME.fullmatch(code)
     if not match:
         return []
-    name = match["name"].removeprefix("distjob.")
+    name = match["name"]
     variable, _, member = name.partition(".")
+    if variable == "distjob":
+        return [member]
     if variable in _VARIABLES:
         return [f"{owner}.{member}" for owner in _VARIABLES[variable]]
     # A plain word, such as "status" or "abort", can also be a command, a job type or a setting.

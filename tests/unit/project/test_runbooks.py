@@ -18,7 +18,7 @@ def test_alert_links_to_the_runbook_that_lists_it(alert):
     assert page == f"docs/{PAGE}"
     assert anchor in {heading.lower().replace(" ", "-") for heading in SECTIONS}
     [row] = (line for line in INTRODUCTION.splitlines() if f"(#{anchor})" in line)
-    assert f"`{alert.removeprefix('Distjob')}`" in row.split("|")[2]
+    assert f"`{alert}`" in row.split("|")[2]
 
 
 @pytest.mark.parametrize(("source", "metric"), [("node_exporter", "placement"), ("serve", "serve")])
