@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -23,7 +24,7 @@ from distjob import Fence, Slot, StaleToken
 from distjob.rules.fence import MAX_TOKEN
 from support.guards import Guard, sync
 from support.servers import sql
-from support.sql_recipes import recipe
+from support.sql_recipes import PAGE, recipe
 from support.wait import until
 
 pytestmark = pytest.mark.xdist_group("sql")
@@ -326,3 +327,18 @@ def test_galera_node_that_lags_commits_no_write_of_a_stale_holder(galera, table)
         with pytest.raises((StaleToken, OperationalError), match=r"newer holder|1213"):
             resource.increment(old, sync(1))
     assert resource.counter == 0
+
+
+def test_example_commits_its_change_unless_the_fence_is_stale(tmp_path):
+    [code] = re.findall(r"(?s)```python\n(def add_memory.*?)```", PAGE.read_text())
+    exec(code, names := {"admit": recipe("PostgreSQL").admit})
+    settings = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
+    with sql.postgresql() as server, distjob.connect(settings) as jobs:
+        database = create_resource(server).database
+        database.query("CREATE TABLE vms AS SELECT 'vm' AS name, 1024 AS memory")
+        with database.connect() as connection:
+            names["add_memory"](jobs, connection, "vm", 512)
+            database.query("UPDATE marks SET sync_mark = %s", MAX_TOKEN)
+            with pytest.raises(StaleToken):
+                names["add_memory"](jobs, connection, "vm", 512)
+            assert database.query("SELECT memory FROM vms") == [(1536,)]

@@ -309,3 +309,22 @@ def test_sentinel_user_of_earlier_releases_gets_a_note(start, doctor):
     run(group.sentinels[0], "ACL", "SETUSER", "distjob", *rules)
     assert doctor(group.section) == []
     assert "the other sentinels" in doctor(group.section, notes=True)
+
+
+def test_documented_password_change_keeps_a_held_job(start, tmp_path):
+    server, file = start(*DURABLE), tmp_path / "password"
+    login = f"{Path(process_plan('redis').target).with_name('redis-cli')} -p {server.port}"
+    variables = {"REDISCLI_AUTH": ADMIN, "OLD": PASSWORD, "NEW": "new", **process_plan("redis").env}
+    add, remove = blocks_of("reference/stores/redis.md", "Change the password on your own servers")
+    file.write_text(PASSWORD)
+    section = {"url": f"redis://{server.address}", "user": "distjob", "password_file": str(file)}
+    with distjob.connect({"redis": section}) as jobs, jobs.begin("vm", "modify") as lease:
+        shell(add.replace("redis-cli", login), tmp_path, **variables)
+        file.write_text("new")
+        shell(remove.replace("redis-cli", login), tmp_path, **variables)
+        assert run(server, "CLIENT", "KILL", "USER", "distjob")
+        jobs.begin("other", "modify").end()
+        lease.check(ask=True)
+    restart(server)
+    assert server.ask(f"AUTH distjob {PASSWORD}").startswith("-WRONGPASS")
+    assert server.ask("AUTH distjob new").startswith("+OK")
