@@ -21,6 +21,7 @@ from celery import Celery
 import distjob
 from distjob import Job
 from support.fixtures.stores import settings_of
+from support.plugins.processes import started
 from support.production import blocks_of
 from support.servers import RedisServer, free_port
 from support.servers.plan import skip_missing
@@ -173,16 +174,17 @@ def test_web_example_refuses_a_busy_vm_without_naming_hosts(settings, server, fr
         assert (status, json.loads(body)) == (200, {"rebooted": "vm"})
 
 
-def test_sigterm_example_ends_its_job(settings):
-    settings.write_text(settings.read_text() + "session: {ttl: 600}\n")
-    with (
-        distjob.connect(settings) as jobs,
-        subprocess.Popen([sys.executable, "-c", _example_containing("signal.pause")]) as program,
-    ):
-        try:
-            until(lambda: jobs.status("vm-42").holders, 60)
-            program.terminate()
-            assert program.wait(60) == 0
-        finally:
-            program.kill()
+def test_sigterm_example_finishes_its_change_and_cancels_a_wait(settings):
+    settings.write_text(settings.read_text() + "session: {ttl: 600}\njob: {wait: 600}\n")
+    command = [sys.executable, "-c", _example_containing("signal.signal")]
+    with distjob.connect(settings) as jobs:
+        with started(command, stdout=subprocess.PIPE, text=True) as holder:
+            assert holder.stdout.readline() == "changing\n"
+            holder.terminate()
+            assert holder.stdout.read().endswith("changed\n")
+            assert holder.wait(60) == 0
+        with jobs.begin("vm-42", Job.MODIFY, wait=0), started(command) as waiter:
+            until(lambda: jobs.status("vm-42").waiters, 60)
+            waiter.terminate()
+            assert waiter.wait(60) == 0
         assert jobs.status("vm-42").idle
