@@ -94,7 +94,7 @@ def sync(host: Host) -> None:
     from distjob.libvirt import placement
 
     vms = map(vm_of_guest, range(GUESTS_PER_HOST))
-    domains = [SimpleNamespace(UUIDString=lambda vm=vm: vm) for vm in vms]
+    domains = [SimpleNamespace(UUIDString=lambda vm=vm: vm, name=lambda vm=vm: vm) for vm in vms]
     report = placement.sync(host, SimpleNamespace(listAllDomains=lambda _: domains))
     assert report == placement.SyncReport()
 
