@@ -56,6 +56,6 @@ def test_claims_are_rebuilt_after_the_store_has_lost_its_data(host):
         host.run(*blocks_of("reference/maintenance.md", "Starting the clients"))
         book.check()
     change = f"distjob run --config /etc/distjob/distjob.yaml {uuid} --job modify --wait 0 -- true"
-    assert "maintenance" in host.fails(change)
+    assert "manual hold" in host.fails(change)
     host.run("virsh start web-2")
     assert host.claims() == {"web-1": ["host-a"], "web-2": ["host-a"]}
