@@ -32,7 +32,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob
 from distjob.worker import results, rules
 from distjob.worker.results import Failure, Results
-from distjob.worker.stop import follows_timeout, is_cancellation
+from distjob.worker.stop import cause_of_timeout, follows_timeout, is_cancellation
 
 if TYPE_CHECKING:
     from distjob.worker.attempt import Attempt
@@ -114,7 +114,7 @@ class Steps:
         if isinstance(error, BaseExceptionGroup):
             return all(map(self.is_stored, error.exceptions))
         # `asyncio.timeout` converts the cancellation.
-        return isinstance(error, TimeoutError) and error.__cause__ in self._stored_errors
+        return isinstance(error, TimeoutError) and cause_of_timeout(error) in self._stored_errors
 
     def note_end_of_handler(self) -> None:
         """Keep the job from ending if the handler has missed a cleanup that had started."""

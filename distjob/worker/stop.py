@@ -7,6 +7,7 @@ interrupted. Once a handler was interrupted, it aborts no work and stores no res
 from __future__ import annotations
 
 import math
+import sys
 from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,10 +21,17 @@ def is_cancellation(error: BaseException) -> bool:
     return isinstance(error, CancelledError)
 
 
+def cause_of_timeout(error: TimeoutError) -> BaseException | None:
+    """Return the cause of ``error``. Before Python 3.11.3, asyncio sets only its context."""
+    if sys.version_info < (3, 11, 3) and isinstance(error.__context__, CancelledError):
+        return error.__cause__ or error.__context__
+    return error.__cause__
+
+
 def follows_timeout(error: BaseException) -> bool:
     """Return whether ``error`` is that of an asyncio timeout, or was raised in its ``except``."""
     return any(
-        isinstance(each, TimeoutError) and isinstance(each.__cause__, CancelledError)
+        isinstance(each, TimeoutError) and isinstance(cause_of_timeout(each), CancelledError)
         for each in (error, error.__context__)
     )
 
