@@ -14,6 +14,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from compat.releases import RELEASES
+from distjob import __version__
 from support.production import ROOT, blocks_of
 from support.runbooks import releases_of
 from support.stock import images, mirror
@@ -26,6 +28,7 @@ pytestmark = pytest.mark.xdist_group("guide")
 GUIDE = "howto/placement.md"
 MAINTENANCE = "reference/maintenance.md"
 CLONES = "Renames, clones and reinstallations"
+UPGRADE = "Upgrade or remove the hook"
 SOURCE = "/srv/distjob"
 TEXTFILES = "/var/lib/prometheus/node-exporter"
 OWN_ADDRESS = r"""
@@ -42,6 +45,7 @@ printf '%s\n' [Service] PrivateUsers=no >/etc/systemd/system/prometheus.service.
 apt-get install -y prometheus
 """
 """Debian's unit asks for a user namespace, which a `Container` cannot set up."""
+EARLIER_RELEASES = [release for release in RELEASES if release.version != __version__]
 Hosts = tuple[Container, Container]
 
 
@@ -52,6 +56,16 @@ def in_new_shell(script: str, folder: str = "/root") -> str:
 
 def follow(host: Container, heading: str, page: str = GUIDE, folder: str = "/root") -> str:
     return "\n".join(host.run(in_new_shell(block, folder)) for block in blocks_of(page, heading))
+
+
+def upgrade(host: Container, source: str) -> None:
+    """Repeat the steps of the installation that the guide names, in the folder ``source``."""
+    [numbers] = re.findall(r"repeat steps (.*?) of", (ROOT / "docs" / GUIDE).read_text())
+    steps = blocks_of(GUIDE, "Install")
+    for number in re.findall(r"\d+", numbers):
+        output = host.run(in_new_shell(steps[int(number) - 1], source))
+        if "when you restart libvirtd" in output:
+            host.run("systemctl restart libvirtd")
 
 
 def listed_claims(host: Container) -> set[tuple[str, ...]]:
@@ -117,6 +131,68 @@ def test_clone_starts_the_guests_only_after_the_dead_original_is_released(hosts:
         b.run(in_new_shell(release))
         b.run(f"virsh start {guest}")
     assert listed_claims(b) == {("web-1", "host-b"), ("web-2", "host-b")}
+
+
+def test_release_of_one_machine_keeps_the_claims_of_another_with_its_name(original, boot) -> None:
+    [new_identity] = blocks_of(GUIDE, CLONES)
+    dead, new = (boot(clone_of=original, before_boot=new_identity) for _ in range(2))
+    for host, guest in (dead, "web-1"), (new, "web-2"):
+        host.define("web-1", "web-2")
+        host.run(f"virsh start {guest}")
+    new.run("systemctl stop 'distjob-libvirt-sync.*'")  # it would repair a wrong release
+    dead.cut_power()
+    assert "another machine named 'host-b'" in new.fails("virsh start web-1")
+
+    _, release_all = releases_of("host-b")
+    refusal = " ".join(new.fails(in_new_shell(release_all)).split())
+    assert set(new.claims()) == {"web-1", "web-2"}
+    [machine] = re.findall(r"(\w+) with guest 'web-1'", refusal)
+    new.run(in_new_shell(f"{release_all.rstrip()} --machine {machine}"))
+    assert set(new.claims()) == {"web-2"}
+    new.run("virsh start web-1")
+
+
+@pytest.mark.parametrize("release", EARLIER_RELEASES[-2:], ids=lambda release: release.version)
+def test_guests_keep_running_through_an_upgrade_and_a_removal(hosts, release, tmp_path) -> None:
+    if not release.is_in_clone():
+        pytest.skip("needs the git history")
+    a, b = hosts
+    guests = "pgrep -f '^/usr/bin/qemu-system.* guest='"
+    processes = a.run(guests)
+
+    # host-a first gets the earlier release's package, hook, units and lock driver.
+    (old := tmp_path / "old").mkdir()
+    release.check_out(old)
+    a.copy(old, "/srv/old")
+    follow(a, UPGRADE)
+    upgrade(a, "/srv/old")
+    follow(a, "Check resumes too")
+    assert release.version in a.run("distjob --version")
+    agent = "systemctl show --property MainPID distjob-libvirt-agent.service"
+    old_agent = a.run(agent)
+
+    upgrade(a, SOURCE)
+    assert __version__ in a.run("distjob --version")
+    assert a.run(agent) != old_agent
+    assert "(deleted)" not in a.run('grep distjob.so "/proc/$(pgrep -ox libvirtd)/maps"')
+    a.run("virsh suspend web-1; virsh resume web-1")
+    for host in hosts:
+        host.define("web-3")
+    b.run("virsh start web-3")
+    assert "is on host 'host-b'" in a.fails("virsh start web-3")
+
+    [remove] = blocks_of(GUIDE, UPGRADE)
+    code, output = a.execute(in_new_shell(remove))
+    assert code == 75, output
+    a.run("systemctl restart libvirtd")
+    follow(a, UPGRADE)
+    assert not a.run("find /etc/systemd /etc/libvirt/hooks/qemu.d -name '*distjob*'")
+    assert not a.run("find /usr/lib -name distjob.so")
+    assert not a.works("grep '^lock_manager' /etc/libvirt/qemu.conf")
+    a.run("test -e /etc/libvirt/hooks/distjob.conf")
+    assert a.running() == {"web-1", "web-2"}
+    assert a.run(guests) == processes
+    assert "is on host 'host-a'" in b.fails("virsh start web-1")
 
 
 def test_prometheus_reports_a_guest_on_two_hosts_and_missing_data(hosts: Hosts) -> None:
