@@ -1,0 +1,84 @@
+"""The dashboard works behind nginx with TLS, HTTP/2, a login cookie and a prefix."""
+
+import pytest
+import trustme
+from selenium.webdriver import Keys
+
+from distjob import connect
+from support.fixtures.serve import TOKEN, run_serve, set_screen
+from support.page import click_when_present, find, sign_in, text, texts
+from support.servers.proxies import nginx
+from support.wait import until
+
+pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.timeout(180)]
+NAME = "dashboard.test"
+
+
+@pytest.fixture
+def settings(redis_server, fresh_namespace):
+    return {
+        "namespace": fresh_namespace,
+        "redis": {"url": redis_server.url},
+        "session": {"ttl": 120},
+        "history": {"keep": 10},
+    }
+
+
+@pytest.fixture
+def url(settings, tmp_path):
+    """Provide the dashboard's URL at a proxy that refuses every path outside the prefix."""
+    pem = tmp_path / "proxy.pem"
+    trustme.CA().issue_cert(NAME).private_key_and_cert_chain_pem.write_to_path(pem)
+    with run_serve(settings, tmp_path, "--allow-host", NAME) as server:
+        lines = f"""
+            ssl_certificate {pem};
+            ssl_certificate_key {pem};
+            if ($uri !~ ^/distjob/) {{ return 404; }}
+            location /distjob/ {{
+                if ($cookie_login != anna) {{ return 403; }}
+                proxy_pass {server.url};
+                proxy_set_header Host {NAME};
+                proxy_buffering off;
+            }}
+        """
+        with nginx(f"127.0.0.1:{server.port}", lines, "ssl http2") as proxy:
+            yield f"https://{proxy.address}/distjob/"
+
+
+@pytest.fixture
+def page(browser, url):
+    set_screen(browser, 1400, 900)
+    browser.get("about:blank")
+    browser.get_log("browser")
+    browser.execute_cdp_cmd("Security.setIgnoreCertificateErrors", {"ignore": True})
+    browser.execute_cdp_cmd("Network.setCookie", {"name": "login", "value": "anna", "url": url})
+    browser.get(url)
+    yield browser
+    browser.delete_cookie("login")
+    browser.get("about:blank")
+    browser.execute_cdp_cmd("Security.setIgnoreCertificateErrors", {"ignore": False})
+
+
+def links_outside(page, url):
+    links = page.execute_script("return [...document.links].map((link) => link.href)")
+    return [link for link in links if not link.startswith(url)]
+
+
+def test_updates_actions_and_history_work_below_a_prefix(page, url, settings):
+    until(lambda: text(page, "#state") == "live")
+    protocol = "return performance.getEntriesByType('navigation')[0].nextHopProtocol"
+    assert page.execute_script(protocol) == "h2"
+    with connect(settings) as jobs, jobs.begin_async("web-1", "backup") as lease:
+        until(lambda: texts(page, "#vms h2 a") == ["web-1"])
+        assert links_outside(page, url) == []
+
+        sign_in(page, TOKEN)
+        click_when_present(page, "[data-key=abort]")
+        find(page, "#reason").send_keys("the target is full", Keys.ENTER)
+        assert lease.wait_abort(30).reason == "anna: the target is full"
+        until(lambda: "the target is full" in text(page, ".abort"))
+
+        page.get(find(page, "#vms h2 a").get_property("href"))
+        until(lambda: "async backup" in text(page, "#rows"))
+        assert links_outside(page, url) == []
+    assert page.get_log("browser") == []
