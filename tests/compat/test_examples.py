@@ -31,14 +31,17 @@ WITH_PROGRAMS = [version for version, recorded in EXAMPLES.items() if recorded["
 
 
 def examples(kind: str) -> Iterator[Any]:
-    """Yield the text of each recorded example of one kind, as a test parameter."""
+    """Yield each distinct recorded example of one kind, named after its first release."""
+    seen = set()
     for release in RELEASES:
         recorded = EXAMPLES[release.version][kind]
         for name in recorded:
             text = name if kind == "commands" else recorded[name]
-            marks = []
-            if reason := release.accepted("examples").get(name):
-                marks.append(pytest.mark.xfail(reason=reason, strict=True))
+            reason = release.accepted("examples").get(name)
+            if (text, reason) in seen:
+                continue
+            seen.add((text, reason))
+            marks = [pytest.mark.xfail(reason=reason, strict=True)] if reason else []
             yield pytest.param(text, id=f"{release.version} {name}", marks=marks)
 
 
