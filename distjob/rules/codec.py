@@ -4,11 +4,19 @@ The format number comes first, so that any version can read it. The checksum cov
 entries (waiters that joined or left since) may follow on further lines; see tail.py. Bytes that
 fail any check are refused, because a job must never be granted on a guess.
 
-**Two consecutive releases can share a record.** Data that an older release may ignore goes into a
-``more`` field, which the older release preserves. Any other unknown field or enum value makes a
-release refuse the record. A new field outside ``more`` therefore needs a default that is omitted,
-so that it is written only for VMs that use the new feature. The format number rises if an older
-release would misread a field that it knows.
+**Two consecutive releases can share a record.** New data therefore goes under a new top-level key
+of a ``more`` field, which older releases ignore:
+
+- A holder's ``more`` stays until the job ends, also through adoptions; see `ownerless.with_fields`.
+- A ticket's ``more`` belongs to one request. An adoption or ``set_labels`` drops the key.
+- The record's ``more`` stays until the VM is idle.
+
+**Never add a field to a struct with** ``forbid_unknown_fields``, **or a value to a stored enum.**
+An omitted default does not make that safe. Once one request sets the field, older releases refuse
+the whole record: they cannot begin a job of that VM, or end one that they hold. The other structs,
+such as `Acceptance`, tolerate a new field, but an older release drops it when it rewrites them.
+tests/unit/rules/stored_fields.txt lists both kinds. The format number rises if an older release
+would misread a field that it knows.
 
 Every other kind of value is stored in the ``more`` field of an idle VM's record (`wrap`). Releases
 that do not know the kind therefore neither list nor change it.
