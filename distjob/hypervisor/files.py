@@ -46,6 +46,9 @@ _RELEASED = frozenset(
         "2ad886e866770721",  # its agent
         "77ed8afbdbc8812b",  # its launcher
         "fddd33d276704dd5",  # its power-off service
+        "7c5b104aa97300b9",  # the service of 0.7.0
+        "c390884663ab0b00",  # its agent
+        "97d834392b5fdd6a",  # its launcher
     )
 )
 """The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""

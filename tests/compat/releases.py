@@ -88,6 +88,8 @@ WITH_WORKERS = RELEASES[4:]
 """The releases that have accepted jobs, resume tokens and the host agent."""
 WITH_MARKERS = RELEASES[5:]
 """The releases that have the lock driver's markers, named jobs, managed saves and machines."""
+WITH_STEPS = RELEASES[6:]
+"""The releases that have steps, job names in the history, pending starts and the pytest plugin."""
 WITH_INTERNALS = RELEASES[:5]
 """The releases that also promise `hidden_members`, and the undocumented modules of the package
 `distjob.backend`. Its docstring supports their names if "an earlier release had" them."""
@@ -240,8 +242,8 @@ def documented_examples(root: Path) -> str:
     for name, page in files.items():
         if re.fullmatch(r"docs/examples/\w+\.py", name):
             tables["programs"][Path(name).name] = page
-        elif re.fullmatch(r"docs/examples/drain/\w+\.py", name):
-            tables.setdefault("drain", {})[Path(name).name] = page
+        elif example := re.fullmatch(r"docs/examples/(drain|flask)/\w+\.py", name):
+            tables.setdefault(example[1], {})[Path(name).name] = page
         elif name.endswith(".md"):
             commands.update(documented_commands(page))
             for number, (indent, language, block) in enumerate(CODE_BLOCK.findall(page), 1):

@@ -361,6 +361,34 @@ def server_metrics() -> Iterator[str]:
         yield from (f"metric {name} label {label}" for label in re.findall(r'(\w+)="', labels))
 
 
+# The pytest plugin
+
+
+def pytest_plugin(root: Path) -> Iterator[str]:
+    """Yield the plugin's fixtures and options. An import would find the installed copy of it."""
+    fixtures = {}
+
+    def fixture(function: Any = None, *, scope: str = "function", **_: Any) -> Any:
+        if function is None:
+            return lambda function: fixture(function, scope=scope)
+        fixtures[function.__name__] = scope
+        return function
+
+    parser = mock.Mock()
+    parser.getgroup.return_value = parser
+    for file in root.glob("distjob/**/_distjob_pytest.py"):
+        with mock.patch("pytest.fixture", fixture):
+            runpy.run_path(str(file))["pytest_addoption"](parser)
+    for name, scope in fixtures.items():
+        if not name.startswith("_"):
+            yield f"pytest fixture {name}: {scope} scope"
+    for flags, options in parser.addoption.call_args_list:
+        yield from (f"pytest option {flag}" for flag in flags)
+        if "--distjob-store" in flags:
+            for choice in "all", *options["type"]("all"):
+                yield f"pytest choice --distjob-store {choice}"
+
+
 # Names that are only visible in the source
 
 
@@ -410,6 +438,7 @@ def surface(root: Path, names: list[str], expand: bool, runnable: list[str]) -> 
     yield from store_verbs()
     if "serve" in cli.list_commands(click.Context(cli)):
         yield from server_metrics()
+    yield from pytest_plugin(root)
     yield from source_facts(root)
     yield from entry_points(root)
     for module in runnable:

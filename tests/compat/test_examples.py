@@ -18,7 +18,7 @@ from typing import Any
 import click
 import pytest
 
-from compat.releases import RELEASES, ROOT, environment_for
+from compat.releases import RELEASES, ROOT, WITH_STEPS, environment_for
 from distjob._util.sqlitefile.filesystems import IN_MEMORY, filesystems
 from distjob.cli.app import cli
 from distjob.config import load
@@ -27,12 +27,22 @@ from support.servers import require_libvirt
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 EXAMPLES = {release.version: release.examples() for release in RELEASES}
-WITH_PROGRAMS = [version for version, recorded in EXAMPLES.items() if recorded["programs"]]
+WITH_PROGRAMS = [
+    version if version == "0.1.0" else pytest.param(version, marks=pytest.mark.third_tier)
+    for version, recorded in EXAMPLES.items()
+    if recorded["programs"]
+]
+SLOW_PAGES = ("campaigns.md", "services.md", "tooz.md", "workers.md")
+"""Every form of these pages is in the third tier."""
 
 
 def examples(kind: str) -> Iterator[Any]:
-    """Yield each distinct recorded example of one kind, named after its first release."""
-    seen = set()
+    """Yield each distinct recorded example of one kind, named after its first release.
+
+    Each page needs a process. So the second tier has only its oldest form, which differs most
+    from the current one that test_docs.py runs.
+    """
+    seen, third_tier_pages = set(), set(SLOW_PAGES)
     for release in RELEASES:
         recorded = EXAMPLES[release.version][kind]
         for name in recorded:
@@ -42,6 +52,11 @@ def examples(kind: str) -> Iterator[Any]:
                 continue
             seen.add((text, reason))
             marks = [pytest.mark.xfail(reason=reason, strict=True)] if reason else []
+            if kind == "pages":
+                page = Path(name).name  # pages have moved between folders
+                if page in third_tier_pages:
+                    marks.append(pytest.mark.third_tier)
+                third_tier_pages.add(page)
             yield pytest.param(text, id=f"{release.version} {name}", marks=marks)
 
 
@@ -58,6 +73,19 @@ def run_python(folder: Path, code: str, *args: str) -> str:
     return subprocess.check_output(
         [sys.executable, *command], cwd=folder, env=environment, text=True, timeout=100
     )
+
+
+def run_pytest(folder: Path, files: dict[str, str]) -> None:
+    """Run the tests in ``files`` that use the plugin, which has added "sqlite" to their names."""
+    for name, text in {"pytest.ini": "", **files}.items():
+        (folder / name).write_text(text)
+    program = f"""import os, sys, pytest
+os.environ.update(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTEST_ADDOPTS="")
+os.environ["PATH"] = {str(Path(sys.executable).parent)!r} + os.pathsep + os.environ["PATH"]
+sys.stdout = sys.stderr
+sys.exit(pytest.main())
+"""
+    run_python(folder, program, "-p", "distjob", "--basetemp=tmp", "--capture=no", "-k", "sqlite")
 
 
 def parse(command: click.Command, name: str, args: list[str]) -> None:
@@ -88,6 +116,18 @@ def test_migration_program_hands_the_job_over(version, tmp_path):
     code = EXAMPLES[version]["programs"]["migration.py"]
     assert run_python(tmp_path, code, "source", "distjob.yaml", "vm").endswith("handed over\n")
     assert run_python(tmp_path, code, "destination", "distjob.yaml", "vm").endswith("finished\n")
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("version", [release.version for release in WITH_STEPS])
+class TestPytestPlugin:
+    def test_tests_of_the_guide_pass(self, version, tmp_path):
+        guide = EXAMPLES[version]["pages"]["docs/howto/testing.md"]
+        service = "import distjob\njobs = distjob.connect()\n"
+        run_pytest(tmp_path, {"test_guide.py": guide, "service.py": service})
+
+    def test_tests_of_the_flask_example_pass(self, version, tmp_path):
+        run_pytest(tmp_path, EXAMPLES[version]["flask"])
 
 
 @pytest.mark.parametrize("text", list(examples("settings")))

@@ -12,9 +12,9 @@ import pytest
 
 import distjob
 from compat.data.controller import CHILDREN, EXPORTS, AgentHost
-from compat.data.stores import STORES, Settings
-from compat.data.support import HISTORY, check_jobs, load_recording
-from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_WORKERS
+from compat.data.stores import Settings
+from compat.data.support import HISTORY, check_jobs, each_recording, load_recording
+from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_STEPS, WITH_WORKERS
 from distjob import worker
 from distjob._internal import run_on_shard_of
 from distjob.config import load, open_backend_async
@@ -25,10 +25,13 @@ from support.fixtures.stores import settings_of
 from support.workers import Worker, do, ending, module_for
 
 each_api = pytest.mark.parametrize("api", ["blocking", "asyncio"])
-each_store = pytest.mark.parametrize("store", STORES)
-with_features = pytest.mark.parametrize("release", WITH_FEATURES, ids=lambda r: r.version)
-with_workers = pytest.mark.parametrize("release", WITH_WORKERS, ids=lambda r: r.version)
-with_markers = pytest.mark.parametrize("release", WITH_MARKERS, ids=lambda r: r.version)
+each_worker_api = pytest.mark.parametrize(
+    "api", ["blocking", pytest.param("asyncio", marks=pytest.mark.third_tier)]
+)
+with_features = each_recording(WITH_FEATURES)
+with_workers = each_recording(WITH_WORKERS)
+with_markers = each_recording(WITH_MARKERS)
+with_steps = each_recording(WITH_STEPS)
 CHANGING = frozenset({"version", "seconds", "progress_seconds", "alive", "left", "needs_owner"})
 """The fields of a status that change with the time, or when the recorded session ends."""
 
@@ -55,8 +58,7 @@ def assert_same(recorded: Any, found: Any, ignored: frozenset[str] = frozenset()
 
 
 @each_api
-@each_store
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+@each_recording(RELEASES)
 def test_recorded_jobs_are_listed_and_can_be_adopted(
     release, store, api, request, tmp_path, fresh_namespace
 ):
@@ -74,7 +76,6 @@ def features(release, store, request, tmp_path, fresh_namespace) -> tuple[Settin
 
 
 @each_api
-@each_store
 @with_features
 def test_recorded_resources_histories_and_placements_are_read_whole(features, store, api):
     settings, recorded = features
@@ -87,7 +88,6 @@ def test_recorded_resources_histories_and_placements_are_read_whole(features, st
         assert_same(recorded["history"], client.history("past"), frozenset({"enabled", "until"}))
 
 
-@each_store
 @with_features
 def test_recorded_permits_are_freed_unless_an_orphan_has_them(features, tmp_path):
     settings, recorded = features
@@ -116,7 +116,6 @@ def test_recorded_permits_are_freed_unless_an_orphan_has_them(features, tmp_path
         assert (client.resources(), client.list()) == ([], [])
 
 
-@each_store
 @with_features
 def test_recorded_histories_and_placements_can_be_changed(features):
     settings, recorded = features
@@ -131,7 +130,6 @@ def test_recorded_histories_and_placements_can_be_changed(features):
         assert hosts == {"web-2": ("host-b",), "web-3": ("host-b",)}
 
 
-@each_store
 @with_features
 def test_recorded_identity_is_kept(features):
     settings, recorded = features
@@ -149,7 +147,6 @@ def accepted(release, store, request, tmp_path, fresh_namespace) -> tuple[Settin
     return settings | {"history": HISTORY}, recording["outcomes"]
 
 
-@each_store
 @with_workers
 def test_recorded_outcomes_and_keys_are_kept(accepted):
     settings, outcomes = accepted
@@ -167,8 +164,7 @@ def test_recorded_outcomes_and_keys_are_kept(accepted):
         assert all(client.status(vm).idle for vm in ("done", "failed", "aborted"))
 
 
-@each_api
-@each_store
+@each_worker_api
 @with_workers
 def test_worker_continues_the_recorded_jobs_and_repeats_no_finished_one(accepted, api):
     settings, outcomes = accepted
@@ -202,7 +198,6 @@ def named(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings,
     return settings | {"history": HISTORY}, recording["outcomes"]
 
 
-@each_store
 @with_markers
 def test_recorded_named_jobs_are_read_whole_and_keep_their_keys(named):
     settings, outcomes = named
@@ -218,8 +213,7 @@ def test_recorded_named_jobs_are_read_whole_and_keep_their_keys(named):
         assert ticket == outcomes["waiting"]["ticket"]
 
 
-@pytest.mark.parametrize("api", ["blocking", pytest.param("asyncio", marks=pytest.mark.third_tier)])
-@each_store
+@each_worker_api
 @with_markers
 def test_worker_continues_the_recorded_named_jobs_and_their_delegation(named, api, monkeypatch):
     monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
@@ -256,7 +250,6 @@ def test_worker_continues_the_recorded_named_jobs_and_their_delegation(named, ap
     ]
 
 
-@each_store
 @with_workers
 def test_recorded_resume_tokens_let_only_one_copy_run(
     release, store, request, tmp_path, fresh_namespace

@@ -12,12 +12,12 @@ import pytest
 import distjob
 from compat.data.controller import GUESTS, DriverHost, Machine
 from compat.data.support import load_recording
-from compat.test_stored_data import CHANGING, assert_same, each_store, with_markers
+from compat.test_stored_data import CHANGING, assert_same, with_markers
 from distjob.hypervisor.copies import Copies
 from support.driver_calls import Caller
 from support.fixtures.stores import settings_of
 
-pytestmark = [each_store, with_markers]
+pytestmark = with_markers
 
 
 @pytest.fixture

@@ -29,7 +29,10 @@ def resume(client, host):
     Host(client, host)._update("vm", lambda old: take(old, host, "web", 0.0))
 
 
-@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize(
+    "store",
+    [one if one == "sqlite" else pytest.param(one, marks=pytest.mark.third_tier) for one in STORES],
+)
 def test_old_controller_keeps_a_token_until_it_releases_a_dead_host(
     store, old_tree, request, tmp_path, fresh_namespace, start
 ):

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import json
+import sqlite3
 import subprocess
 import sys
+import zlib
+from contextlib import closing
 
 import pytest
 
 import distjob
-from compat.releases import RELEASES, WITH_MARKERS, environment_for
+from compat.releases import RELEASES, WITH_MARKERS, WITH_STEPS, WITH_WORKERS, environment_for
 from distjob import worker
 from support.wait import until
 from support.workers import Worker, do, ending, module_for, nothing, running, step, until_aborted
 
 with_0_5_0 = pytest.mark.parametrize("version", ["0.5.0"], indirect=True)
+
+
+def with_each(releases):
+    """Repeat a test for these releases. The second tier has the oldest, which differs most."""
+    oldest, *newer = (release.version for release in releases)
+    versions = [oldest, *(pytest.param(each, marks=pytest.mark.third_tier) for each in newer)]
+    return pytest.mark.parametrize("version", versions, indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -158,7 +169,7 @@ def test_drain_that_0_5_0_has_begun_repeats_no_job(settings, old):
     assert (saved, progress) == (["c"], [distjob.Progress(3, 3, "jobs")])
 
 
-@pytest.mark.parametrize("version", [each.version for each in WITH_MARKERS], indirect=True)
+@with_each(WITH_MARKERS)
 def test_old_worker_runs_a_named_job_and_reads_the_outcome_of_its_delegated_one(settings, old):
     async def export(_job):
         raise distjob.JobFailed("the pool is full")
@@ -175,7 +186,7 @@ def test_old_worker_runs_a_named_job_and_reads_the_outcome_of_its_delegated_one(
     assert "the pool is full" in reason
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"], indirect=True)
+@with_each(WITH_WORKERS)
 def test_steps_survive_an_adoption_by_an_old_release(settings, old):
     calls = []
 
@@ -196,7 +207,7 @@ def test_steps_survive_an_adoption_by_an_old_release(settings, old):
     assert calls == ["snapshot"]
 
 
-@pytest.mark.parametrize("version", ["0.6.0"], indirect=True)
+@with_each(WITH_MARKERS)
 def test_handler_with_phases_continues_the_job_of_an_old_release(settings, old):
     saved = []
 
@@ -220,3 +231,75 @@ def test_handler_with_phases_continues_the_job_of_an_old_release(settings, old):
         with Worker("blocking", settings, {"maintenance": drain, "save": save}):
             assert ending(jobs, "host", ticket)[0] == "done"
     assert saved == ["b"]
+
+
+@with_each(WITH_STEPS)
+def test_old_worker_finishes_the_cleanup_of_a_new_one_and_repeats_no_step(settings, old):
+    def copy():
+        raise distjob.JobFailed("the pool is full")
+
+    async def handler(job):
+        await step(job, "snapshot", lambda: "snap-1")
+        try:
+            await step(job, "export", copy)
+        finally:
+            await step(job, "delete", until_aborted, job)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": handler}):
+            until(lambda: running(jobs))
+        old(f"""{OLD_WORKER}
+            calls = []
+            def handler(job):
+                snapshot = worker.step(job, "snapshot", calls.append, "snapshot")
+                try:
+                    worker.step(job, "export", calls.append, "export")
+                finally:
+                    worker.step(job, "delete", calls.append, snapshot)
+            worker.run(jobs, dict(backup=handler), stop=when(lambda: jobs.status("vm").idle))
+            assert calls == ["snap-1"], calls
+        """)
+        assert ending(jobs, "vm", ticket) == ("failed", "JobFailed", "the pool is full")
+
+
+@pytest.mark.third_tier  # it checks released code, which cannot change
+@with_each(WITH_MARKERS)
+def test_old_release_keeps_a_new_field_only_where_the_codec_says(settings, old):
+    places = {
+        "holder": ["async"],
+        "ticket": ["async", "ticket"],
+        "record.more": ["more"],
+        "holder.more": ["async", "more"],
+        "ticket.more": ["async", "ticket", "more"],
+        "acceptance": ["async", "more", "accepted"],
+    }
+    with distjob.connect(settings) as jobs:
+        for vm in places:
+            worker.accept(jobs, vm, "backup")
+    with closing(sqlite3.connect(settings["sqlite"]["path"], isolation_level=None)) as sql:
+        for vm, value in sql.execute("SELECT vm, value FROM record").fetchall():
+            head, _, body = value.split(b" ", 2)
+            record = place = json.loads(body)
+            for key in places[vm.decode()]:
+                place = place.setdefault(key, {})
+            place["new_field"] = 1
+            body = json.dumps(record).encode()
+            changed = b"%b %08x %b" % (head, zlib.crc32(body), body)
+            sql.execute("UPDATE record SET value = ? WHERE vm = ?", (changed, vm))
+        old(f"""{OLD_WORKER}
+            refused, handled = [], set()
+            for vm in {list(places)}:
+                try:
+                    jobs.begin(vm, "query").end()
+                except distjob.RecordError:
+                    refused.append(vm)
+            assert refused == ["holder", "ticket"], refused
+            def handler(job):
+                handled.add(job.vm)
+                job.wait_abort()
+            worker.run(jobs, dict(backup=handler), stop=when(lambda: len(handled) == 4))
+        """)
+        rows = sql.execute("SELECT vm, value FROM record").fetchall()
+    dropped = {vm.decode() for vm, value in rows if b"new_field" not in value}
+    assert (len(rows), dropped) == (len(places), {"ticket.more", "acceptance"})

@@ -18,6 +18,7 @@ import tempfile
 import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -41,6 +42,15 @@ STATUSES = {
     "arriving": ("paused", "migration in", "finish3"),
 }
 """The state, the job and the phase in libvirt's status file of a guest."""
+SNAPSHOT = {"name": "snap-é", "disks": ["vda", None], "size": 1.5}
+"""The result of a step."""
+STARTS = {
+    name: str(uuid.UUID(int=number))
+    for number, name in enumerate(
+        ("once", "saved", "autostart", "disabled", "unsaved", "moved", "held", "admitted"), 1
+    )
+}
+"""The guests with a pending start, in the order of their refusals."""
 
 
 class Controller:
@@ -333,6 +343,96 @@ class Controller:
                 "markers": {host.name: host.markers() for host in hosts},
                 "agents": {host.name: host.dump_state() for host in hosts},
             }
+
+    def write_steps(self):
+        """Leave jobs of 0.7.0 in a step, or in the cleanup after each kind of error."""
+        from distjob import worker
+        from distjob.worker import parts, results
+
+        client, tickets, blocked, stored = self.client, {}, set(), {}
+        cleaning = ("failed", "timeout", "invalid", "outside", "thread")
+
+        class PoolFull(worker.JobFailed):
+            __module__, __qualname__ = "service", "PoolFull"
+
+        def block(job):
+            blocked.add(job.vm)
+            threading.Event().wait()
+
+        def copy(job):
+            if job.vm == "failed":
+                error = PoolFull("the pool is full")
+                error.pool = "cold"
+                raise error
+            if job.vm == "timeout":
+                raise TimeoutError("the copy is too slow")
+            if job.vm == "parent":
+                worker.delegate(job, "save", CHILDREN, name="export")
+            return object() if job.vm == "invalid" else block(job)
+
+        def back_up(job):
+            stored[job.vm] = job._held
+            worker.step(job, "snapshot", lambda: SNAPSHOT)
+            if job.vm == "thread":
+                with ThreadPoolExecutor() as pool:
+                    pool.submit(worker.step, job, "delete", block, job).result()
+            try:
+                if job.vm == "outside":
+                    raise worker.JobFailed("the quota is used up")
+                worker.step(job, "copy", copy, job)
+            finally:
+                worker.step(job, "delete", block, job)
+
+        def export(job):
+            tickets[job.vm] = job.accepted.ticket
+            if job.vm == "running child":
+                block(job)
+
+        with distjob.connect(self.settings) as other:  # closing it writes its history
+            ticket = worker.accept(other, "past", "save", name="export")
+            with contextlib.suppress(distjob.JobTimeout):
+                other.begin("past", "modify", wait=0.05)
+            stop = threading.Event()
+            with ThreadPoolExecutor() as pool:
+                pool.submit(worker.run, other, {"export": export}, stop=stop)
+                worker.outcome(other, "past", ticket, wait=60)
+                stop.set()
+
+        for vm in ("running", "parent", *cleaning):
+            tickets[vm] = worker.accept(client, vm, "backup", name="nightly")
+        handlers = {"nightly": back_up, "export": export}
+        threading.Thread(
+            target=lambda: worker.run(client, handlers, attempts=1), daemon=True
+        ).start()
+        wait_until(lambda: blocked == {"running", "running child", *cleaning})
+        wait_until(lambda: client.status("parent").long.progress == distjob.Progress(1, 2, "jobs"))
+        return msgspec.to_builtins(
+            {
+                "outcomes": {vm: worker.outcome(client, vm, one) for vm, one in tickets.items()},
+                "steps": {vm: results.decode(held.more) for vm, held in stored.items()},
+                "calls": parts.decode(stored["parent"].more),
+                "history": client.history("past"),
+            }
+        )
+
+    def write_starts(self):
+        """Leave a pending start of 0.7.0 for each cause, and for each reason not to repeat one."""
+        from distjob.hypervisor import kept_off, pending
+        from distjob.placement.host import Host
+
+        Host(self.client, "host-b").start(STARTS["moved"], "moved")
+        self.client.begin_async(STARTS["held"], "maintenance").detach()
+        causes = {"once": pending.ONCE, "saved": pending.SAVED, "unsaved": pending.SAVED}
+        with tempfile.TemporaryDirectory() as folder:
+            state, files = Path(folder), {}
+            for name, vm in STARTS.items():
+                start, cause = pending.Start(state, vm), causes.get(name, pending.AUTOSTART)
+                (start.admit if name == "admitted" else start.postpone)(cause)
+                kept_off.note(state, name, "the store was unreachable")
+                for file in state.glob("*/*"):  # in each round, so that the oldest come first
+                    files[str(file.relative_to(state))] = file.read_text()
+            refusals = {name: pending.Start(state, vm).read() for name, vm in STARTS.items()}
+            return {"files": files, "refusals": refusals}
 
 
 class Machine:

@@ -11,6 +11,8 @@ Add ``-k VERSION`` to record only a new release. It writes these files beside th
     VERSION/STORE-named.json      named and delegated jobs, with their waits and retries
     VERSION/STORE-machines.json   claims of machines, managed saves, and the hosts' files for both
     VERSION/STORE-markers.json    the lock driver's markers and their tokens; needs a C compiler
+    VERSION/STORE-steps.json      steps and cleanups, and histories with the names of jobs
+    VERSION/STORE-starts.json     a host's pending starts, and the claims and jobs of their guests
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import pytest
 
 from compat.data.stores import STORES, dump, dump_file
 from compat.data.support import HISTORY, OldController, identity_of, recording_path
-from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_WORKERS
+from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_STEPS, WITH_WORKERS
 from support.fixtures.stores import settings_of
 
 PARTS = {
@@ -32,6 +34,8 @@ PARTS = {
     "named": WITH_MARKERS,
     "machines": WITH_MARKERS,
     "markers": WITH_MARKERS,
+    "steps": WITH_STEPS,
+    "starts": WITH_STEPS,
 }
 
 
@@ -49,7 +53,7 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     root.mkdir()
     release.check_out(root)
     settings = settings_of(store, request, tmp_path, fresh_namespace)
-    if part in ("features", "workers", "named"):
+    if part in ("features", "workers", "named", "steps"):
         settings["history"] = HISTORY
     controller = OldController(start, root, settings, guard)
     assert controller.call("connect") is None

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 import distjob
-from compat.data.stores import Settings, restore, restore_file
-from compat.releases import environment_for
+from compat.data.stores import STORES, Settings, restore, restore_file
+from compat.releases import WITH_FEATURES, Release, environment_for
 from distjob.fencing import Fence, Guard
 
 HERE = Path(__file__).parent
@@ -59,6 +59,23 @@ def identity_of(settings: Settings, root: Path, folder: Path) -> str:
     (folder / "init.yaml").write_text(json.dumps(settings))
     command = [sys.executable, "-P", "-m", "distjob", "init", "--config", folder / "init.yaml"]
     return subprocess.check_output(command, env=environment_for(root), text=True).strip()
+
+
+def each_recording(releases: list[Release]) -> pytest.MarkDecorator:
+    """Repeat a test with the parameters ``release`` and ``store``.
+
+    The values depend on the release, and the keys on the store's layout. So the second tier has
+    each release on SQLite, and on a server only the last release with each layout. A namespace
+    without an identity counts as another layout.
+    """
+    cases = []
+    for store in STORES:
+        last_of_layout = {(one.layout[store], one in WITH_FEATURES): one for one in releases}
+        in_gate = releases if store == "sqlite" else last_of_layout.values()
+        for release in releases:
+            marks = () if release in in_gate else pytest.mark.third_tier
+            cases.append(pytest.param(release, store, id=f"{release.version}-{store}", marks=marks))
+    return pytest.mark.parametrize(("release", "store"), cases)
 
 
 def recording_path(version: str, store: str, part: str = "jobs") -> Path:
