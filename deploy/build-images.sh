@@ -7,13 +7,26 @@
 # example with DISTJOB_REDIS_IMAGE=distjob-redis:debian. The python image is a base for
 # deploy/serve/Dockerfile, and docs/examples/control-plane runs in the libvirt image.
 #
-# The script needs apt and access to a Docker engine. It keeps an existing image; remove one with
-# `docker rmi` to rebuild it. SUITE and MIRROR select the packages (see debian/unpack.sh), and TAG the
-# tag: SUITE=testing TAG=testing builds distjob-redis:testing.
+# The script needs apt and access to a Docker engine. It keeps an existing image unless its revision
+# has changed; remove one with `docker rmi` to rebuild it. SUITE and MIRROR select the packages (see
+# debian/unpack.sh), and TAG the tag: SUITE=testing TAG=testing builds distjob-redis:testing.
 set -eu
 
 tag=${TAG:-debian}
 here=$(dirname "$0")
+
+revision() {  # raise an image's revision when existing copies must be replaced
+    case $kind in
+    etcd) echo 2 ;;
+    *) echo 1 ;;
+    esac
+}
+
+is_current() {
+    built=$(docker image inspect --format '{{.Config.Env}}' "distjob-$kind:$tag" 2>/dev/null) || return
+    built=$(echo "$built" | sed -n 's/.*IMAGE_REVISION=\([0-9]*\).*/\1/p')
+    [ "${built:-1}" = "$(revision)" ]
+}
 
 unpack() {  # unpack PACKAGE...; the first package gives the image its version
     "$here/debian/unpack.sh" "$root" "$@" base-passwd coreutils dash grep sed
@@ -26,7 +39,7 @@ unpack() {  # unpack PACKAGE...; the first package gives the image its version
 
 import() {  # import [--change INSTRUCTION]...
     tar -C "$root" --owner=0 --group=0 --numeric-owner -cf "$root.tar" .
-    docker import "$@" --change "ENV DISTJOB_VERSION=$version" \
+    docker import "$@" --change "ENV DISTJOB_VERSION=$version IMAGE_REVISION=$(revision)" \
         --message "$kind $version from Debian packages" "$root.tar" "distjob-$kind:$tag"
 }
 
@@ -41,8 +54,9 @@ build_redis() {  # as in the official image, the data directory is the working d
     import --change 'WORKDIR /data' --change 'CMD ["redis-server", "--protected-mode", "no"]'
 }
 
-build_etcd() {
+build_etcd() {  # the official image has no shell, and no program but etcd's
     unpack etcd-server etcd-client
+    find "$root/usr" ! -type d ! -path '*/usr/bin/etcd*' ! -path '*/usr/lib*.so.*' -delete
     import --change 'CMD ["etcd"]'
 }
 
@@ -82,7 +96,7 @@ trap 'exit 1' INT TERM
 builds=""
 for kind; do
     root=$work/$kind
-    if docker image inspect "distjob-$kind:$tag" >/dev/null 2>&1; then
+    if is_current; then
         echo "distjob-$kind:$tag exists already"
     else
         (trap - EXIT; "build_$kind") &

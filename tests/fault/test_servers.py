@@ -16,8 +16,12 @@ from support.servers import (
     RedisServer,
     ZookeeperCluster,
     ZookeeperNode,
+    debian,
     wait_for,
 )
+from support.servers.machine import output
+from support.servers.plan import prepared, skip_missing
+from support.servers.reaper import name_of_this_run
 
 # -- single servers -------------------------------------------------------------------------------
 
@@ -61,6 +65,27 @@ def test_spawned_etcd_uses_the_given_flags(spawn_etcd: Callable[..., EtcdNode]) 
     node.cli("put", "key", 500 * "x")
     with pytest.raises(RuntimeError, match="request is too large"):
         node.cli("put", "key", 5000 * "x")
+
+
+@pytest.mark.third_tier
+@pytest.mark.timeout(600)
+def test_built_etcd_image_with_a_shell_is_replaced_by_one_without() -> None:
+    """A shell would hide that a test or a recipe fails on the official image."""
+    with_shell = prepared("redis")
+    if with_shell.origin != "docker":
+        skip_missing("images need Docker")
+    tag = name_of_this_run()
+    image = f"distjob-etcd:{tag}"
+    output(["docker", "tag", with_shell.target, image])
+    try:
+        debian.script("build-images.sh", "etcd", TAG=tag)
+        run = ["docker", "run", "--rm", "--network=none", image]
+        assert "etcd Version" in output([*run, "etcd", "--version"])
+        for program in ("sh", "rm", "cat"):
+            with pytest.raises(RuntimeError, match="executable file not found"):
+                output([*run, program])
+    finally:
+        output(["docker", "rmi", image])
 
 
 # -- clusters -------------------------------------------------------------------------------------

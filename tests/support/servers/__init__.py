@@ -112,7 +112,7 @@ def pytest_configure() -> None:
     name_of_this_run()
 
 
-def _prepare(kinds: Sequence[Kind]) -> None:
+def prepare(kinds: Sequence[Kind]) -> None:
     """Obtain servers now, so that a download does not count against a test's timeout."""
     if not kinds:
         return
@@ -121,13 +121,15 @@ def _prepare(kinds: Sequence[Kind]) -> None:
         list(pool.map(prepared, kinds))
     if "redis" in kinds:
         prepared_process("redis")
+    if "etcd" in kinds and prepared("etcd").origin == "docker":
+        prepared("redis")  # for `Container.change_files`
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(config: pytest.Config) -> None:
     """Prepare the servers once, before xdist starts its workers."""
     if not all(Path(argument).resolve().is_relative_to(UNIT_TESTS) for argument in config.args):
-        _prepare(KINDS)
+        prepare(KINDS)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -136,7 +138,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         return
     items = [item for item in session.items if not item.path.is_relative_to(UNIT_TESTS)]
     names = {name for item in items for name in (item.name, *getattr(item, "fixturenames", ()))}
-    _prepare([kind for kind in KINDS if any(kind in name for name in names)])
+    prepare([kind for kind in KINDS if any(kind in name for name in names)])
     if any("newer_etcd" in name for name in names):
         prepared_newer_etcd()
 

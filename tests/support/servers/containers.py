@@ -17,7 +17,7 @@ import pytest
 from pytest_docker.plugin import DockerComposeExecutor, get_docker_services
 
 from support.servers.machine import Machine, output
-from support.servers.plan import DEPLOYMENTS, compose_command
+from support.servers.plan import DEPLOYMENTS, compose_command, prepared, skip_missing
 from support.servers.reaper import name_of_this_run
 
 BUSY = ("Pool overlaps", "port is already allocated", "address already in use")
@@ -51,6 +51,18 @@ class Container(Machine):
 
     def exec(self, *command: str) -> str:
         return self._docker("exec", *command)
+
+    def change_files(self, script: str) -> None:
+        # A second container mounts the volumes. Of the tests' images with a shell, Redis's is the
+        # smallest.
+        tools = prepared("redis")
+        if tools.origin != "docker":
+            skip_missing(f"changing a volume needs Redis's image, and here it would be {tools}")
+        output([
+            "docker", "run", "--rm", f"--name={name_of_this_run()}-{secrets.token_hex(4)}",
+            "--network=none", "--user=0", f"--volumes-from={self.name}", "--entrypoint=sh",
+            tools.target, "-ec", script,
+        ])  # fmt: skip
 
     def copy_in(self, file: Path) -> str:
         # A tar archive creates the folder and sets the mode even in an image without a shell.
@@ -134,16 +146,20 @@ def contained(
     ports: Mapping[int, int],
     files: Sequence[Path] = (),
     env: Mapping[str, str] | None = None,
+    data: str = "",
 ) -> Iterator[Container]:
     """Create a container, without starting it, and remove it on exit.
 
     ``ports`` maps loopback ports to container ports. ``files`` are copied to ``/given``.
+    The folder ``data`` becomes a volume, which `Container.change_files` needs.
     """
     args = [
         f"--publish=127.0.0.1:{host_port}:{container_port}"
         for host_port, container_port in ports.items()
     ]
     args += [f"--env={name}={value}" for name, value in (env or {}).items()]
+    if data:
+        args.append(f"--volume={data}")
     name = f"{name_of_this_run()}-{secrets.token_hex(4)}"
     output(["docker", "create", "--name", name, *args, image, *command])
     try:

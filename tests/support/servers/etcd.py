@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import shlex
 from collections.abc import Sequence
 from typing import Any, cast
 
@@ -45,9 +46,10 @@ class EtcdNode(Node):
         return bool(status) and status.get("leader") == status["header"].get("member_id")
 
     def wipe(self) -> None:
-        """Delete the node's data and kill it, so that it starts empty."""
-        self.exec("rm", "-rf", *(f"{folder}/member" for folder in self._folders))
+        """Kill the node and delete its data, so that it starts empty."""
         self.kill()
+        members = [f"{folder}/member" for folder in self._folders]
+        self.machine.change_files(shlex.join(["rm", "-rf", *members]))
 
     def back_up(self) -> str:
         """Save a snapshot and return its path on the server."""
@@ -58,10 +60,12 @@ class EtcdNode(Node):
     def restore(self, backup: str) -> None:
         """Replace a spawned node's data with the snapshot ``backup``, and kill the node."""
         data = self._folders[0]
-        command = f"snapshot restore {backup} --data-dir {data}.restored"
-        self.exec("sh", "-c", f"etcdutl {command} || etcdctl {command}")
-        self.exec("sh", "-c", f"rm -rf {data}/member; mv {data}.restored/member {data}/member")
-        self.kill()
+        restored = f"{data}.restored"
+        # 3.4 has no etcdutl, and from 3.6 on, etcdctl cannot restore.
+        program = "etcdctl" if self.version.startswith("3.4.") else "etcdutl"
+        self.exec(program, "snapshot", "restore", backup, "--data-dir", restored)
+        self.wipe()
+        self.machine.change_files(shlex.join(["mv", f"{restored}/member", data]))
 
     @property
     def _folders(self) -> Sequence[str]:

@@ -105,7 +105,8 @@ def _spawning(plan: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
                     "--listen-metrics-urls=http://0.0.0.0:2381",
                     *(flag.replace("{dir}", "/given") for flag in flags),
                 ]
-                machine = contained(plan.target, argv, {port: 2379, health: 2381}, files)
+                ports = {port: 2379, health: 2381}
+                machine = contained(plan.target, argv, ports, files, data="/var/lib/etcd")
                 node = EtcdNode(stack.enter_context(machine), "127.0.0.1", port, health, scheme)
             else:
                 node = _process(plan, folders.mktemp("etcd"), scheme, files, *flags)

@@ -82,6 +82,10 @@ class Machine(ABC):
         """
 
     @abstractmethod
+    def change_files(self, script: str) -> None:
+        """Run a shell script on the server's data. The server may be down, and needs no shell."""
+
+    @abstractmethod
     def copy_in(self, file: Path) -> str:
         """Copy ``file`` to where the server can read it, and return that path."""
 
@@ -140,6 +144,9 @@ class Process(Machine):
             msg = f"{command[0]} is not on the PATH"
             raise RuntimeError(msg)
         return output([tool, *command[1:]], env=self._env)
+
+    def change_files(self, script: str) -> None:
+        self.exec("sh", "-ec", script)
 
     def copy_in(self, file: Path) -> str:
         target = self._folder / file.name

@@ -218,13 +218,11 @@ def _docker(server: Kind) -> Plan:
     if not compose_command():
         raise UnavailableError("Docker has no compose command")
     allowed = images(server)
-    for image in allowed:
-        if result := _local_image(server, image):
-            return result
-    for image in allowed:
-        if image == BUILT[server]:
+    local = [image for image in allowed if _local_image(server, image)]
+    for image in local or allowed:
+        if image == BUILT[server]:  # the script also replaces an outdated image
             debian.script("build-images.sh", server, TAG="debian")
-        else:
+        elif not local:
             run("docker", "pull", "--quiet", image, timeout=300.0)
         if result := _local_image(server, image):
             return result

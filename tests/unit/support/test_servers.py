@@ -7,6 +7,7 @@ higher, is the second port of a Redis Cluster node.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from support.servers import machine
+from support.servers import debian, machine
 from support.servers.machine import CLUSTER_BUS, free_port
 from support.servers.plan import BUILT, KINDS, choose, images, official, skip_missing
 
@@ -72,6 +73,20 @@ def test_official_image_is_pulled_before_one_is_built(install, tmp_path):
     plan = choose("zookeeper")
     assert (plan.origin, plan.target) == ("docker", official("zookeeper"))
     assert pulled.read_text().strip() == plan.target
+
+
+def test_build_script_checks_an_image_that_it_built_earlier(install, monkeypatch):
+    install("docker", f'[ "$1" != image ] || [ "$5" = {BUILT["etcd"]} ]')
+    scripts = []
+    monkeypatch.setattr(debian, "script", lambda *command, **_: scripts.append(command))
+    assert choose("etcd").target == BUILT["etcd"]
+    assert scripts == [("build-images.sh", "etcd")]
+
+
+def test_all_compose_files_pin_the_same_etcd():
+    files = [*ROOT.glob("deploy/etcd/**/*compose.yaml"), *ROOT.glob("distjob/**/compose.yaml")]
+    text = "".join(file.read_text() for file in files)
+    assert set(re.findall(r"DISTJOB_ETCD_IMAGE:-(.+)\}", text)) == {official("etcd")}
 
 
 @pytest.mark.parametrize("server", KINDS)
