@@ -6,7 +6,7 @@
 # are compacted after an hour; distjob does not need older ones.
 services:
   etcd:
-    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.5.30}
+    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
     command:
       - etcd
       - --data-dir=/var/lib/etcd

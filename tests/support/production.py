@@ -17,7 +17,7 @@ from pathlib import Path
 
 from support.servers import debian
 from support.servers.machine import output
-from support.servers.plan import NEWER_ETCD, compose_command, prepared, run, skip_missing
+from support.servers.plan import NEWER_ETCD, compose_command, official, prepared, run, skip_missing
 from support.servers.reaper import name_of_this_run
 
 ROOT = Path(__file__).parents[2]
@@ -75,6 +75,7 @@ class Site:
         self.store = store
         self.addresses = addresses
         self.image = image
+        self._variables = {f"DISTJOB_{store.upper()}_IMAGE": image}
         self.servers = [folder / f"server{number}" for number in (1, 2, 3)]
         self.controller = folder / "controller"
         self.config = self.controller / "distjob.yaml"
@@ -84,11 +85,17 @@ class Site:
             env = server / ".env"
             env.write_text(re.sub(r"COMPOSE_PROJECT_NAME=.*", project, env.read_text()))
 
+    def pin(self, image):
+        """Write ``image`` into the compose files, and stop overriding it in the environment."""
+        self._variables = {}
+        for server in self.servers:
+            file = server / "compose.yaml"
+            file.write_text(file.read_text().replace(official(self.store), image))
+
     def on_server(self, server, script, *, check=True):
-        variables = {f"DISTJOB_{self.store.upper()}_IMAGE": self.image}
         if compose_command() == "docker-compose":
             script = COMPOSE_1 + script
-        return shell(script, self.servers[server], check=check, **variables)
+        return shell(script, self.servers[server], check=check, **self._variables)
 
     def on_each_server(self, script):
         for server in range(3):
@@ -121,10 +128,13 @@ def image_of(store):
         skip_missing(f"the production files need Docker, and here it would be {plan}")
     version = tuple(map(int, re.findall(r"\d+", plan.version)))
     oldest, suite = RECOMMENDED.get(store, ((), ""))
-    if version < oldest:
-        debian.script("build-images.sh", store, SUITE=suite, TAG=suite)
-        return f"distjob-{store}:{suite}"
-    return plan.target
+    return built_image(store, suite) if version < oldest else plan.target
+
+
+def built_image(store, suite):
+    """Return an image with the server of the Debian release ``suite``."""
+    debian.script("build-images.sh", store, SUITE=suite, TAG=suite)
+    return f"distjob-{store}:{suite}"
 
 
 @contextmanager
@@ -144,8 +154,11 @@ def own_address():
 
 
 @contextmanager
-def deployed(store, folder):
-    """Prepare a store in ``folder``, start its servers, and yield the `Site`."""
+def deployed(store, folder, pinned=None):
+    """Prepare a store in ``folder``, start its servers, and yield the `Site`.
+
+    ``pinned`` replaces the image in the compose files, for a site of an earlier release.
+    """
     image = image_of(store)
     with ExitStack() as stack:
         addresses = [stack.enter_context(own_address()) for _ in range(3)]
@@ -155,6 +168,8 @@ def deployed(store, folder):
         assert example in prepare
         shell(prepare.replace(example, " ".join([store, *addresses])), folder)
         site = Site(store, folder / f"distjob-{store}", addresses, image)
+        if pinned:
+            site.pin(pinned)
         stack.callback(site.on_each_server, "docker compose down -v -t 0 --remove-orphans")
         try:
             site.follow("Start the servers")

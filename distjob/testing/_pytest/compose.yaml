@@ -10,7 +10,7 @@ services:
     ports: ["127.0.0.1::6379"]
 
   etcd:
-    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.5.30}
+    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
     command:
       - etcd
       - --data-dir=/var/lib/etcd
