@@ -137,6 +137,8 @@ class ClientResolver:
         """Look up ``hosts`` like `resolve`, without blocking the event loop."""
         import asyncio  # imported late: blocking programs skip it
 
+        from distjob._util import timeouts
+
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
@@ -147,7 +149,7 @@ class ClientResolver:
         waits = self._waits(hosts, answers, wake, timeout, first=first, may_block=False)
         with closing(waits), suppress(TimeoutError):
             while (seconds := next(waits)) > 0:
-                async with asyncio.timeout(seconds):
+                async with timeouts.timeout(seconds):
                     await changed.wait()
                 changed.clear()
         return [self._choose(host, answers.get(host)) for host in hosts]

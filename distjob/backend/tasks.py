@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from distjob._util import clock
+from distjob._util import clock, timeouts
 from distjob._util.exhaustion import NO_NEW_THREAD, NO_THREADS
 from distjob.backend._renamed import old_attribute, old_method, old_names
 from distjob.backend.connection import StoreError
@@ -106,7 +106,7 @@ class TaskLock(Lock):
         if seconds is not None and seconds <= 0 and self._lock.locked():
             return False
         try:
-            async with asyncio.timeout(seconds):
+            async with timeouts.timeout(seconds):
                 await self._lock.acquire()
         except TimeoutError:
             return False
@@ -134,7 +134,7 @@ class TaskWakeupEvent:
         for file in files:
             self._loop.add_reader(file, self._event.set)
         try:
-            async with asyncio.timeout(max(0.0, seconds)):
+            async with timeouts.timeout(max(0.0, seconds)):
                 await self._event.wait()
         except TimeoutError:
             return

@@ -29,6 +29,7 @@ from contextlib import (
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
+from distjob._util import timeouts
 from distjob._validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease, Lease
@@ -265,7 +266,8 @@ class _Tasks:
 
     async def wait(self, event: asyncio.Event, seconds: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):  # Before 3.12, wait_for can lose a cancellation.
+            # Before Python 3.12, `wait_for` can lose a cancellation.
+            async with timeouts.timeout(seconds):
                 await event.wait()
 
     async def enter(self, stack: AsyncExitStack, manager: AbstractAsyncContextManager[T]) -> T:

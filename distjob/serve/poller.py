@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 
 from distjob._internal import overview_async
-from distjob._util import clock
+from distjob._util import clock, timeouts
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
@@ -113,7 +113,7 @@ class Poller:
                 revision, sent_at = self.snapshot.revision, now
                 yield chunks
             with suppress(TimeoutError):
-                async with asyncio.timeout(HEARTBEAT_INTERVAL):
+                async with timeouts.timeout(HEARTBEAT_INTERVAL):
                     await poll_finished.wait()
 
     @contextmanager
@@ -158,6 +158,6 @@ class Poller:
         await asyncio.sleep(min_pause)
         if not self.stream_count:
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, IDLE_INTERVAL - min_pause)):
+                async with timeouts.timeout(max(0.0, IDLE_INTERVAL - min_pause)):
                     await self._poll_requested.wait()
         self._poll_requested.clear()

@@ -24,6 +24,7 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
+from distjob._util import timeouts
 from distjob.backend.connection import StoreError
 from distjob.backend.interrupts import start_thread
 from distjob.backend.runtime import Runtime
@@ -397,7 +398,7 @@ async def _exchange_async(start: Callable[..., Any], request: Any) -> Any:
         if not call.done():
             call.add_done_callback(lambda _: ended.set())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_END_TIMEOUT):
+                async with timeouts.timeout(_END_TIMEOUT):
                     await ended.wait()
         return _NO_RESPONSE if response is grpc.aio.EOF else response
     finally:

@@ -23,6 +23,7 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
+from distjob._util import timeouts
 from distjob._util.deadline import left, wait_until
 from distjob_redis.client.attempts import Attempts
 from distjob_redis.client.pipeline import Pipeline, Request
@@ -60,7 +61,7 @@ class AsyncChannel(Channel):
     async def _connect(self) -> None:
         seconds = left(inf)
         try:
-            async with asyncio.timeout(None if seconds == inf else seconds):
+            async with timeouts.timeout(None if seconds == inf else seconds):
                 wire = self._wire = await self._server.open_connection()
         except builtins.TimeoutError as error:
             raise self._server.to_fault(TimeoutError(TOO_LATE)) from error
