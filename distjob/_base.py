@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, ClassVar, Generic, NoReturn, Protocol, Self, TypeVar
 
 from distjob._owner import PROGRAM, Owner
+from distjob._util.locks import signal_safe
 from distjob.drivers.arguments import check_callback
 from distjob.errors import BadRequest, JobCancelled, LeaseLost
 from distjob.history.protocol import create_extension
@@ -73,7 +74,7 @@ class OpenBlocks:
 
     def __init__(self) -> None:
         self._count = 0
-        self._lock = threading.RLock()
+        self._lock = signal_safe(threading.RLock())
 
     def enter(self) -> None:
         with self._lock:

@@ -14,6 +14,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from distjob._util import clock, deadline
+from distjob._util.locks import signal_safe
 from distjob._validation import Seconds, check_vm, check_wait
 from distjob.drivers.blocking import Cancellation, Connection, Runner
 from distjob.drivers.common import check_fork
@@ -98,7 +99,7 @@ class ShardRouter:
         self._options = options
         self._connections: dict[int, Connection] = {}
         # Reentrant, because a signal handler can use the client while a shard is being opened.
-        self._locks = [threading.RLock() for _ in openers]
+        self._locks = [signal_safe(threading.RLock()) for _ in openers]
         self._last_failure = dict.fromkeys(range(len(openers)), (-inf, "", False))
         """For each shard, the time, the message and ``full`` of the last failure to connect."""
         self._closed = False

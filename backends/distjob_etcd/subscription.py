@@ -11,6 +11,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Sequence
 
+from distjob._util.locks import signal_safe
 from distjob.backend.connection import StoreError, Subscription
 from distjob.store import Event
 from distjob_etcd import rpc_pb2 as rpc
@@ -36,7 +37,7 @@ class EtcdSubscription(Subscription):
         self._own_sessions = own_sessions
         self._cluster = cluster
         self._runtime = cluster.runtime
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         """Guards the attributes below. It is held briefly and never across an await."""
         self._watches = Watches(layout, client, cluster.revision)
         self._stream: Stream | None = None

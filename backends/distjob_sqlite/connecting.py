@@ -12,6 +12,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
+from distjob._util.locks import signal_safe
 from distjob.backend.identity import Identity
 from distjob.backend.runtime import Runtime
 from distjob.errors import ConfigError
@@ -52,7 +53,7 @@ async def open_connection(
     identity = identity or Identity(namespace, ttl)
     path, timeout = resolve_path(settings.path), min(settings.busy_timeout, ttl)
     databases: list[Database] = []
-    opening, abandoned = threading.Lock(), threading.Event()
+    opening, abandoned = signal_safe(threading.Lock()), threading.Event()
 
     def open_twice() -> None:
         # Without a proposal, this client expects a stored UUID and may not write one.

@@ -17,6 +17,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
+from distjob._util.locks import signal_safe
 from distjob.backend.connection import Subscription
 from distjob.backend.runtime import Runtime
 from distjob.store import ABSENT, Ended, Event, Woken
@@ -50,7 +51,7 @@ class SqliteSubscription(Subscription):
         self._database = database
         self._namespace = namespace
         self._runtime = runtime
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         """Protects the FIFOs and ``_delivered``."""
         self._delivered: dict[str, int] = {}
         """For each session, the record version up to which all wake-ups were delivered."""

@@ -28,6 +28,8 @@ from collections import deque
 
 import msgspec
 
+from distjob._util.locks import signal_safe
+
 MAX_OWN_WRITES = 64
 """How many of this client's own writes (renewals, three per TTL) are remembered."""
 FOLLOW_TTLS = 1.5
@@ -52,7 +54,7 @@ class HeartbeatTracker:
     """One client's observations of heartbeats. All times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         self._observations: dict[str, _Observation] = {}
         self._own_writes: deque[tuple[int, float]] = deque(maxlen=MAX_OWN_WRITES)
         """This client's writes as (zxid, time of confirmation). Both values increase."""

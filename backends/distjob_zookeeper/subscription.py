@@ -25,6 +25,7 @@ from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from distjob._util.clock import monotonic
+from distjob._util.locks import signal_safe
 from distjob.backend.connection import EVERYBODY, StoreError, Subscription
 from distjob.store import Ended, Event, Missed
 from distjob_zookeeper import faults
@@ -84,7 +85,7 @@ class ZookeeperSubscription(Subscription):
         self._own = own
         self._heartbeats = heartbeats
         self._wake_receiver = connection.runtime.wakeup.set
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         """Guards the event queue. It is held briefly and never across an await."""
         self._events: list[tuple[str, Event]] = []
         self._generation = -1

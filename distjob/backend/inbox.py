@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 
+from distjob._util.locks import signal_safe
 from distjob.backend.connection import EVERYBODY
 from distjob.store import Event, Missed
 
@@ -23,7 +24,7 @@ class Inbox:
     """A queue of events for each session. Thread-safe; no method waits for events."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         self._queues: dict[str, list[Event]] = {}
         """The events by session. A queue holds at most one `Missed`, at its front."""
 

@@ -5,7 +5,8 @@ leave the lock held, and every later user hangs. `threading.Event`, `Thread.star
 and `concurrent.futures.Future` are built on it.
 
 Code that can run in the caller's thread therefore uses only this module, `queue.SimpleQueue`, and
-``with`` on a plain lock. Python runs no signal handler between such a lock and its block.
+``with`` on a lock from ``distjob._util.locks.signal_safe``. No signal handler runs between such a
+lock and its block.
 """
 
 from __future__ import annotations

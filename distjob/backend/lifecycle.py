@@ -9,6 +9,7 @@ import os
 import threading
 
 from distjob._util.deadline import left
+from distjob._util.locks import signal_safe
 from distjob.backend.runtime import Runtime
 from distjob.errors import BackendUnavailable
 
@@ -23,7 +24,7 @@ class Lifecycle:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._pid = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         self._closed = False
 
     @property

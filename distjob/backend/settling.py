@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import threading
 
+from distjob._util.locks import signal_safe
+
 FIRST = 1
 """The generation number of a session that has never been settled."""
 
@@ -48,7 +50,7 @@ class Numbers:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         self._known: dict[str, int] = {}
 
     def of(self, session: str) -> int:

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 from distjob._util import clock, deadline
 from distjob._util.exhaustion import naming_limits
+from distjob._util.locks import signal_safe
 from distjob.backend._inherited import halt_if_forked
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.drivers import arguments
@@ -163,7 +164,7 @@ class Runner:
         self.state = state
         self.hooks = hooks
         # Reentrant, so that a signal handler cannot deadlock; `_check_reentry` rejects its call.
-        self.lock = threading.RLock()
+        self.lock = signal_safe(threading.RLock())
         self._current_op: Op[Any] | None = None
         """The operation whose step is running, or ran last."""
         self._io = BlockingIO(store, self.run)

@@ -28,6 +28,7 @@ except ModuleNotFoundError as error:
     ) from None
 
 from distjob._util import clock
+from distjob._util.locks import signal_safe
 from distjob.hooks import (
     Begun,
     Ended,
@@ -108,7 +109,7 @@ class Metrics:
             )
 
         self._known_types = set[str]()
-        self._lock = threading.RLock()
+        self._lock = signal_safe(threading.RLock())
         self._started_at = dict[str, dict[tuple[str, int], float]]()
         """Start time of each held job, by job type and then by (VM, token), oldest first."""
         self._deadlines = dict[str, float]()
@@ -281,7 +282,7 @@ class Metrics:
 
     def _forget_parent(self) -> None:
         """Drop the sessions and jobs that a forked child has inherited, and does not hold."""
-        self._lock = threading.RLock()
+        self._lock = signal_safe(threading.RLock())
         self._pid = os.getpid()
         self._deadlines.clear()
         for started in self._started_at.values():

@@ -23,6 +23,7 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
+from distjob._util.locks import signal_safe
 from distjob._validation import MAX_LABEL
 from distjob.hooks import (
     Begun,
@@ -75,7 +76,7 @@ class Spans:
             provider: The provider of the tracer. Default: the global tracer provider.
         """
         self._tracer = trace.get_tracer("distjob", tracer_provider=provider)
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         self._wait_spans = dict[str, trace.Span]()
         self._hold_spans = dict[str, trace.Span]()
 

@@ -28,6 +28,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from weakref import WeakSet
 
 from distjob._util.libvirt_keepalive import parse_keepalive
+from distjob._util.locks import signal_safe
 from distjob.backend.runtime import run_sync
 from distjob.client import Client, connect
 from distjob.config import Settings, load_and_check
@@ -112,7 +113,7 @@ class _Process:
     """The state of an installation in one process. A forked child starts with a new one."""
 
     def __init__(self) -> None:
-        self.connecting = threading.Lock()
+        self.connecting = signal_safe(threading.Lock())
         self.settings: DomainSettings | None = None
         self.backups = KeptBackups()
         self.same_store: WeakSet[Client] = WeakSet()

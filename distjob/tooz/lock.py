@@ -19,6 +19,7 @@ import tooz
 from tooz import coordination, locking, utils
 
 from distjob._util import clock
+from distjob._util.locks import signal_safe
 from distjob._validation import MAX_WAIT, check_wait
 from distjob.client import Client
 from distjob.errors import (
@@ -92,7 +93,7 @@ class Lock(locking.Lock):
 
     @property
     def _mutex(self) -> threading.Lock:
-        return self._mutexes.setdefault(os.getpid(), threading.Lock())
+        return self._mutexes.setdefault(os.getpid(), signal_safe(threading.Lock()))
 
     def acquire(
         self,

@@ -16,13 +16,15 @@ from __future__ import annotations
 import threading
 from typing import Literal
 
+from distjob._util.locks import signal_safe
+
 
 class Pool:
     """The state of each attempt with one handler. All methods are thread-safe."""
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._lock = threading.RLock()
+        self._lock = signal_safe(threading.RLock())
         self._states: dict[object, Literal["working", "waiting", "ready"]] = {}
         """An attempt is ready if its wait is over, but ``size`` others are working."""
         self._may_wait: dict[object, tuple[str, ...]] = {}

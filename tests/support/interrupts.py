@@ -6,6 +6,16 @@ import sys
 from itertools import count
 
 
+def follows_c_call(frame, event):
+    """Return whether a profiler's event is a return from C code after which signal handlers run."""
+    if event != "c_return":
+        return False
+    if sys.version_info < (3, 15, 1):
+        return True
+    # Later versions report the call of ``__enter__``, as 3.14 does, but run no handler after it.
+    return frame.f_code.co_code[frame.f_lasti - 2] != dis.opmap["LOAD_SPECIAL"]
+
+
 def interrupt(call, point):
     """Run ``call``, and raise KeyboardInterrupt at a function's start or after a call into C.
 
@@ -17,7 +27,7 @@ def interrupt(call, point):
     def profile(frame, event, _):
         # Closing a generator is also reported as a call, but runs no signal handler.
         starts = event == "call" and frame.f_code.co_code[frame.f_lasti] == dis.opmap["RESUME"]
-        if (starts or event == "c_return") and next(points) == point:
+        if (starts or follows_c_call(frame, event)) and next(points) == point:
             raise KeyboardInterrupt
 
     def in_finalizer(unraisable):

@@ -26,6 +26,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from distjob._util import clock
+from distjob._util.locks import signal_safe
 from distjob.backend.runtime import Runtime
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.call import Call
@@ -66,7 +67,8 @@ class Http2Channel:
         self.timeout = settings.timeout
         self._dialer = Dialer(name, settings)
         self._scheme = "https" if settings.secure else "http"
-        self._lock = threading.RLock()  # reentrant, because a signal handler may use the store
+        # Reentrant, because a signal handler may use the store.
+        self._lock = signal_safe(threading.RLock())
         self._shared: Connection | None = None
         self._connections: list[Connection] = []
         """The shared connection, and the others that still have calls in flight."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from kazoo.exceptions import WriterNotClosedException
 from kazoo.protocol.states import KazooState, KeeperState
 
+from distjob._util.locks import signal_safe
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime
 from distjob.backend.transport import stays_here
@@ -54,9 +55,9 @@ class Connection(Requester):
         self._zk_session_id: int | None = None
         """The id of the ZooKeeper session that owns this client's ephemeral nodes."""
         self._closed = False
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         """Guards the replacement of the client, and the list of waiters."""
-        self._stop_lock = threading.Lock()
+        self._stop_lock = signal_safe(threading.Lock())
         self._waiters: list[Callable[[], object]] = []
         """Callbacks that wake the callers of `_wait_for` on the next state change."""
 

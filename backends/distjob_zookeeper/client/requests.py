@@ -27,6 +27,7 @@ from kazoo.exceptions import KazooException, RolledBackError, RuntimeInconsisten
 from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 
 from distjob._util.deadline import left
+from distjob._util.locks import signal_safe
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime
 from distjob_zookeeper import faults
@@ -48,7 +49,7 @@ class RequestResult(AsyncResult):  # type: ignore[misc]
 
     def __init__(self, handler: Any) -> None:
         super().__init__(handler)
-        self._callbacks_lock = threading.Lock()
+        self._callbacks_lock = signal_safe(threading.Lock())
         self._ready_callbacks: list[Callable[[], object]] = []
 
     def set(self, value: Any = None) -> None:
@@ -352,7 +353,7 @@ class InflightLimiter:
         self._head_lock = runtime.lock()
         self._head_size = 0
         self._wake_head: Callable[[], object] = _no_op
-        self._lock = threading.Lock()
+        self._lock = signal_safe(threading.Lock())
         """Guards the counters and the callback. It is held briefly and never across an await."""
 
     @property

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import Protocol, TypeAlias
 
 from distjob._util import clock
+from distjob._util.locks import signal_safe
 
 FileId: TypeAlias = tuple[int, int]
 """The device and inode number of a file."""
@@ -89,7 +90,7 @@ class _ForkHandler:
         Their inherited descriptors stay open, so that no new file can reuse their inode numbers.
         """
         self._forking = False
-        self._lock = threading.RLock()
+        self._lock = signal_safe(threading.RLock())
         self._files: weakref.WeakSet[Forkable] = weakref.WeakSet()
         self._closed_files: list[Forkable] = []
         self._pid = os.getpid()
@@ -104,10 +105,10 @@ class _ForkHandler:
         if not self.has_missed_fork():
             return
         pid = os.getpid()
-        with self._check_locks.setdefault(pid, threading.RLock()):
+        with self._check_locks.setdefault(pid, signal_safe(threading.RLock())):
             if pid == self._pid:  # another thread was first
                 return
-            self._lock = threading.RLock()
+            self._lock = signal_safe(threading.RLock())
             for file in list(self._files):
                 file.close_inherited()
             self._pid = pid

@@ -54,7 +54,8 @@ def signal_check_offsets(code: CodeType) -> frozenset[int]:
     """Return the bytecode offsets before which Python runs signal handlers.
 
     These are after a call, at the start of a function and at the start of a loop iteration, but not
-    between acquiring a lock and entering its ``with`` block.
+    between acquiring a lock and entering its ``with`` block. On Python 3.14 that needs
+    `signal_safe`, which test_locks.py covers.
     """
     offsets, before = set[int](), ""
     for step in dis.get_instructions(code):
@@ -64,7 +65,9 @@ def signal_check_offsets(code: CodeType) -> frozenset[int]:
             offsets.add(step.argval)
         # Python does not check for signals after an await or a yield from, which RESUME marks with
         # 2 or 3 in the low bits of its argument.
-        before = "" if step.opname == "RESUME" and (step.arg or 0) & 3 > 1 else step.opname
+        follows_await = step.opname == "RESUME" and (step.arg or 0) & 3 > 1
+        calls_enter = before == "LOAD_SPECIAL" and step.opname == "CALL"
+        before = "" if follows_await or calls_enter else step.opname
     return frozenset(offsets)
 
 

@@ -80,6 +80,8 @@ def test_collecting_an_interrupted_operation_does_not_roll_back_a_later_one(conn
 
 
 @pytest.mark.second_tier
+# An exception just after `sqlite3.connect` drops the unused connection. Python 3.13 and later warn.
+@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 def test_file_works_after_an_interrupted_reopening(path):
     """A fork closes the only connection, so SQLite deletes its -shm file and creates another."""
     with closing(Database(path, 5.0)) as database:

@@ -51,6 +51,7 @@ from distjob_zookeeper.client.requests import (
 )
 from distjob_zookeeper.client.sockets import SocketHandler
 from support.fixtures.concurrency import RunScenario, in_tasks, in_threads
+from support.interrupts import follows_c_call
 
 TIMEOUT = 20.0
 
@@ -227,6 +228,7 @@ def test_batch_of_writes_is_in_doubt_if_any_one_is_refused(
     in_threads(steps)
 
 
+@pytest.mark.second_tier
 def test_timeout_aborts_the_socket_only_if_nothing_was_received(
     new_result: Callable[[], RequestResult],
 ) -> None:
@@ -304,7 +306,8 @@ def test_exception_from_a_signal_handler_leaks_no_slot(
 
     def interrupt(frame: Any, event: str, _: object) -> None:
         nonlocal remaining
-        if event in ("call", "c_return") and frame.f_code.co_filename == requests.__file__:
+        runs_handlers = event == "call" or follows_c_call(frame, event)
+        if runs_handlers and frame.f_code.co_filename == requests.__file__:
             remaining -= 1
             if remaining < 0:
                 raise KeyboardInterrupt
