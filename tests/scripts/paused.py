@@ -5,6 +5,7 @@
 The arguments go to pytest. A test that fails only here depends on the speed of the machine.
 """
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -14,17 +15,30 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 RUN, PAUSE = 1.0, 0.6
+# Some builds of Python, such as conda-forge's, have no functions for these system calls.
+SYS_PIDFD_SEND_SIGNAL, SYS_PIDFD_OPEN = 424, 434
+LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+def syscall(*arguments: int) -> int:
+    if (result := LIBC.syscall(*map(ctypes.c_long, arguments))) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def pidfd_open(pid: int) -> int:
+    return syscall(SYS_PIDFD_OPEN, pid, 0)
 
 
 def send(pidfd: int, number: int) -> None:
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(pidfd, number)
+        syscall(SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def stop_tree(pid: int, parent: int, resume: ExitStack) -> None:
     """Stop a child of ``parent`` and its descendants until ``resume`` is closed."""
     with suppress(ProcessLookupError, FileNotFoundError):  # the process has exited
-        resume.callback(os.close, pidfd := os.pidfd_open(pid))
+        resume.callback(os.close, pidfd := pidfd_open(pid))
         state, actual_parent, *_ = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         if int(actual_parent) != parent:  # the id now belongs to another process
             return

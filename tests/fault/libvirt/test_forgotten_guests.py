@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import select
 import signal
-from contextlib import suppress
 
 import pytest
 
 import distjob
+from scripts.paused import pidfd_open, send
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of
 from support.servers import require_libvirt
@@ -28,7 +28,7 @@ class Forgotten:
         self.a.conn.defineXML(xml).create()
         self.pid_file = self.a.daemon.folder / f"libvirt/qemu/run/{NAME}.pid"
         self.pid = int(self.pid_file.read_text())
-        self.pidfd = os.pidfd_open(self.pid)
+        self.pidfd = pidfd_open(self.pid)
 
     def restart_with_status(self, old, new):
         self.a.daemon.send_signal(signal.SIGSTOP)  # a late event would rewrite the file
@@ -46,8 +46,7 @@ class Forgotten:
         return pytest.raises(require_libvirt().libvirtError, match=f"kill {self.pid}")
 
     def kill(self):
-        with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, signal.SIGTERM)
+        send(self.pidfd, signal.SIGTERM)
         select.select([self.pidfd], [], [])
 
 
