@@ -2,24 +2,31 @@
 
 Under `nohup` or in the background of a script, pytest starts with some signals ignored, and child
 processes would inherit that. This plugin restores them. It also repeats pytest-timeout's alarm,
-which fires only once, so that a teardown that hangs is interrupted too.
+which fires only once, so that a teardown that hangs is interrupted too. A test that
+outlasts these alarms, as one that replaces the alarm or catches its exception does, ends the run.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import signal
 import subprocess
+import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from math import inf
+from time import monotonic, sleep
 from types import FrameType
 from typing import Any
 
-import hypothesis
 import pytest
+import pytest_timeout
 
 ALARM_INTERVAL = 30.0
 """Seconds between repeated timeouts of a test that keeps hanging."""
+HANG_TIMEOUT = 100.0
+"""Seconds after a test's timeout at which the run ends."""
 FINAL_TEARDOWN_TIMEOUT = 600.0
 """Seconds for the teardown of the last test, which removes all shared servers."""
 EXIT_TIMEOUT = 60
@@ -30,8 +37,28 @@ KILL_TIMEOUT = 10.0
 _settings = pytest.StashKey[Any]()
 
 
-def pytest_configure() -> None:
-    """Install handlers for ignored signals, and disable the deadlines of hypothesis.
+class _Watchdog:
+    """Ends the process if a test hangs. It needs neither a signal nor the main thread."""
+
+    test, deadline = "", inf
+
+    def expect_end(self, item: pytest.Item, timeout: float) -> None:
+        self.test, self.deadline = item.nodeid, monotonic() + timeout + HANG_TIMEOUT
+
+    def run(self, stderr: int) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the tests
+        while monotonic() < self.deadline or pytest_timeout.is_debugging():
+            sleep(1.0)
+        faulthandler.dump_traceback(stderr)
+        os.write(stderr, f"\n{self.test} hangs after its timeout; ending the run\n".encode())
+        os._exit(1)
+
+
+_watchdog = _Watchdog()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Install handlers for ignored signals, and start the watchdog.
 
     A child process inherits an ignored signal, but not a handler.
     """
@@ -40,10 +67,9 @@ def pytest_configure() -> None:
     for number in (signal.SIGHUP, signal.SIGQUIT):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, _ignore)
-    # A slow example only shows that the machine is busy.
-    slow = [hypothesis.HealthCheck.too_slow]
-    hypothesis.settings.register_profile("distjob", deadline=None, suppress_health_check=slow)
-    hypothesis.settings.load_profile("distjob")
+    config.option.maxworkerrestart = "0"  # xdist would continue with a new worker
+    stderr = os.dup(2)  # pytest captures the original during a test
+    threading.Thread(target=_watchdog.run, args=(stderr,), name="watchdog", daemon=True).start()
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:
@@ -55,6 +81,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> Generator[None
     """Repeat the alarm: after the first one, the test may wait for a thread that hangs."""
     result = yield
     item.stash[_settings] = settings
+    _watchdog.expect_end(item, settings.timeout)
     if settings.method == "signal" and signal.getitimer(signal.ITIMER_REAL)[0]:
         signal.setitimer(signal.ITIMER_REAL, settings.timeout, ALARM_INTERVAL)
     return result
@@ -70,7 +97,16 @@ def pytest_runtest_teardown(
             item.config.hook.pytest_timeout_set_timer(item=item, settings=settings)
         if nextitem is None and settings.method == "signal":
             signal.setitimer(signal.ITIMER_REAL, FINAL_TEARDOWN_TIMEOUT, ALARM_INTERVAL)
+            _watchdog.expect_end(item, FINAL_TEARDOWN_TIMEOUT)
     yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, Any, Any]:
+    try:
+        return (yield)
+    finally:
+        _watchdog.deadline = inf
 
 
 def pytest_unconfigure() -> None:

@@ -52,6 +52,19 @@ def test_with_a_child_that_ignores_sigint():
         child.send_signal(2)
         child.stdout.read()
 """
+IGNORES_THE_ALARM = """
+import signal, threading
+from support.plugins import processes
+
+processes.HANG_TIMEOUT = 0.0
+
+def test_hangs():
+    signal.signal(signal.SIGALRM, signal.SIG_IGN)
+    threading.Event().wait()
+
+def test_later():
+    open("later", "w").close()
+"""
 
 
 @pytest.mark.third_tier
@@ -64,6 +77,15 @@ def test_children_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
 def test_hanging_test_or_teardown_is_interrupted(tmp_path: Path) -> None:
     result = run(tmp_path, HANGS)
     assert "3 failed, 1 error" in result.stdout, result.stdout
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("workers", [0, 1])
+def test_hang_that_ignores_the_alarm_ends_the_run_with_its_name(tmp_path, workers):
+    result = run(tmp_path, IGNORES_THE_ALARM, f"export PYTEST_ADDOPTS=-n{workers};")
+    assert result.returncode == 1
+    assert "test_inner.py::test_hangs hangs after its timeout" in result.stderr
+    assert not (tmp_path / "later").exists()
 
 
 def run(folder: Path, tests: str, setup: str = "") -> subprocess.CompletedProcess[str]:
