@@ -4,10 +4,13 @@ Each worker has its own servers, so tests may kill them. Tests that use the same
 a group (`group_of`) and run in one worker, so that each kind is started only once. These tests
 mostly wait for leases to expire and servers to restart, so there are two workers for each core.
 A run that selects single files or uses `-k` stays in one process.
+
+Tests with the mark `real_time` form the last group, which starts when all other workers are done.
 """
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 from pathlib import Path
@@ -28,6 +31,9 @@ this group therefore gets no further group, and every test that forks belongs to
 to no other.
 """
 FORKS = "forks"
+REAL_TIME = "real_time"
+MAX_WORKERS = 8
+"""Each needs about 240 MB and its own servers, and more would only wait for the longest group."""
 ORDER = (  # the longest group first
     "libvirt",
     "zookeeper_server",
@@ -49,7 +55,8 @@ ORDER = (  # the longest group first
     FORKS,
 )
 FOLDERS = ("fault", "sim", "compat", "unit", "contract")
-"""Tests without a group run last, one by one, in the order of these folders (slowest first)."""
+"""Tests without a group run next, one by one, in the order of these folders (slowest first)."""
+_machine_lock = pytest.StashKey[int]()
 
 
 def names_used_by(item: pytest.Item) -> set[str]:
@@ -68,6 +75,10 @@ def names_used_by(item: pytest.Item) -> set[str]:
 
 def group_of(item: pytest.Item) -> str:
     """Return the test's group, from the server that it uses, or "" if it may run on any worker."""
+    return REAL_TIME if item.get_closest_marker(REAL_TIME) else _usual_group(item)
+
+
+def _usual_group(item: pytest.Item) -> str:
     if marker := item.get_closest_marker("xdist_group"):
         return str(marker.args[0])
     used = sorted(FIXTURES & names_used_by(item))
@@ -92,7 +103,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Return the number of workers. With 0, tests run in this process and can be debugged."""
     if is_narrowed(config) or config.option.capture == "no":
         return 0
-    return 2 * len(os.sched_getaffinity(0))
+    return min(MAX_WORKERS, 2 * len(os.sched_getaffinity(0)))
 
 
 @pytest.hookimpl(trylast=True)
@@ -101,10 +112,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     position = {group: number for number, group in enumerate(ORDER)}
     alone = "PYTEST_XDIST_WORKER" not in os.environ
 
-    def rank(item: pytest.Item) -> tuple[bool, int, int]:
+    def rank(item: pytest.Item) -> tuple[int, int, int]:
         group = group_of(item)
-        if alone:  # only move the grpc.aio tests to the end
-            return group == LAST, 0, 0
+        if alone or group == REAL_TIME:  # in one process, the grpc.aio tests must come last
+            return 2, _usual_group(item) == LAST, 0
         folder = item.path.relative_to(Path(__file__).parents[2]).parts[0]
         return group == "", position.get(group, len(ORDER)), FOLDERS.index(folder)
 
@@ -114,6 +125,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"))
         if (group := group_of(item)) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group))
+        elif group == REAL_TIME:  # two workers would wait for each other
+            raise pytest.UsageError(f"{item.nodeid} has both marks real_time and xdist_group")
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """In a worker, take a shared lock on the folder that has all workers' temporary files."""
+    config = session.config
+    if hasattr(config, "workerinput"):
+        config.stash[_machine_lock] = os.open(Path(config.option.basetemp).parent, os.O_RDONLY)
+        _lock_machine(config, fcntl.LOCK_SH)
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    _lock_machine(session.config, fcntl.LOCK_UN)
+
+
+def _lock_machine(config: pytest.Config, operation: int) -> None:
+    if _machine_lock in config.stash:
+        fcntl.flock(config.stash[_machine_lock], operation)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -148,8 +178,10 @@ _fork_guard = _ForkGuard()
 os.register_at_fork(before=_fork_guard.check)
 
 
-@pytest.hookimpl(wrapper=True)
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # before the test's timeout starts
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    if item.get_closest_marker(REAL_TIME):
+        _lock_machine(item.config, fcntl.LOCK_EX)
     _fork_guard.allowed = item.get_closest_marker("forks") is not None
     try:
         return (yield)

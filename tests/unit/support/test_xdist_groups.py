@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from support.plugins import xdist_groups
 from support.plugins.xdist_groups import FORKS, LAST, ORDER, group_of, next_unit
 
 TESTS = Path(__file__).parents[2]
@@ -106,9 +108,38 @@ def test_one(number, worker_id):
     assert (len(ran), len(set(ran))) == (6, 1), output
 
 
+@pytest.mark.parametrize(("cores", "workers"), [(2, 4), (64, 8)])
+def test_number_of_workers_is_capped(cores, workers, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
+    config = SimpleNamespace(args=[], option=SimpleNamespace(keyword="", capture="fd"))
+    assert xdist_groups.pytest_xdist_auto_num_workers(config) == workers
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("others", [1, 8])
+def test_real_time_tests_start_after_all_others_have_ended(tmp_path, others):
+    (tmp_path / "fault").mkdir()
+    (tmp_path / "fault" / "test_inner.py").write_text(f"""
+import pathlib, time, pytest
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("number", range(3))
+def test_alone(number):
+    assert len(list(pathlib.Path().glob("ended-*"))) == {others}
+
+@pytest.mark.parametrize("number", range({others}))
+def test_other(number):
+    time.sleep(0 if number else 2)
+    pathlib.Path(f"ended-{{number}}").touch()
+""")
+    output = run(tmp_path, "-n3", "--dist=loadgroup")
+    assert f"{3 + others} passed" in output, output
+
+
 def run(folder: Path, *args: str) -> str:
     """Run pytest with the plugin on the tests in ``folder``, and return its output."""
-    (folder / "pytest.ini").write_text("[pytest]\nmarkers = forks\nfilterwarnings = error\n")
+    settings = "[pytest]\nmarkers = forks\n  real_time\nfilterwarnings = error\n"
+    (folder / "pytest.ini").write_text(settings)
     # the plugin sorts by the folders two levels up
     (folder / "a/b").mkdir(parents=True, exist_ok=True)
     shutil.copy(TESTS / "support/plugins/xdist_groups.py", folder / "a/b")
