@@ -6,6 +6,7 @@ pytest_plugins = (
     "support.plugins.processes",
     "support.plugins.reruns",
     "support.plugins.results",
+    "support.plugins.seeds",
     "support.fixtures.clock",
     "support.fixtures.concurrency",
     "support.fixtures.pool",

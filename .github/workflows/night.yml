@@ -21,7 +21,7 @@ jobs:
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
-      - run: sudo env "PATH=$PATH" .ci/run full ${{ matrix.part }}  # the tests of the libvirt hook and of stock hosts need root
+      - run: sudo env "PATH=$PATH" "DISTJOB_TEST_SEED=$GITHUB_RUN_NUMBER" .ci/run full ${{ matrix.part }}  # the tests of the libvirt hook and of stock hosts need root
       - uses: actions/upload-artifact@v4
         if: always()
         with: {name: "results-${{ matrix.part }}", path: build/results.tsv}

@@ -23,7 +23,7 @@ def _read(file: Path) -> dict[Any, Any]:
 
 def _commands(workflow: dict[Any, Any]) -> list[str]:
     steps = [step for job in workflow["jobs"].values() for step in job["steps"]]
-    return [step["run"].removeprefix('sudo env "PATH=$PATH" ') for step in steps if "run" in step]
+    return [re.sub(r'^sudo env ("\S+" )+', "", step["run"]) for step in steps if "run" in step]
 
 
 @pytest.mark.parametrize("file", WORKFLOWS, ids=lambda file: file.stem)
