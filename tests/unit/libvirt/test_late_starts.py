@@ -116,6 +116,12 @@ def test_job_without_an_owner_delays_the_start_only_for_maintenance(env, repeat,
     assert repeat() == result
 
 
+def test_start_waits_while_the_jobs_of_its_guest_are_unreadable(env, repeat):
+    store, session = env.jobs._store, env.jobs._state.session.id
+    store.commit(env.vm, store.read(env.vm).version, b"garbage", session, ())
+    assert repeat() == "pending"
+
+
 def test_start_that_libvirt_refuses_is_not_repeated(env, settings, repeat, monkeypatch):
     error = import_module("libvirt").libvirtError("no such network")
     monkeypatch.setattr(type(env.raw), "create", raises(error))
