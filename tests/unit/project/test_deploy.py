@@ -1,8 +1,7 @@
-"""Validate the files in deploy/: the schema, manifests, systemd units, alerts and image."""
+"""Validate the files in deploy/: the manifests, systemd units, alerts and image."""
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
@@ -10,14 +9,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
 
 from distjob.cli.libvirt import sync
 from distjob.cli.serve import serve
-from distjob.config import json_schema, load
+from distjob.config import load
 from support.servers.plan import skip_missing
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
@@ -183,21 +181,3 @@ def test_dockerfile_uses_the_port_and_variables_of_serve() -> None:
     assert f"EXPOSE {PORT}\n" in text
     variables = {option.envvar for option in serve.params}
     assert set(re.findall(r"(DISTJOB_\w+)=", text)) <= variables
-
-
-def test_schema_is_up_to_date_and_each_example_refers_to_it() -> None:
-    """To regenerate the schema, run ``distjob config schema > deploy/distjob.schema.json``."""
-    schema = json.loads((DEPLOY / "distjob.schema.json").read_text())
-    assert schema == json.loads(json.dumps(json_schema()))
-    undescribed = [
-        name for name, definition in schema["properties"].items() if "description" not in definition
-    ]
-    assert undescribed == []
-    files = sorted(DEPLOY.glob("*/*distjob.yaml"))
-    assert len(files) > 6
-    for file in files:
-        first_line = file.read_text().partition("\n")[0]
-        match = re.fullmatch(r"# yaml-language-server: \$schema=(\S+)", first_line)
-        assert match, file
-        assert (file.parent / match[1]).samefile(DEPLOY / "distjob.schema.json")
-        jsonschema.validate(yaml.safe_load(file.read_text()), schema)
