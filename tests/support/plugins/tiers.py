@@ -4,85 +4,36 @@
 2. The rest of ``.ci/run``. It may use the ``dev`` extra, libvirt and QEMU.
 3. The rest of ``.ci/run full``, which is divided into `PARTS`.
 
-A test has the tier of its file, unless it is marked ``second_tier`` or ``third_tier``. Its
-repetitions on further stores and on clusters come later; see `tier_of`. A run that names files or
-folders, or uses ``-k``, selects from all tiers.
+A test has the tier that tiers.toml gives its file, unless it is marked ``second_tier`` or
+``third_tier``. Its repetitions on further stores, APIs and clusters come later; see `tier_of`.
+A run that names files or folders, or uses ``-k``, selects from all tiers.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import tomllib
 from collections import defaultdict
 from collections.abc import Iterable
-from fnmatch import fnmatch
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
 from support.fixtures.stores import KINDS_AND_APIS
-from support.plugins.xdist_groups import names_used_by
+from support.plugins.xdist_groups import REAL_TIME, names_used_by
 from support.servers import FIXTURES
 
 TESTS = Path(__file__).parents[2]
 TIER = pytest.StashKey[int]()
 PARTS = ("stores", "clusters", "production", "libvirt", "hosts", "other")
 CLUSTERS = frozenset({"redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"})
-FAILOVER_FILES = (
-    "fault/etcd/test_cluster.py",
-    "fault/etcd/test_settle.py",
-    "fault/redis/test_cluster.py",
-    "fault/redis/test_lost_writes.py",
-    "fault/redis/test_sentinel.py",
-    "fault/zookeeper/test_quorum.py",
-    "fault/zookeeper/test_servers.py",
-    "fault/zookeeper/test_settling.py",
-    "fault/zookeeper/test_tasks_cut_off.py",
-)
-"""Only these files use clusters in the second tier."""
-FILES = {
-    "unit/libvirt/*": 2,
-    "unit/project/test_deploy.py": 3,
-    "unit/project/test_install_check.py": 2,
-    "unit/project/test_packaging.py": 2,
-    "unit/project/test_site.py": 3,
-    "unit/*": 1,
-    "sim/test_aborts.py": 1,
-    "sim/test_invalid_leases.py": 1,
-    "sim/test_races.py": 1,
-    "sim/test_random_runs.py": 1,
-    "sim/*": 2,
-    "contract/test_sqlite*": 2,
-    "contract/*": 1,
-    "compat/*": 2,
-    **dict.fromkeys(FAILOVER_FILES, 2),
-    "fault*/test_contract.py": 2,
-    "fault/cli/test_run.py": 2,
-    "fault/cli/test_watchdog.py": 2,
-    "fault/etcd/test_watch_costs.py": 2,
-    "fault/libvirt/test_agent.py": 2,
-    "fault/libvirt/test_driver_calls.py": 2,
-    "fault/libvirt/test_driver_markers.py": 2,
-    "fault/libvirt/test_hook.py": 2,
-    "fault/redis/test_accepted_jobs.py": 2,
-    "fault/redis/test_placement.py": 2,
-    "fault/redis/test_replaced.py": 2,
-    "fault/redis/test_settle.py": 2,
-    "fault/redis/test_sharing.py": 2,
-    "fault/sqlite/test_kill.py": 2,
-    "fault/test_connection_rules.py": 2,
-    "fault/test_fences.py": 2,
-    "fault/test_forks.py": 2,
-    "fault/test_identity.py": 2,
-    "fault/test_late_renewal.py": 2,
-    "fault/test_outages.py": 2,
-    "fault/test_pytest_plugin.py": 2,
-    "fault/test_real_signals.py": 2,
-    "fault/zookeeper/test_ranges.py": 2,
-    "fault/zookeeper/test_sessions.py": 2,
-    "fault/*": 3,
-}
-"""The tier of each file; the first pattern that matches applies."""
+STORE_FOLDERS = ("fault/redis/", "fault/etcd/", "fault/zookeeper/")
+"""These test each store's failover. Elsewhere, a cluster repeats the test of a single server."""
+APIS = ("threads", "blocking", "asyncio")
+_TABLES = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
+FILES, CASES, ONE_API = _TABLES["files"], _TABLES["cases"], _TABLES["one_api"]
 NOT_IN_FIRST_TIER = CLUSTERS | {"spawn_newer_etcd", "browser", "libvirtd", "hooked_hosts"}
 
 
@@ -106,9 +57,13 @@ def file_of(path: Path) -> str:
     return str(path.relative_to(TESTS))
 
 
+def matches(name: str, pattern: str) -> bool:
+    return fnmatchcase(name.removeprefix("tests/"), pattern.replace("[", "[[]"))
+
+
 @functools.cache
 def tier_of_file(file: str) -> int:
-    return next((tier for pattern, tier in FILES.items() if fnmatch(file, pattern)), 1)
+    return next((tier for pattern, tier in FILES.items() if matches(file, pattern)), 1)
 
 
 def variant_of(item: pytest.Item) -> str:
@@ -117,30 +72,49 @@ def variant_of(item: pytest.Item) -> str:
     return variant if variant in KINDS_AND_APIS else ""
 
 
+def repetition_of(item: pytest.Item) -> str:
+    """Return the parameter of which the gate runs only one value, or "" if it runs all."""
+    if (variant := variant_of(item)).partition("+")[0] in ("redis", "etcd", "zookeeper"):
+        return variant
+    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    api = next((value for value in parameters if value in APIS), "")
+    return api if api and any(matches(item.nodeid, pattern) for pattern in ONE_API) else ""
+
+
 def sample(items: Iterable[pytest.Item]) -> set[pytest.Item]:
-    """Choose one single server and API for each test, by a hash so that a failure repeats."""
-    variants = defaultdict(list)
+    """Choose one repetition of each test, by a hash so that a failure repeats."""
+    repetitions = defaultdict(list)
     for item in items:
-        if (variant := variant_of(item)).partition("+")[0] in ("redis", "etcd", "zookeeper"):
+        if (value := repetition_of(item)) and _own_tier(item) < 3:
             test, _, parameters = item.name.partition("[")
-            variants[item.parent, test, parameters.replace(variant, "", 1)].append(item)
+            repetitions[item.parent, test, parameters.replace(value, "", 1)].append(item)
     return {
         min(cases, key=lambda item: hashlib.sha256(item.name.encode()).digest())
-        for cases in variants.values()
+        for cases in repetitions.values()
     }
+
+
+def _own_tier(item: pytest.Item) -> int:
+    """Return the tier from the marks and from tiers.toml."""
+    if item.get_closest_marker("third_tier"):
+        return 3
+    tier = 2 if item.get_closest_marker("second_tier") else tier_of_file(file_of(item.path))
+    listed = [later for pattern, later in CASES.items() if matches(item.nodeid, pattern)]
+    return max([tier, *listed])
 
 
 def tier_of(item: pytest.Item, *, sampled: bool) -> int:
     """Return the tier of a test case. ``sampled`` says whether `sample` has chosen it."""
     file, store = file_of(item.path), variant_of(item).partition("+")[0]
-    if item.get_closest_marker("third_tier"):
+    if CLUSTERS & names_used_by(item) and not file.startswith(STORE_FOLDERS):
         return 3
-    if CLUSTERS & names_used_by(item):
-        return 2 if file in FAILOVER_FILES else 3
-    tier = 2 if item.get_closest_marker("second_tier") else tier_of_file(file)
+    if repetition_of(item) and not sampled:
+        return 3
+    if item.get_closest_marker(REAL_TIME):  # the first tier must pass on a busy machine
+        return max(_own_tier(item), 2)
     if store in ("", "memory") or (sampled and file == "contract/test_client.py"):
-        return tier
-    return max(tier, 2) if sampled or store == "sqlite" else 3
+        return _own_tier(item)
+    return max(_own_tier(item), 2)
 
 
 def part_of(item: pytest.Item) -> str:

@@ -2,19 +2,29 @@
 
 import ast
 import subprocess
-from fnmatch import fnmatch
 from types import SimpleNamespace
 
 import pytest
 
 from support.fixtures.stores import KINDS_AND_APIS
-from support.plugins.tiers import FILES, PARTS, TESTS, file_of, sample, tier_of
+from support.plugins.tiers import (
+    CASES,
+    FILES,
+    ONE_API,
+    PARTS,
+    TESTS,
+    file_of,
+    matches,
+    sample,
+    tier_of,
+)
 
 
 class Case:
     def __init__(self, file, variant="", marks=(), test="test"):
         self.path = self.parent = TESTS / file
-        self.name = self.nodeid = f"{test}[{variant}]"
+        self.name = f"{test}[{variant}]"
+        self.nodeid = f"tests/{file}::{self.name}"
         self.callspec = SimpleNamespace(params={"open_store": variant})
         self.get_closest_marker = marks.__contains__
 
@@ -25,10 +35,16 @@ class Case:
         (Case("unit/test_new.py"), False, 1),
         (Case("unit/test_new.py", marks=["second_tier"]), False, 2),
         (Case("unit/test_new.py", marks=["second_tier", "third_tier"]), False, 3),
-        (Case("fault/test_new.py"), False, 3),
-        (Case("fault/test_new.py", marks=["second_tier"]), False, 2),
-        (Case("fault/etcd/test_settle.py", "threads"), False, 2),
-        (Case("fault/etcd/test_cluster.py", "etcd-cluster"), False, 2),
+        (Case("unit/test_new.py", marks=["real_time"]), False, 2),
+        (Case("unit/test_new.py", "asyncio"), False, 1),
+        (Case("fault/test_new.py"), False, 2),
+        (Case("fault/test_bench.py"), False, 3),
+        (Case("fault/test_bench.py", marks=["second_tier"]), False, 2),
+        (Case("fault/etcd/test_new.py", "threads"), False, 2),
+        (Case("fault/redis/test_sentinel.py", "threads"), True, 2),
+        (Case("fault/redis/test_sentinel.py", "threads"), False, 3),
+        (Case("fault/etcd/test_new.py", "etcd-cluster"), False, 2),
+        (Case("contract/a.py", "8", test="test_concurrent_increments_are_not_lost"), False, 3),
         (Case("contract/test_new.py", "etcd-cluster"), False, 3),
         (Case("contract/test_new.py", "memory+asyncio"), False, 1),
         (Case("contract/test_new.py", "sqlite"), False, 2),
@@ -49,10 +65,24 @@ def test_sample_has_each_test_once_and_uses_all_six_variants_in_any_order():
     assert (sorted(names), len(set(variants))) == (sorted(tests), 6)
 
 
+@pytest.mark.parametrize("apis", [("threads", "asyncio"), ("asyncio", "threads")])
+def test_sample_does_not_choose_a_case_of_the_third_tier(apis):
+    file = "fault/redis/test_sentinel.py"
+    late, other = Case(file, apis[0], ["third_tier"]), Case(file, apis[1])
+    assert sample([late, other]) == {other}
+
+
+@pytest.mark.parametrize("pattern", [*CASES, *ONE_API])
+def test_each_listed_case_names_a_test(pattern):
+    file, _, test = pattern.partition("::")
+    contract = (TESTS.parent / "distjob/testing/contract").rglob("*.py")
+    sources = contract if "*" in file else [TESTS / file]
+    assert any(f"def {test.partition('[')[0].rstrip('*')}" in path.read_text() for path in sources)
+
+
 def test_each_pattern_matches_a_file():
-    """Otherwise a renamed file would silently leave the gate."""
     files = [file_of(path) for path in TESTS.rglob("test_*.py")]
-    assert [name for name in FILES if not any(fnmatch(file, name) for file in files)] == []
+    assert [name for name in FILES if not any(matches(file, name) for file in files)] == []
 
 
 def test_unknown_part_is_refused_with_the_names_of_all_parts():
