@@ -111,6 +111,7 @@ def test_remedy_in_the_error_works_and_keeps_all_data(configure, guard):
 
 
 @counting_stores
+@pytest.mark.second_tier
 def test_init_leaves_the_tokens_while_a_client_has_a_session(kind, configure):
     config = configure(kind)
     with distjob.connect(config) as jobs, jobs.begin(VM, "modify") as lease:
@@ -120,6 +121,7 @@ def test_init_leaves_the_tokens_while_a_client_has_a_session(kind, configure):
 
 
 @counting_stores
+@pytest.mark.second_tier
 def test_init_with_a_slow_clock_does_not_lower_the_tokens(kind, configure, guard, monkeypatch):
     config = configure(kind)
     before = change(config, guard)
@@ -131,6 +133,7 @@ def test_init_with_a_slow_clock_does_not_lower_the_tokens(kind, configure, guard
 
 @counting_stores
 @pytest.mark.parametrize("reads_first", [False, True])
+@pytest.mark.second_tier
 def test_client_that_returns_uses_the_raised_tokens(kind, reads_first, configure):
     config = configure(kind)
     with closing(open_backend(load(config))) as store:
@@ -146,6 +149,7 @@ def test_client_that_returns_uses_the_raised_tokens(kind, reads_first, configure
 
 
 @counting_stores
+@pytest.mark.second_tier
 def test_first_listing_after_init_has_the_raised_versions(kind, configure):
     config = configure(kind)
     with closing(open_backend(load(config))) as reader:

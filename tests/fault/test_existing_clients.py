@@ -324,6 +324,7 @@ def test_etcd3_client_works_only_in_the_blocking_api(api, write, etcd_server, et
     assert etcd3.get("missing") == (None, None)
 
 
+@pytest.mark.second_tier
 def test_client_of_another_etcd_is_refused_and_writes_nothing_there(
     api, write, spawn_etcd, channel, etcd3, fresh_namespace
 ):

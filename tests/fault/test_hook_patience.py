@@ -125,6 +125,7 @@ def test_store_that_returns_with_a_silent_member_is_asked(
 
 
 @pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
+@pytest.mark.second_tier
 def test_emptied_store_ends_a_pending_start(kind, request, tmp_path, fresh_namespace) -> None:
     store = settings_of(kind, request, tmp_path, fresh_namespace) | {"store_id": str(uuid.uuid4())}
     (start := pending.Start(tmp_path, VM)).postpone(pending.AUTOSTART)

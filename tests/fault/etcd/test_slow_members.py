@@ -167,6 +167,7 @@ def test_supplied_channels_race_too(
         assert connection_of(store).cluster.name == links[winner].name
 
 
+@pytest.mark.second_tier
 def test_commit_goes_to_one_member_only(store: Store, links: list[Link], calls: Calls) -> None:
     session = store.open_session(TTL, "me")
     links[0].hold()
@@ -175,6 +176,28 @@ def test_commit_goes_to_one_member_only(store: Store, links: list[Link], calls: 
     assert calls == [TXN]
 
 
+@pytest.mark.second_tier
+def test_commit_whose_connection_breaks_is_not_sent_again(
+    store: Store, links: list[Link], calls: Calls
+) -> None:
+    """The next member would report a conflict, although the commit was applied."""
+    session = store.open_session(TTL, "me")
+
+    def is_applied() -> bool:
+        prefix = connection_of(store).layout.vms.decode()
+        return "vm-42" in links[0].node.cli("get", "--prefix", "--keys-only", prefix)
+
+    links[0].hold()
+    calls.clear()
+    with ThreadPoolExecutor(1) as pool:
+        error = pool.submit(failed, lambda: commit(store, session, "vm-42"))
+        until(is_applied, WAIT)
+        links[0].cut()
+        assert error.result(WAIT).unanswered
+    assert calls == [TXN]
+
+
+@pytest.mark.second_tier
 def test_late_answer_does_not_answer_the_next_request(
     store: Store, links: list[Link], calls: Calls
 ) -> None:
@@ -194,6 +217,7 @@ def _calls_in_flight(store: Store) -> list[Any]:
     return list(channel._shared.wire._active.values())
 
 
+@pytest.mark.second_tier
 def test_late_answer_with_an_older_revision_is_no_restored_backup(
     store: Store, links: list[Link], calls: Calls
 ) -> None:
@@ -213,6 +237,7 @@ def test_late_answer_with_an_older_revision_is_no_restored_backup(
     assert store.keep_alive(session)
 
 
+@pytest.mark.second_tier
 def test_late_keep_alive_of_a_deposed_leader_is_repeated(
     open_store: Any,
     etcd_cluster: EtcdCluster,
@@ -375,6 +400,7 @@ def test_long_read_replaces_a_dead_connection(start: Start, proxy: Proxy, calls:
         controller.next(Renewed)
 
 
+@pytest.mark.second_tier
 def test_long_read_reports_each_timeout_and_extends_the_lease_from_the_send(
     controller: Controller, links: list[Link], calls: Calls
 ) -> None:
@@ -411,6 +437,7 @@ def endless_read(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.usefixtures("endless_read")
+@pytest.mark.second_tier
 def test_revocation_ends_the_long_read(controller: Controller, links: list[Link]) -> None:
     links[0].node.cli("lease", "revoke", f"{lease_of(controller.state.session.id):x}")
     assert controller.next(SessionLost).why == "the store ended the session"

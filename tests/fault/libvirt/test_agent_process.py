@@ -126,6 +126,7 @@ def rig(kind, request, tmp_path, fresh_namespace) -> Iterator[Rig]:
 
 @on_each_store
 @pytest.mark.parametrize("old_store", ["flow", "stall", "refuse"])
+@pytest.mark.second_tier
 def test_next_call_uses_the_new_store(rig: Rig, old_store: str) -> None:
     rig.start()
     rig.allows()
@@ -240,6 +241,7 @@ def test_concurrent_calls_see_the_variables_and_warn_once(rig: Rig) -> None:
 
 
 @on_each_store
+@pytest.mark.second_tier
 def test_call_in_progress_ends_on_the_old_store_which_is_then_closed(rig: Rig, kind: str) -> None:
     waiting = rig.start_with_a_waiting_call(kind)
     rig.write("distjob.yaml", rig.new)
