@@ -62,6 +62,7 @@ def queued_controllers(client, vm):
 
 @pytest.mark.timeout(400)
 @pytest.mark.third_tier
+@pytest.mark.real_time
 def test_replayed_libvirt_traces_give_the_same_results(open_store, request):
     """Each API (blocking, asyncio) replays half of the traces; clusters replay every fifth."""
     traces = json.loads((VECTORS / "libvirt-9.0.0-traces.json").read_text())

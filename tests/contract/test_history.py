@@ -193,6 +193,7 @@ class History:
 
 
 @pytest.mark.parametrize("open_store", KINDS_AND_APIS, indirect=True)
+@pytest.mark.second_tier
 def test_script_gives_the_same_log_on_every_store(clients, open_store):
     history = History(clients, open_store)
     with history.pool:

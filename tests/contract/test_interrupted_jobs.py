@@ -142,6 +142,7 @@ def test_permit_of_several_orphans_stays_until_the_last_one_ends(a, b):
 
 
 @pytest.mark.parametrize("unanswered", [False, pytest.param(True, marks=pytest.mark.third_tier)])
+@pytest.mark.second_tier
 def test_progress_raises_nothing_in_an_outage_and_is_written_later(
     clients, b, unanswered, monkeypatch
 ):

@@ -149,6 +149,7 @@ def test_a_resource_and_a_vm_with_the_same_name_are_independent(connect, name):
         assert a.sweep() == a.orphans() == a.placements() == []
 
 
+@pytest.mark.second_tier
 def test_the_first_waiter_notices_the_death_of_a_holder_in_the_middle(connect, store, pool):
     a = connect("a")
     first, _, last = (add_foreign_request(store, ttl, shared=True) for ttl in (LONG, 2.0, LONG))
@@ -184,6 +185,7 @@ def test_a_sweep_removes_only_the_permits_and_requests_of_ended_sessions(connect
     assert removed == [("pool", True, "shared"), ("pool", True, "exclusive")]
 
 
+@pytest.mark.second_tier
 def test_eviction_notifies_the_holder_and_the_waiter(connect, queue):
     a, b, operator = connect("a"), connect("b"), connect("operator")
     lost = threading.Event()
@@ -218,6 +220,7 @@ def test_events_have_the_name_of_the_resource(connect):
     assert {(event.vm, event.resource) for event in events} == {("pool", True)}
 
 
+@pytest.mark.second_tier
 def test_an_unreadable_resource_admits_no_request(connect, store):
     a = connect("a")
     session = store.open_session(LONG, "foreign")

@@ -10,6 +10,7 @@ from support.leases import crash_client, keep
 from support.wait import until
 
 
+@pytest.mark.second_tier
 def test_wait_ends_with_the_last_job_and_takes_none(clients, pool):
     a, b = clients("a"), clients("b", wait=0.15)
     b.wait_idle("vm", 0)

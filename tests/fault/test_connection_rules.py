@@ -138,6 +138,7 @@ def test_no_call_fails_while_an_open_connection_can_serve_it(connect, network, o
     run_jobs(jobs, 40)
 
 
+@pytest.mark.third_tier
 def test_burst_on_a_distant_store_fails_no_call_and_opens_few_connections(
     connect, network, settings, monkeypatch
 ):
@@ -182,6 +183,7 @@ def test_loss_of_one_server_closes_no_connection_to_another(store, network):
 
 
 @pytest.mark.parametrize("seconds", [2.2, pytest.param(5.0, marks=pytest.mark.third_tier)])
+@pytest.mark.third_tier
 def test_new_process_connects_after_one_round_of_slow_lookups(connect, network, seconds):
     def look_up(_):
         network.closed.wait(seconds)

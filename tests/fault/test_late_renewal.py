@@ -17,6 +17,7 @@ TTL, TIMEOUT = 12.0, 3.6
 
 
 @pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
+@pytest.mark.real_time
 def test_lease_is_renewed_after_a_timeout_close_to_its_deadline(
     kind, request, tmp_path, fresh_namespace
 ):

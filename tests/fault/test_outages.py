@@ -175,6 +175,8 @@ def test_holder_of_an_ended_session_is_notified_without_a_renewal(
 
 
 @pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
+@pytest.mark.third_tier
+@pytest.mark.real_time
 def test_hung_server_does_not_block_calls_beyond_their_deadlines(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, fresh_namespace: str
 ) -> None:

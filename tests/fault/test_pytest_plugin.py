@@ -119,6 +119,7 @@ def test_own_store_has_had_no_job():
     assert "4 passed" in run_tests(source)
 
 
+@pytest.mark.third_tier
 def test_global_client_that_the_first_test_imports_works_in_later_tests():
     Path("service.py").write_text(SERVICE)
     assert "3 passed" in run_tests(GLOBAL_CLIENT)

@@ -110,6 +110,7 @@ def excess(seed, length):
 
 
 @pytest.mark.parametrize("length", [0.3, 8.0, 30.0, 300.0])
+@pytest.mark.third_tier
 def test_wait_for_both_is_about_the_sum_of_the_single_waits(length):
     for seed in SEEDS:
         run, jobs = excess(seed, length)

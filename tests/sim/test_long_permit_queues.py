@@ -70,6 +70,7 @@ def bytes_read(waiters, how):
 
 
 @pytest.mark.parametrize("how", ["begin_async", "begin"])
+@pytest.mark.third_tier
 def test_reads_grow_with_the_waiters_and_not_with_their_square(how):
     assert 0 < bytes_read(60, how) <= 1.2 * 6 * bytes_read(10, how)
 

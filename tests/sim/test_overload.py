@@ -122,6 +122,7 @@ def test_calls_whose_time_runs_out_have_sent_nothing(start):
 
 
 @pytest.mark.parametrize(("resources", "vms"), [(0, 3), (2, 1)])
+@pytest.mark.third_tier
 def test_call_with_several_parts_queues_only_once(start, resources, vms):
     sim = start(capacity=30)
     sim.offer(1200, 60, job_in_parts(resources, vms))
@@ -263,6 +264,7 @@ def test_queries_and_new_jobs_do_not_starve_each_other(start, flood, other):
 
 
 @pytest.mark.parametrize("delay", [0.5, 1.0])
+@pytest.mark.third_tier
 def test_busy_client_adapts_to_a_store_that_becomes_distant(start, delay):
     sim = start(capacity=10_000, delay=0.07)
     sim.offer(3000, 30)

@@ -106,9 +106,12 @@ same_worker = pytest.mark.xdist_group("simulation")
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_invariants_hold_in_a_sample_of_runs(profile: str) -> None:
+@pytest.mark.parametrize(
+    "seeds", [range(1000, 1002), pytest.param(range(1002, 1015), marks=pytest.mark.second_tier)]
+)
+def test_invariants_hold_in_a_sample_of_runs(profile: str, seeds: range) -> None:
     """The slow ``third_tier`` tests run many more seeds, and check that every fault occurs."""
-    for seed in range(1000, 1015):
+    for seed in seeds:
         run(seed, profile)
 
 

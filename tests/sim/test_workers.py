@@ -16,8 +16,9 @@ def run(profile, seeds):
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_stops_and_crashes_do_not_change_an_outcome(profile):
-    stats = run(profile, range(60))
+@pytest.mark.parametrize("seeds", [25, pytest.param(60, marks=pytest.mark.third_tier)])
+def test_stops_and_crashes_do_not_change_an_outcome(profile, seeds):
+    stats = run(profile, range(seeds))
     for situation in "stop", "crash", "interrupted handlers", "deferred", "done", "failed":
         assert stats[situation] >= 5, situation
 

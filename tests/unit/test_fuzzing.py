@@ -64,6 +64,7 @@ def test_record_with_a_huge_session_id_for_many_tickets_is_unreadable():
     ],
     ids=["huge when decompressed", "deep nesting", "huge time"],
 )
+@pytest.mark.second_tier
 def test_history_with_an_extreme_batch_is_unreadable(change):
     body, batch, *_ = fuzzing.history_seeds()[0].split(b"\n")
     with pytest.raises(RecordError):

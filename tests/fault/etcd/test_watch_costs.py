@@ -167,6 +167,7 @@ def test_ends_and_wakeups_in_a_skipped_history_are_reported(connect, proxy, star
     assert min(starts) >= revision
 
 
+@pytest.mark.third_tier
 def test_restricted_user_can_watch_after_the_streams_token_is_revoked(spawn_etcd, open_store):
     node = spawn_etcd("--bcrypt-cost=4")
     node.cli("role", "add", "jobs")

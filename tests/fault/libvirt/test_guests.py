@@ -95,7 +95,6 @@ def hosts(libvirt_pair: Pair) -> Iterator[Hosts]:
         conn.close()
 
 
-@pytest.mark.second_tier
 def test_migration_reports_progress_and_another_client_can_abort_it(hosts: Hosts) -> None:
     libvirt = require_libvirt()
     hosts.guest.migrateSetMaxSpeed(SLOW)

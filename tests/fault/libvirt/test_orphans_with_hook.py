@@ -61,7 +61,7 @@ def migrating(guest, *command):
             process.kill()
 
 
-@pytest.mark.parametrize("ender", [pytest.param("sync", marks=pytest.mark.second_tier), "call"])
+@pytest.mark.parametrize("ender", ["sync", "call"])
 def test_targets_sync_or_a_waiting_call_ends_the_orphan_of_a_killed_controller(
     hooked_hosts, config, guest, monkeypatch, ender
 ):

@@ -32,8 +32,8 @@ def lookup(lab):
     return lab.libvirt.open(lab.daemons[0].uri("qemu")).lookupByUUIDString(lab.vm)
 
 
-@pytest.mark.parametrize("api", [*APIS[:2], pytest.param("install", marks=pytest.mark.second_tier)])
-@pytest.mark.parametrize("call", ["reset", pytest.param("snapshot", marks=pytest.mark.third_tier)])
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("call", ["reset", "snapshot"])
 def test_hung_guest_is_destroyed(lab, api, call):
     dom, disks = (
         lab.owner.domains.domain(lookup(lab)),

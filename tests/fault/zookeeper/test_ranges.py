@@ -29,6 +29,7 @@ def listed(monkeypatch):
     return results
 
 
+@pytest.mark.third_tier
 def test_connect_and_one_page_list_few_of_many_values(open_zookeeper, hosts, listed, pool):
     store = open_zookeeper(hosts)
     session = store.open_session(60.0, "me")

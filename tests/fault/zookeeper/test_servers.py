@@ -49,6 +49,7 @@ def address(store: Any) -> str:
 # -- the holder dies ------------------------------------------------------------------------------
 
 
+@pytest.mark.real_time
 def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
     zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, fresh_namespace: str
 ) -> None:

@@ -47,6 +47,7 @@ def test_a_session_that_is_not_renewed_is_ended_although_kazoo_pings(
         assert admin.get_children(folder) == [observer_session]
 
 
+@pytest.mark.real_time
 def test_remaining_time_counts_from_the_last_renewal(hosts: str, open_zookeeper: Open) -> None:
     """The observer watches every renewal, so it does not count from the time of its query."""
     store, other = open_zookeeper(hosts), open_zookeeper(hosts)

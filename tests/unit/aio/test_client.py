@@ -201,6 +201,7 @@ def test_unclosed_client_releases_its_jobs_when_its_loop_ends() -> None:
         assert not server._sessions
 
 
+@pytest.mark.second_tier
 def test_store_is_closed_if_the_session_cannot_be_opened() -> None:
     class RefusingStore(AsyncMemoryStore):
         closed = False

@@ -87,6 +87,7 @@ def test_all_clients_use_the_same_shard_for_a_vm(shards: Shards) -> None:
         assert other.list() == []
 
 
+@pytest.mark.second_tier
 def test_shard_failure_loses_only_the_leases_on_that_shard(shards: Shards) -> None:
     jobs = sharded_client(shards.opens)
     leases = [jobs.begin(shards.vm(number), Job.MODIFY) for number in range(3)]

@@ -51,6 +51,7 @@ def settings(fresh_namespace):
 
 
 @pytest.mark.parametrize(("count", "characters"), [(5000, 0), (80, 1000)])
+@pytest.mark.second_tier
 def test_size_limit_removes_other_entries_first(count, characters):
     kept = outcomes(count, characters)
     others = [replace(entry, ticket=f"{entry.ticket}.1") for entry in outcomes(200, 1000)]

@@ -307,6 +307,7 @@ def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(serv
 
 
 @pytest.mark.parametrize("stage", Stage)
+@pytest.mark.second_tier
 def test_a_client_without_the_setting_expires_entries_unasked(server, monkeypatch, stage) -> None:
     server.stage = stage
     with Client(MemoryStore(server), history=HistorySettings(max_age=1)) as jobs:

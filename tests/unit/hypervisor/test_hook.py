@@ -368,6 +368,7 @@ def test_only_a_start_is_retried(daemon, monkeypatch, no_store, call):
     assert ("down" not in daemon.err) == (call in ("start", "incoming"))
 
 
+@pytest.mark.second_tier
 def test_hook_remembers_an_outage(daemon, monkeypatch):
     daemon.set(patience="0.2")
     monkeypatch.setattr("distjob.client.connect", raises(DOWN))

@@ -141,6 +141,7 @@ def test_refusal_ends_the_outage(host, error):
 
 
 @pytest.mark.parametrize("answered", ["this call", "this call, read-only folder", "another call"])
+@pytest.mark.second_tier
 def test_answer_restores_the_whole_patience(host, jobs, monkeypatch, answered):
     host.patience, host.allow_without_store = 600, False
     memory, wait = OutageMemory(host), outage.wait

@@ -112,6 +112,7 @@ def test_other_program_with_qemus_arguments_is_ignored(qemu):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="chown needs root")
 @pytest.mark.usefixtures("no_pid_file")
+@pytest.mark.second_tier
 def test_process_without_a_pid_file_needs_qemus_user(tmp_path):
     os.chown(tmp_path / "proc/7", 107, 107)
     assert Processes().living() == []

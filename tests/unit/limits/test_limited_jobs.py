@@ -139,6 +139,7 @@ def test_request_for_two_saturated_resources_does_not_starve(
             rival.result()
 
 
+@pytest.mark.second_tier
 def test_request_gives_way_to_the_job_on_its_vm_that_adds_its_permit(
     jobs: Client, pool: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

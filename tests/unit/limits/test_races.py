@@ -68,6 +68,7 @@ def after_commit(
     monkeypatch.setattr(store, "commit", commit_and_act)
 
 
+@pytest.mark.second_tier
 def test_session_that_ends_after_the_binding_leaves_no_orphan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

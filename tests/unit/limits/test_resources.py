@@ -210,6 +210,7 @@ def queue_frozen_readers(server: MemoryServer, count: int) -> None:
     store.close()
 
 
+@pytest.mark.second_tier
 def test_one_poll_grants_the_permits_of_all_frozen_readers_ahead(server, pool) -> None:
     """With one grant for each poll, the wait would take 200 s."""
     with Client(MemoryStore(server), ttl=4.0) as jobs:

@@ -132,6 +132,7 @@ SEEDS = [range(150), pytest.param(range(150, 2500), marks=pytest.mark.third_tier
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 @pytest.mark.parametrize("stage", [Stage.RESERVED_NAMES, Stage.RANGES])
+@pytest.mark.second_tier
 def test_no_order_of_requests_and_crashes_hides_a_claim(stage, seeds) -> None:
     for seed in seeds:
         cluster = Cluster(stage)

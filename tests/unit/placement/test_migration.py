@@ -78,6 +78,7 @@ class Dying(MemoryStore):
         return call
 
 
+@pytest.mark.second_tier
 def test_migration_killed_after_any_write_hides_nothing_and_can_be_finished() -> None:
     for writes in itertools.count():
         server = unmigrated()

@@ -8,11 +8,14 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 from support.connect_errors import ERROR_BY_TEXT
 
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.second_tier
 def test_each_listed_text_is_in_the_source() -> None:
     folders = ("backends", "distjob/backend", "distjob/_util")
     files = [file for folder in folders for file in (ROOT / folder).rglob("*.py")]

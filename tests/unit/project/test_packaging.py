@@ -76,6 +76,7 @@ def test_sdist_contains_all_project_files(built: Path) -> None:
     assert {str(path.relative_to(ROOT)) for path in _project_files()} <= names
 
 
+@pytest.mark.third_tier
 def test_build_is_reproducible(built: Path, tmp_path: Path) -> None:
     _run(sys.executable, "-m", "hatchling", "build", "-d", tmp_path)
     files = sorted(tmp_path.iterdir())

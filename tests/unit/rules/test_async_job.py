@@ -441,6 +441,7 @@ def apply(record, kind, session, policy, index):
 
 @given(STEPS)
 @settings(max_examples=300, deadline=None)
+@pytest.mark.second_tier
 def test_async_job_invariants_hold_after_any_sequence_of_actions(steps):
     record, version, last_token = JobRecord(), 0, 0
     for kind, session, policy, index in steps:

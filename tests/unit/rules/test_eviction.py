@@ -104,6 +104,7 @@ EVENTS = st.lists(st.tuples(ACTIONS, st.integers(0, 5)), max_size=40)
 
 @given(EVENTS)
 @settings(max_examples=300, deadline=None)
+@pytest.mark.second_tier
 def test_record_always_has_exactly_the_unacknowledged_notices_of_live_sessions(
     events: list[tuple[str, int]],
 ) -> None:

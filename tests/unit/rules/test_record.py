@@ -61,6 +61,7 @@ REQUESTS = st.tuples(st.sampled_from([Job.QUERY, Job.MODIFY, None]), st.sampled_
 
 @settings(deadline=None)
 @given(st.lists(REQUESTS, min_size=5, max_size=9), st.sampled_from("abcd"))
+@pytest.mark.second_tier
 def test_truncating_the_queue_does_not_change_the_wakeups(requests, author):
     tickets = [
         ticket(job, session_id, agent=None if job else AgentJob.QUERY)
@@ -446,6 +447,7 @@ def apply(record, step):
 
 @given(st.lists(STEPS, max_size=40))
 @settings(max_examples=300, deadline=None)
+@pytest.mark.second_tier
 def test_no_sequence_of_actions_leaves_a_grantable_request_waiting(steps):
     record, version, last_tokens = JobRecord(), 0, dict.fromkeys(Slot, 0)
     for step in steps:

@@ -51,7 +51,7 @@ def test_default_store_is_refused(used_host_paths):
     assert Path(used_host_paths.pop()).name == "distjob"
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_refusal_that_is_caught_still_fails_the_test(tmp_path):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_inner.py").write_text(CATCHES_THE_REFUSAL)

@@ -63,7 +63,7 @@ def test_failure_before_late_teardown(first_run, late_at_teardown):
 """
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_only_a_late_server_causes_a_rerun(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(SUITE)
     command = [

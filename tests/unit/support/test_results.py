@@ -21,7 +21,7 @@ def test_forgotten(): pass
 """
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 def test_check_fails_until_each_test_has_run_somewhere(tmp_path):
     (tmp_path / "test_inner.py").write_text(INNER)
 

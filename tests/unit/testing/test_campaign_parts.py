@@ -300,6 +300,7 @@ def test_stalled_data_arrives_after_sender_has_closed(
     until(lambda: server[1] == [b"1", b"2"])
 
 
+@pytest.mark.second_tier
 def test_link_resets_refuses_and_delays_connections(
     links: Links, dial: Callable[[], socket.socket]
 ) -> None:

@@ -194,6 +194,7 @@ def brute_force_is_valid(ops: list[Op], jobs_expire: bool) -> bool:
 
 
 @pytest.mark.parametrize("jobs_expire", [False, True])
+@pytest.mark.second_tier
 def test_search_agrees_with_brute_force(jobs_expire: bool) -> None:
     rng = random.Random(1)
     verdict_counts = {True: 0, False: 0}

@@ -25,6 +25,7 @@ def name(fresh_namespace):
     return fresh_namespace
 
 
+@pytest.mark.second_tier
 def test_short_outage_refuses_calls_and_keeps_jobs_and_waiters(name, pool):
     url = f"memory://{name}"
     with distjob.connect(url) as a, distjob.connect(url) as b:
@@ -58,6 +59,7 @@ def test_long_outage_loses_the_lease_and_the_client_recovers(name):
         jobs.begin("other", "modify").end()
 
 
+@pytest.mark.second_tier
 def test_outage_on_asyncio(name):
     async def main():
         async with distjob.aio.connect({"memory": {"name": name}, "session": {"ttl": 4}}) as jobs:
@@ -106,6 +108,7 @@ def test_crash_stops_all_shards_on_asyncio():
     asyncio.run(main())
 
 
+@pytest.mark.second_tier
 def test_wait_idle_reads_rarely():
     reads = []
 

@@ -112,6 +112,7 @@ def test_job_failed_that_a_stop_has_caused_does_not_end_the_job(jobs, start):
 
 
 @pytest.mark.parametrize("is_hung", [False, True])
+@pytest.mark.second_tier
 def test_attempts_that_reach_the_time_limit_count_and_leave_the_pool(jobs, start, ticket, is_hung):
     release = threading.Event()
 
@@ -133,6 +134,7 @@ def test_attempts_that_reach_the_time_limit_count_and_leave_the_pool(jobs, start
 
 
 @pytest.mark.parametrize("start", ["blocking"], indirect=True)
+@pytest.mark.second_tier
 def test_handlers_that_never_return_are_bounded(jobs, start, monkeypatch, caplog):
     monkeypatch.setattr(loop, "MAX_HUNG", 1)
     release = threading.Event()

@@ -102,6 +102,7 @@ def test_error_beside_a_thread_keeps_the_job_until_the_thread_has_ended(jobs, st
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+@pytest.mark.second_tier
 def test_threads_that_pass_the_time_limit_leave_the_default_executor_free(jobs, start):
     release, loops = threading.Event(), []
 

@@ -231,6 +231,7 @@ def test_job_stays_held_while_its_blocking_handler_ignores_the_stop(jobs, monkey
     assert ending(jobs, "vm", ticket)[0] == "done"
 
 
+@pytest.mark.second_tier
 def test_outage_that_loses_the_lease_uses_no_attempt(settings, jobs, start):
     events = SimpleQueue()
 

@@ -104,6 +104,7 @@ def test_invalid_result_fails_the_job_without_a_second_run(start, end, value, te
     assert text in end()[2]
 
 
+@pytest.mark.third_tier
 def test_job_has_room_for_a_thousand_small_steps(start, end):
     async def handler(job):
         for _ in range(1000):
@@ -280,6 +281,7 @@ def test_stop_retries_the_write_of_a_result(start, end, monkeypatch):
     assert (end()[0], calls) == ("done", ["first", "deploy", "second"])
 
 
+@pytest.mark.second_tier
 def test_stop_stores_a_step_that_it_cannot_interrupt(start, end, monkeypatch, caplog):
     monkeypatch.setattr(stop, "STEP_GRACE", 0.0)
     monkeypatch.setattr(aio, "RETURN_GRACE", TIMEOUT)
