@@ -21,7 +21,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 TESTS = (
     *("tests/unit", "tests/sim", "tests/contract", "-m", "not third_tier"),
     *("--part=stores", "--part=other", "--ignore=tests/unit/project"),

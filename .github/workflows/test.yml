@@ -21,7 +21,7 @@ jobs:
       - run: make docs
       - run: make fast
 
-  gate:  # at most 25 minutes on two cores
+  gate:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -44,4 +44,5 @@ jobs:
             3.12
             3.13
             3.14
+            3.15
       - run: make matrix
