@@ -224,6 +224,7 @@ class ReplyDelayingProxy(Proxy):
             self._replies.append((self._peers[sock], sock.recv(1 << 16)))
 
 
+@pytest.mark.second_tier
 def test_delayed_response_to_an_earlier_keep_alive_is_not_a_renewal(
     connect: Callable[..., Store], start_proxy: StartProxy, etcd_server: EtcdNode
 ) -> None:

@@ -25,7 +25,7 @@ from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import AUTHENTICATE, KEEP_ALIVE, RANGE, STATUS, TXN
 from distjob_etcd.layout import lease_of
-from support.backends.etcd import connection_of
+from support.backends.etcd import connection_of, open_etcd
 from support.network import Network, Relay
 from support.servers import EtcdCluster, EtcdNode
 from support.wait import until
@@ -258,6 +258,32 @@ def test_late_keep_alive_of_a_deposed_leader_is_repeated(
         calls.before(KEEP_ALIVE, 2, depose)
         assert store.keep_alive(session)
         assert calls[-3:] == [RANGE, KEEP_ALIVE, RANGE]
+
+
+@pytest.mark.second_tier
+def test_answer_from_before_a_revocation_renews_nothing(
+    etcd_server: EtcdNode, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = Http2Channel.call
+
+    def has_seen_end() -> bool:
+        store.receive(session, 0.05)
+        return connection_of(store)._subscription.saw_end_of(session)
+
+    async def revoking_call(channel: Http2Channel, method: str, *args: Any, **keys: Any) -> Any:
+        response = await call(channel, method, *args, **keys)
+        if method == RANGE:
+            monkeypatch.setattr(Http2Channel, "call", call)
+            etcd_server.cli("lease", "revoke", f"{lease_of(session):x}")
+            until(has_seen_end, WAIT)
+        return response
+
+    settings = EtcdSettings(endpoints=(f"{etcd_server.host}:{etcd_server.port}",))
+    with contextlib.closing(open_etcd(settings, fresh_namespace, TTL)) as store:
+        session = store.open_session(TTL, "me")
+        store.receive(session, 0.05)  # opens the watch
+        monkeypatch.setattr(Http2Channel, "call", revoking_call)
+        assert store.keep_alive(session) is False
 
 
 def test_late_refusal_of_an_expired_token_leads_to_a_login(
