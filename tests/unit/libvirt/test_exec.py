@@ -127,6 +127,8 @@ def add_pth_file(python: Path) -> None:
 
 
 def test_pth_file_does_nothing_outside_exec(bare_python) -> None:
+    (packages,) = bare_python.parents[1].glob("lib/*/site-packages")
+    (packages / "other.pth").write_text("#")  # newer Pythons import a codec to read any such file
     command = [bare_python, "-c", "import sys; print(*sys.modules, sys.path, len(sys.meta_path))"]
     before = subprocess.check_output(command, stderr=subprocess.STDOUT)
     add_pth_file(bare_python)

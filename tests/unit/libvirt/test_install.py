@@ -268,7 +268,9 @@ print(dom.UUIDString(), os.getpid(), pid)
 def test_forked_child_connects_again_and_both_close_their_clients(libvirt, tmp_path):
     config = tmp_path / "distjob.yaml"
     config.write_text(json.dumps({"sqlite": {"path": "jobs.db"}, "history": True}))
-    command = [sys.executable, "-W", "error::ResourceWarning", "-c", FORKS, config]
+    # From Python 3.12 on, `fork` warns in any process that has threads.
+    filters = ["-W", "error::ResourceWarning", "-W", "ignore:This process:DeprecationWarning"]
+    command = [sys.executable, *filters, "-c", FORKS, config]
     result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert (result.returncode, result.stderr) == (0, "")
     vm, parent, child = result.stdout.split()
