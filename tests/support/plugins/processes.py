@@ -67,9 +67,14 @@ def pytest_configure(config: pytest.Config) -> None:
     for number in (signal.SIGHUP, signal.SIGQUIT):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, _ignore)
-    config.option.maxworkerrestart = "0"  # xdist would continue with a new worker
     stderr = os.dup(2)  # pytest captures the original during a test
     threading.Thread(target=_watchdog.run, args=(stderr,), name="watchdog", daemon=True).start()
+
+
+@pytest.hookimpl(optionalhook=True, tryfirst=True)
+def pytest_handlecrashitem(crashitem: str) -> None:
+    """End the run with a worker. xdist would repeat the test in another one."""
+    pytest.exit(f"a worker has hung or crashed in {crashitem}", returncode=1)
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:

@@ -52,6 +52,16 @@ def test_with_a_child_that_ignores_sigint():
         child.send_signal(2)
         child.stdout.read()
 """
+CRASHES = """
+import os, threading, pytest
+
+def test_crashes():
+    os._exit(1)
+
+@pytest.mark.timeout(0)
+def test_never_ends():
+    threading.Event().wait()
+"""
 IGNORES_THE_ALARM = """
 import signal, threading
 from support.plugins import processes
@@ -86,6 +96,13 @@ def test_hang_that_ignores_the_alarm_ends_the_run_with_its_name(tmp_path, worker
     assert result.returncode == 1
     assert "test_inner.py::test_hangs hangs after its timeout" in result.stderr
     assert not (tmp_path / "later").exists()
+
+
+@pytest.mark.third_tier
+def test_crash_of_a_worker_does_not_wait_for_the_others(tmp_path):
+    result = run(tmp_path, CRASHES, "export PYTEST_ADDOPTS=-n2;")
+    assert result.returncode == 1
+    assert "crashed in test_inner.py::test_crashes" in result.stdout
 
 
 def run(folder: Path, tests: str, setup: str = "") -> subprocess.CompletedProcess[str]:
