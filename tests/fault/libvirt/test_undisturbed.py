@@ -119,7 +119,7 @@ SILENT = """
 @pytest.mark.parametrize(
     ("api", "script", "obstacle"),
     [
-        pytest.param("install", IN_CALLBACK, "job", id="callback"),
+        pytest.param("install", IN_CALLBACK, "job", id="callback", marks=pytest.mark.second_tier),
         pytest.param("install", IN_COROUTINE, "job", id="coroutine"),
         pytest.param("install", IN_COROUTINE, "store", id="stalled store"),
         pytest.param("Domains", IN_CALLBACK, "job", id="Domains"),
@@ -139,7 +139,9 @@ def test_connection_survives_a_wait_in_the_event_loop(lab, tmp_path, api, script
         assert child.stdout.readline() == "0\n"
 
 
-@pytest.mark.parametrize("api", [*BLOCKING, "AsyncDomains"])
+@pytest.mark.parametrize(
+    "api", [*BLOCKING, pytest.param("AsyncDomains", marks=pytest.mark.second_tier)]
+)
 @pytest.mark.parametrize("raw", ["lookup()", "libvirt.open('test:///default').lookupByID(1)"])
 def test_events_arrive_under_libvirtaio(lab, api, raw):
     script = f"""

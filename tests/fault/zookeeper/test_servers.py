@@ -50,6 +50,7 @@ def address(store: Any) -> str:
 
 
 @pytest.mark.real_time
+@pytest.mark.third_tier
 def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
     zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, fresh_namespace: str
 ) -> None:
