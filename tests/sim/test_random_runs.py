@@ -153,6 +153,7 @@ def test_invariants_hold_when_close_takes_the_path_for_many_records(
 
 
 @pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.second_tier
 def test_same_seed_gives_the_same_run(profile: str) -> None:
     first, second = run(7, profile), run(7, profile)
     assert (first.stats, first.steps, first.now) == (second.stats, second.steps, second.now)

@@ -2,19 +2,24 @@
 
 Container images often set PYTHONDONTWRITEBYTECODE, which doubles the start-up time of each command.
 In that case the bytecode is written to pytest's cache directory.
+
+Before the first parallel run, one process compiles the tests while the servers are downloaded.
+Otherwise all workers would compile the same files at once.
 """
 
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 import sysconfig
+from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import pytest
+import pytest
+
+COMPILED = f"distjob/compiled-{sys.implementation.cache_tag}"
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -28,6 +33,23 @@ def pytest_configure(config: pytest.Config) -> None:
             _link(sysconfig.get_path(name), cache_dir)
     sys.pycache_prefix = os.environ["PYTHONPYCACHEPREFIX"] = str(cache_dir)
     sys.dont_write_bytecode = False
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_xdist_setupnodes(config: pytest.Config) -> Generator[None]:
+    if not hasattr(config, "cache") or config.cache.get(COMPILED, False):
+        return (yield)
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-qq", *config.args]
+    if tier := config.getoption("tier", None):
+        command.append(f"--tier={tier}")
+    # The workers report any error themselves.
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
+        return (yield)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if session.config.option.collectonly and hasattr(session.config, "cache"):
+        session.config.cache.set(COMPILED, True)
 
 
 def _link(library: str, cache_dir: Path) -> None:

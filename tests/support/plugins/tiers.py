@@ -20,6 +20,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
+from hypothesis import is_hypothesis_test
 
 from support.fixtures.stores import KINDS_AND_APIS
 from support.plugins.xdist_groups import REAL_TIME, names_used_by
@@ -111,6 +112,8 @@ def tier_of(item: pytest.Item, *, sampled: bool) -> int:
     if repetition_of(item) and not sampled:
         return 3
     if item.get_closest_marker(REAL_TIME):  # the first tier must pass on a busy machine
+        return max(_own_tier(item), 2)
+    if is_hypothesis_test(item.function):  # its first use takes seconds in each worker
         return max(_own_tier(item), 2)
     if store in ("", "memory") or (sampled and file == "contract/test_client.py"):
         return _own_tier(item)

@@ -21,6 +21,8 @@ from support.plugins.tiers import (
 
 
 class Case:
+    function = None
+
     def __init__(self, file, variant="", marks=(), test="test"):
         self.path = self.parent = TESTS / file
         self.name = f"{test}[{variant}]"
