@@ -49,7 +49,7 @@ def pytest_xdist_setupnodes(config: pytest.Config) -> Generator[None]:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     if session.config.option.collectonly and hasattr(session.config, "cache"):
-        session.config.cache.set(COMPILED, True)
+        session.config.cache.set(COMPILED, value=True)
 
 
 def _link(library: str, cache_dir: Path) -> None:
