@@ -1,17 +1,19 @@
 """The monotonic clock for deadlines and the wall clock for display.
 
-All other modules read the time through this one. Deadlines use CLOCK_BOOTTIME where it exists.
+All other modules read the time through this one. Deadlines use CLOCK_BOOTTIME on Linux.
 Unlike CLOCK_MONOTONIC it advances while the host is suspended, so a holder sees that its lease has
 expired as soon as the host resumes.
 """
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
 
-_DEADLINE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_CLOCK_BOOTTIME = 7  # a Python that was built with old headers, as by conda-forge, lacks the name
+_DEADLINE_CLOCK = _CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC
 
 # Both clocks are bound directly, because one begin and end reads them about 20 times.
 monotonic: Callable[[], float] = partial(time.clock_gettime, _DEADLINE_CLOCK)

@@ -45,6 +45,7 @@ NOTICE = 0.1
 MARGIN = 0.1
 """The time from SIGKILL to the local deadline, in TTLs. The session expires 0.1 TTL later."""
 
+_CLOCK_BOOTTIME = 7
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
@@ -87,7 +88,7 @@ class Policy(NamedTuple):
 
 def now() -> float:
     """Return the current time on the same clock as `distjob._util.clock.monotonic`."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(_CLOCK_BOOTTIME)
 
 
 def restore_locale(environment: MutableMapping[str, str]) -> None:
