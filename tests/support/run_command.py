@@ -36,7 +36,8 @@ if "daemon" in modes:  # detach from the process group, the session and the pare
         os._exit(0)
 if "ignore-sigterm" in modes:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-now = lambda: time.clock_gettime(time.CLOCK_BOOTTIME)
+CLOCK_BOOTTIME = 7  # some builds of Python lack the name
+now = lambda: time.clock_gettime(CLOCK_BOOTTIME)
 file = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 until = now() + float(seconds)
 while now() < until:

@@ -46,8 +46,9 @@ while True:
 FAKE_SUSPEND = """
 import os, runpy, sys, time
 marker, script = sys.argv.pop(1), sys.argv.pop(1)
+CLOCK_BOOTTIME = 7  # some builds of Python lack the name
 read = time.clock_gettime
-time.clock_gettime = lambda c: read(c) + 1e6 * (c == time.CLOCK_BOOTTIME and os.path.exists(marker))
+time.clock_gettime = lambda c: read(c) + 1e6 * (c == CLOCK_BOOTTIME and os.path.exists(marker))
 runpy.run_path(script, run_name="__main__")
 """
 
