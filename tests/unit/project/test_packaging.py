@@ -208,7 +208,7 @@ def test_install_instructions_never_name_an_unrelated_package() -> None:
     separator = r"[\"'`,\s#]+"
     option = r"(?:-f /\S+|-[\w-]+)"
     pattern = re.compile(rf"\bpip3?{separator}install(?:{separator}{option})*{separator}([\w.-]+)")
-    allowed = {"distjob-vm", ".", "grpcio-tools", "psycopg", "their-store", "uwsgi"}
+    allowed = {"distjob-vm", ".", "grpcio-tools", "psycopg", "their-store", "uv"}
     found = [
         (str(file.relative_to(ROOT)), match[1])
         for file in _project_files()
