@@ -201,7 +201,10 @@ class PermitSet:
             yield from perform(Wait(max(0.0, job.session.released_at - state.clock.monotonic())))
         state.set_deadline(state.clock.monotonic() + 2 * GRACE)
         yield from clean_up_now(state, job)
+        is_pending = (job.key, job.ticket.id) in state.cleanup.pending
         yield from self.release(job, ended=False)
+        if is_pending and self.bound:  # the permits stay while the job exists
+            state.cleanup.after_removal(job.key, job.ticket.id, partial(self.release_later, job))
 
     def ends_at_close(self, held: HeldJob) -> bool:
         """End a job that its caller has not got yet, and a permit unless a job may remain."""

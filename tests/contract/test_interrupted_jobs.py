@@ -184,6 +184,24 @@ def test_end_or_detach_that_fails_in_an_outage_finishes_in_the_background(client
     assert job.ended
 
 
+def test_permit_is_freed_when_its_job_is_ended_in_the_background(clients, b):
+    """Otherwise a waiter would get it only at its next poll, and an operator be told to act."""
+    a = shorten_intervals(clients("a"))
+    job, commit = orphaning(a), a._store.commit
+
+    def fail_for_the_vm(key, *args):
+        if key == "vm":
+            raise BackendUnavailable("no room", full=True)
+        return commit(key, *args)
+
+    with pytest.MonkeyPatch.context() as outage:
+        outage.setattr(a._store, "commit", fail_for_the_vm)
+        with pytest.raises(OutcomeUnknown):
+            job.end()
+        until(lambda: remains(b) == {"vm": [None], "a/out": ["detached"]})
+    until(lambda: remains(b) == {})
+
+
 def evict_permit(jobs):
     jobs.evict_resource("a/out", [jobs.resource("a/out").holders[0].ticket])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Literal, NamedTuple
 
@@ -28,6 +28,8 @@ class PendingCleanup(NamedTuple):
     """Detach the ticket's async job instead of ending it, for example after a failed adoption."""
     may_orphan: bool
     """The ticket's async job becomes an orphan if the session ends first."""
+    on_removed: Callable[[], None] | None = None
+    """See `Cleanup.after_removal`."""
 
 
 class Cleanup:
@@ -71,8 +73,21 @@ class Cleanup:
     def schedule(self, key: Key, ticket_id: str, *, detaches: bool, may_orphan: bool) -> None:
         """Schedule the removal of a ticket and wake the loop; see `PendingCleanup`."""
         self._tickets.setdefault(key, {})[ticket_id] = None
-        self.pending[key, ticket_id] = PendingCleanup(0.0, detaches, may_orphan and not detaches)
+        earlier = self.pending.get((key, ticket_id))
+        self.pending[key, ticket_id] = PendingCleanup(
+            0.0, detaches, may_orphan and not detaches, earlier.on_removed if earlier else None
+        )
         self.housekeeping_wakeup.set()
+
+    def after_removal(self, key: Key, ticket_id: str, callback: Callable[[], None]) -> None:
+        """Call ``callback`` when this client has removed the ticket, or now if it is not pending.
+
+        The callback must not block. It is not called for a ticket that ends with its session.
+        """
+        if entry := self.pending.get((key, ticket_id)):
+            self.pending[key, ticket_id] = entry._replace(on_removed=callback)
+        else:
+            callback()
 
     def pending_on(self, key: Key) -> dict[str, PendingCleanup]:
         """Return the pending tickets of ``key``, by ticket id."""
@@ -93,7 +108,9 @@ class Cleanup:
     def mark_removed(self, key: Key, ticket_ids: Iterable[str]) -> None:
         """Forget tickets that are no longer in the record of ``key``."""
         for ticket_id in ticket_ids:
-            self.pending.pop((key, ticket_id), None)
+            entry = self.pending.pop((key, ticket_id), None)
+            if entry and entry.on_removed:
+                entry.on_removed()
         self._prune_index(key)
 
     def _prune_index(self, key: Key) -> None:
