@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from math import inf
 from typing import Any
 
+from distjob._util import deadline
 from distjob.testing.sync_adapter import ProxyClient
 
 LONG_TTL = 600.0
@@ -34,5 +36,6 @@ def shorten_intervals(client: Any, ttl: float = 0.5) -> Any:
     """Make a client poll, retry and release as with ``ttl``. Its open sessions keep their TTL."""
     for connection in client._router.opened():
         connection.state.ttl = ttl
-        connection.state.set_deadline = lambda _: None  # a request need not be fast
+        # A request need not be fast. The keep-alive loop must also lose its earlier deadline.
+        connection.state.set_deadline = lambda _: deadline.wait_until(inf)
     return client
