@@ -269,9 +269,12 @@ def test_removing_tickets_of_ended_sessions_emits_evicted(
     keep(holder_client.begin("vm", "modify", agent="modify"))
     call = pool.submit(waiter.begin, "vm", "modify")
     waiter_listener.wait_for_event(Waiting)
-    for item in (holder_client, waiter):
-        clients.end_session(item)
-    b.begin("vm", "modify").end()
+    [connection] = waiter._router.opened()
+    with connection.runner.lock:  # stop the waiter, which would remove the tickets itself
+        clients.end_session(holder_client)
+        with clients.server.changed:
+            clients.server.close_session(connection.state.session.id)
+        b.begin("vm", "modify").end()
     evicted = sorted(
         (event.owner.controller, event.job, event.how, event.token > 0)
         for event in listener.of_type(Evicted)
