@@ -87,3 +87,21 @@ def test_a_job_that_is_gone_after_the_deadline_is_not_reported_as_evicted(frozen
     state.observe(KEY, IDLE, 7)
     assert held.loss_cause == cause
     assert not held.is_valid(clock.monotonic())
+
+
+def test_callback_waits_for_a_removal_that_is_scheduled_again():
+    cleanup, calls = client_state().cleanup, []
+    cleanup.schedule(KEY, "ticket", detaches=False, may_orphan=True)
+    cleanup.after_removal(KEY, "ticket", lambda: calls.append("removed"))
+    cleanup.schedule(KEY, "ticket", detaches=False, may_orphan=True)
+    assert calls == []
+    cleanup.mark_removed(KEY, ["ticket"])
+    assert calls == ["removed"]
+
+
+def test_callback_is_called_at_once_if_the_ticket_is_already_removed():
+    cleanup, calls = client_state().cleanup, []
+    cleanup.schedule(KEY, "ticket", detaches=False, may_orphan=True)
+    cleanup.mark_removed(KEY, ["ticket"])
+    cleanup.after_removal(KEY, "ticket", lambda: calls.append("removed"))
+    assert calls == ["removed"]
