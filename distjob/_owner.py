@@ -13,6 +13,9 @@ from typing import Protocol
 class LongCall(Protocol):
     """libvirt's work for one long call. The methods do nothing once the call's block has ended."""
 
+    can_abort: bool
+    """Whether an abort request stops the call."""
+
     async def finish(self) -> None:
         """Wait for the work as the exit of its block would, and raise its error."""
 

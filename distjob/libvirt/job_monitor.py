@@ -23,7 +23,7 @@ from distjob.libvirt.evidence import State
 from distjob.libvirt.hosts import completed_job, has_backup, is_active, state_of
 from distjob.libvirt.job_state import JobState
 from distjob.libvirt.native import Direct
-from distjob.libvirt.plan import LongHeld
+from distjob.libvirt.plan import LongHeld, abort_of
 from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
 from distjob.libvirt.runtime import Event, Step, result_of
 from distjob.rules.jobs import AsyncJob
@@ -154,7 +154,7 @@ class JobMonitor:
     @property
     def may_leave(self) -> bool:
         """`JobState.may_leave`, also before the callback of an abort request has run."""
-        return self.state.may_leave and not self._held.long.abort_requested
+        return self.state.may_leave and not abort_of(self._held.long)
 
     def note_interrupted(self, await_end: Step) -> None:
         """Note that an interrupted call has left work running, for which ``await_end`` waits."""
@@ -186,7 +186,7 @@ class JobMonitor:
             yield
         finally:
             self.state.one_call_aborted()
-            if self._held.long.abort_requested:  # its callback can race with both transitions
+            if abort_of(self._held.long):  # its callback can race with both transitions
                 self.state.abort()
 
     async def publish_phase(self, call: str) -> None:

@@ -15,9 +15,12 @@ from distjob.libvirt.proxy import DomainSettings, PlannedCall
 class LeftCall:
     """Implements `LongCall`. It keeps no libvirt object, which would keep a connection open."""
 
-    def __init__(self, settings: DomainSettings, call: PlannedCall, held: LongHeld) -> None:
+    def __init__(
+        self, settings: DomainSettings, call: PlannedCall, held: LongHeld, *, can_abort: bool
+    ) -> None:
         self._settings, self._held, self._monitor = settings, held, monitor_of(held)
         self._is_pull_backup = effects.is_pull_backup(call)
+        self.can_abort = can_abort
 
     def _job(self) -> LongJob | None:
         """Return the job of the call's block, or None if that block has ended."""

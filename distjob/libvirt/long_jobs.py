@@ -37,7 +37,7 @@ from distjob.libvirt.hosts import operation_of, postcopy_has_failed, state_of
 from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of, operation_for
 from distjob.libvirt.job_state import Background
 from distjob.libvirt.native import Direct
-from distjob.libvirt.plan import Held, LongHeld, LongLease
+from distjob.libvirt.plan import Held, LongHeld, LongLease, abort_of
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
 from distjob.rules.labels import CALL, evidence_in, has_call, own_labels
@@ -143,8 +143,7 @@ class LongJob:
             finally:
                 if not is_over and has_call(lease.labels):
                     lease._held.detaches_on_error = True  # noqa: SLF001
-            if is_over and isinstance(error, libvirt.libvirtError) and lease.abort_requested:
-                request = lease.abort_requested
+            if is_over and isinstance(error, libvirt.libvirtError) and (request := abort_of(lease)):
                 raise JobEvicted(
                     f"VM {self.vm!r}: {lease.job} was aborted",
                     vm=self.vm,

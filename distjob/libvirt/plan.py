@@ -19,6 +19,7 @@ from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
 from distjob.libvirt.outer import OuterJobs
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
+from distjob.rules.ticket import AbortRequest
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -253,3 +254,8 @@ def _plan_agent(vm: str, label: str, agent: AgentJob, held: Held) -> list[JobReq
         f"VM {vm!r}: {label} needs an agent {agent} job, but the block holds agent {held.agent}."
         f" Pass agent={agent.value!r} to dom.job()"
     )
+
+
+def abort_of(lease: LongLease) -> AbortRequest | None:
+    """Return the job's abort request. A worker replays the answers of ``abort_requested``."""
+    return lease._held.abort  # noqa: SLF001

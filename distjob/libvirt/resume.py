@@ -28,7 +28,7 @@ from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
 from distjob.libvirt.job_state import Background
 from distjob.libvirt.left_calls import LeftCall
 from distjob.libvirt.long_jobs import LongJob
-from distjob.libvirt.plan import LongHeld, LongLease
+from distjob.libvirt.plan import LongHeld, LongLease, abort_of
 from distjob.libvirt.proxy import PlannedCall
 from distjob.rules.labels import (
     CALL,
@@ -69,7 +69,10 @@ async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
     await job.abort_interrupted(held)
     if monitor.has_interrupted_call:  # a stop has left its work to the next owner
         raise job.not_held(held, call)
-    monitor.owner.note_long_call(LeftCall(job.settings, call, held))
+    # A job must be able to delete its snapshot after an abort request.
+    is_cleanup = call.label == "virDomainSnapshotDelete"
+    can_abort = operation_for(held.long.kind, call.label) is not None and not is_cleanup
+    monitor.owner.note_long_call(LeftCall(job.settings, call, held, can_abort=can_abort))
     if call.resumes_postcopy and await job.runtime.query(postcopy_has_failed, job.domain):
         return START  # even after an abort request: libvirt cannot abort a post-copy migration
     if monitor.state.resuming:
@@ -82,10 +85,7 @@ async def resume(job: LongJob, call: PlannedCall, held: LongHeld) -> Any:
         monitor.state.lack_evidence()
     if not monitor.state.may_be_working:
         await _await_other_job(job, call, held)
-    # A job must be able to delete its snapshot after an abort request.
-    is_cleanup = call.label == "virDomainSnapshotDelete"
-    can_abort = operation_for(held.long.kind, call.label) is not None and not is_cleanup
-    if held.long.abort_requested and can_abort:
+    if abort_of(held.long) and can_abort:
         raise _aborted(call)
     return START
 
@@ -212,7 +212,7 @@ async def _await_other_job(job: LongJob, call: PlannedCall, held: LongHeld) -> N
     while await job.runtime.query(state_of, job.domain) is State.BUSY:
         held.check()
         monitor.owner.check_stop()
-        if held.long.abort_requested:
+        if abort_of(held.long):
             raise _aborted(call)
         if monitor.state.leaving:
             raise job.not_held(held, call)

@@ -21,12 +21,15 @@ after any of its lines. A *step* is a part of a handler whose result is stored, 
     scan.py       read the jobs that wait, and the permits that are taken (sans-IO)
     pool.py       the bounds on the handlers that work, and on those that wait for permits
     results.py    what a job stores about its steps
-    steps.py      run and replay steps, and decide whether a cleanup may start
+    failures.py   store an exception, and restore it
+    steps.py      the rules of steps; run them, and store their results
+    replay.py     decide what a replay sees, which step may start, and whether the job can end
     work.py       end the libvirt calls and delegated jobs that a step or a handler leaves
     stop.py       decide when a stop interrupts a handler
     attempt.py    what a worker does with one job that it has adopted
     loop.py       chooses and adopts jobs
     executor.py   finds the calls that an asyncio handler runs in threads
+    delays.py     finds out whether a handler has blocked its event loop
     blocking.py   the functions for threads
     aio.py        the functions for asyncio
 """

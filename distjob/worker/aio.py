@@ -21,12 +21,15 @@ from distjob.errors import BadRequest, JobFailed
 from distjob.limits.protocol import add_free_limits
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
+from distjob.rules.ticket import AbortRequest
 from distjob.worker import blocking, protocol, steps
 from distjob.worker.attempt import Attempt, Handler, result_of
 from distjob.worker.blocking import K
+from distjob.worker.delays import LoopDelays
 from distjob.worker.delegation import Delegation
 from distjob.worker.executor import ThreadCalls, watching_executors
 from distjob.worker.loop import Worker, check_handlers, check_result
+from distjob.worker.replay import Caller
 from distjob.worker.rules import JobOutcome
 
 __all__ = ["JobFailed", "JobOutcome", "accept", "delegate", "outcome", "run", "step"]
@@ -93,29 +96,34 @@ async def outcome(jobs: AsyncClient, vm: str, ticket: str, *, wait: Seconds = 0)
 
 @overload
 def step(
-    job: AsyncJobLease, name: str, function: Callable[[*A], Awaitable[T]], *args: *A
+    job: AsyncJobLease,
+    name: str,
+    function: Callable[[*A], Awaitable[T]],
+    *args: *A,
+    cleanup: bool = False,
 ) -> Coroutine[Any, Any, T]: ...
 
 
 @overload
 def step(
-    job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A
+    job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A, cleanup: bool = False
 ) -> Coroutine[Any, Any, T]: ...
 
 
 @copy_doc(blocking.step)
 def step(
-    job: AsyncJobLease, name: str, function: Callable[[*A], Any], *args: *A
+    job: AsyncJobLease, name: str, function: Callable[[*A], Any], *args: *A, cleanup: bool = False
 ) -> Coroutine[Any, Any, Any]:
     """In a handler, call ``function(*args)``, unless the job has stored a result for ``name``."""
-    name = steps.check_arguments(name, function)
     if not isinstance(job, _HandlerLease):
         raise BadRequest(
             "step needs the job that distjob.worker.aio.run has given to a handler;"
             " in a thread, use distjob.worker"
         )
     # Under `asyncio.shield`, a coroutine function would not see the caller's exception.
-    return job._run_step(name, partial(function, *args), job._caller())  # noqa: SLF001
+    caller = job._caller()._replace(is_marked=cleanup)  # noqa: SLF001
+    name = job._attempt.steps.check_arguments(name, function, caller)  # noqa: SLF001
+    return job._run_step(name, partial(function, *args), caller)  # noqa: SLF001
 
 
 @copy_doc(blocking.delegate)
@@ -158,17 +166,21 @@ class _HandlerLease(AsyncJobLease):
     def _owner(self) -> Owner:
         return self._attempt.work
 
+    @property
+    def abort_requested(self) -> AbortRequest | None:
+        return self._attempt.steps.check_abort()
+
     def _step_of_caller(self) -> str:
         return name if (name := _step.get()) == self._attempt.steps.running else ""
 
     def _check_stop(self) -> None:
         """Do nothing, because a stop cancels the handler's task."""
 
-    def _caller(self) -> steps.Caller:
+    def _caller(self) -> Caller:
         handling = None if sys.exception() is self._call.outer_error else sys.exception()
-        return steps.Caller(handling, is_handler=asyncio.current_task() is self._call.task)
+        return Caller(handling, is_handler=asyncio.current_task() is self._call.task)
 
-    async def _run_step(self, name: str, function: Callable[[], Any], caller: steps.Caller) -> Any:
+    async def _run_step(self, name: str, function: Callable[[], Any], caller: Caller) -> Any:
         threads = self._call.threads
 
         async def call() -> object:
@@ -215,6 +227,11 @@ class _HandlerLease(AsyncJobLease):
             await self._attempt.after_free_permits(item.name for _, item in permits)
         elif not await self._attempt.wait_for_permits(missing, take):
             await self._interrupt()
+
+    async def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
+        request = await super().wait_abort(timeout)
+        shown = self.abort_requested
+        return request if timeout is None else shown
 
     async def _interrupt(self) -> None:
         self._call.cancel()
@@ -332,9 +349,11 @@ class _Tasks:
         # `asyncio.run` cancels all tasks at its end, in any order.
         attempt.stop.is_forced = lambda: caller is not None and caller.cancelling() > 0
         threads = ThreadCalls(has_own_threads=self._has_time_limit)
+        delays = LoopDelays(lease._held.session, lease._runner.state.clock.monotonic)  # noqa: SLF001
         with watching_executors():
             self._handlers.add(call := _HandlerCall(handler, lease, threads))
             error = await call.error()
+        attempt.was_loop_blocked = delays.finish()
         if self._owner is not None and self._owner.cancelling() > self._cancellations:
             self._stop_handlers()
         if left := attempt.steps.running:

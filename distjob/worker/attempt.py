@@ -1,7 +1,7 @@
 """Carry out one job that a worker has adopted.
 
 The attempt is counted in the job before the handler starts, so that a crash counts too. It is taken
-back after a stop or the loss of the lease, and for the time of a wait for permits.
+back after a stop or an outage, and for the time of a wait for permits.
 `rules.after_attempt` decides the outcome.
 
 This is written once, as coroutines. With a blocking client they never suspend.
@@ -31,6 +31,7 @@ from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.labels import callers_phase, has_call
 from distjob.rules.ownerless import Acceptance
 from distjob.rules.status import JobStatus
+from distjob.rules.ticket import AbortRequest
 from distjob.worker import protocol, rules
 from distjob.worker.delegation import Delegation, abort_if_unwanted
 from distjob.worker.pool import Pool
@@ -100,6 +101,8 @@ class Attempt:
         self.stop = Stop(context.is_stopping, self._state.clock.monotonic)
         self.delegation = Delegation(self._state, self._held, self.stop.deliver)
         self.steps, self.work = Steps(self, self._held), Work(self, lease)
+        self._replay = self.steps.replay
+        self.was_loop_blocked = False
         self.deferred_for: Mapping[str, int] = {}
         """The permits for which the handler must not wait, each with the capacity it asked for."""
 
@@ -133,13 +136,13 @@ class Attempt:
         is_idle = not rules.may_be_working(accepted, in_progress=in_progress)
         if is_idle or accepted.waits_for:
             await self.persist(partial(abort_if_unwanted, self._state, self._held))
-        aborting = lease.abort_requested is not None
+        aborting = self._held.abort is not None
         decision = rules.next_step(accepted, attempts, aborting=aborting, in_progress=in_progress)
         if decision != "run":
             await self._apply(decision, accepted)
         elif handler is not None and not self._context.is_stopping():
             await self._store(rules.started(accepted))
-            if is_idle and lease.abort_requested:  # that write can wait long for the replicas
+            if is_idle and self._held.abort:  # that write can wait long for the replicas
                 await self._apply("abort", accepted)
             elif (ending := await self._call(handler)).is_overdue:
                 await self.report_timeout()
@@ -171,12 +174,12 @@ class Attempt:
         while self.steps.running and self._lease.remaining:
             await self._perform(protocol.sleep(POOL_INTERVAL))
         await self.steps.save()  # the handler's timeout may have cancelled the write
-        self.steps.note_end_of_handler()
-        if self.steps.refusal is not None:
-            return self.steps.refusal if error is None else error
+        self._replay.note_end_of_handler(error)
+        if self._replay.refusal is not None:
+            return self._replay.refusal if error is None else error
         if error is not None:
             await self.work.after_error(error)
-        elif self.steps.was_cancelled:  # the handler has caught its timeout
+        elif self._replay.was_cancelled:  # the handler has caught its timeout
             await self.work.abort_cancelled()
         return error
 
@@ -192,20 +195,20 @@ class Attempt:
             ),
             is_stopping=self._context.is_stopping(),
             is_overdue=self.is_overdue,
+            was_blocked=self.was_loop_blocked and lease.lost,
             deferred_for=tuple(self.deferred_for),
-            aborting=lease.abort_requested is not None,
+            aborting=self._held.abort is not None,
             has_call=has_call(lease.labels),
             # An error that no step has followed may be that of a cleanup.
-            in_progress=self._is_in_progress(needs_retry=not self.steps.is_stored(error)),
-            has_refused_step=self.steps.refusal is not None,
+            in_progress=self._is_in_progress(needs_retry=not self._replay.is_stored(error)),
+            has_refused_step=self._replay.refusal is not None,
         )
 
     def _is_in_progress(self, *, needs_retry: bool) -> bool:
         """Return whether the job has unfinished work, or a cleanup that has not run."""
-        steps = self.steps
-        if steps.refusal is not None:
+        if self._replay.refusal is not None:
             return True
-        if not steps.has_caught_up:
+        if not self._replay.has_caught_up:
             return _in_progress(self._lease)
         if needs_retry and self._number < self._context.attempts:
             return True  # even after an abort request
@@ -216,12 +219,14 @@ class Attempt:
         self, ending: rules.Ending, *, is_last: bool = False
     ) -> tuple[Decision, Acceptance]:
         accepted, wall = replace(self.accepted, attempts=self._number), self._state.clock.wall()
-        is_last = is_last or (self.steps.is_stored(ending.error) and not ending.in_progress)
+        is_last = is_last or (self._replay.is_stored(ending.error) and not ending.in_progress)
         attempts = self._number if is_last else self._context.attempts
         return rules.after_attempt(accepted, attempts, ending, wall)
 
     async def _conclude(self, ending: rules.Ending) -> None:
         (decision, accepted), error = self._decide(ending), ending.error
+        if ending.was_blocked:
+            log.warning("%s: %s", self._name, rules.BLOCKED)
         if accepted.interrupted:
             if error is not None and not ending.is_interruption:
                 log.warning("%s was interrupted: %s", self._name, rules.describe(error))
@@ -235,16 +240,38 @@ class Attempt:
                 f"; the next is in {rules.backoff(accepted):g} s" if accepted.retry_at else "",
                 exc_info=error,
             )
-        await self._apply(decision, accepted)
+        if decision in ("run", "done") or ending.lease != "held":
+            await self._apply(decision, accepted)
+        else:
+            await self._conclude_failure(decision, accepted, error)
 
-    async def _apply(self, decision: Decision, accepted: Acceptance) -> None:
+    async def _conclude_failure(
+        self, decision: Decision, accepted: Acceptance, error: BaseException | None
+    ) -> None:
+        """End or give up a job that is not done, according to the steps that have failed."""
+        if failed := self._replay.failed_cleanups(error):
+            await self.steps.prepare_retry(failed)
+            reason = f"the cleanup {failed[0]!r} has failed"
+            await self._apply("give up", rules.with_reason(accepted, reason))
+        elif self._replay.difference:
+            await self._apply("give up", rules.with_reason(accepted, self._replay.difference))
+        elif decision == "abort":
+            decision, text = self._replay.after_abort(error)
+            await self._apply(decision, replace(accepted, error=text), keeps_error=bool(text))
+        else:
+            await self._apply(decision, accepted)
+
+    async def _apply(
+        self, decision: Decision, accepted: Acceptance, *, keeps_error: bool = False
+    ) -> None:
         if decision == "run":
             await self._store(accepted)
         elif decision == "done":
             await self._end(Outcome.ENDED)
         elif decision == "abort":
-            abort = self._lease.abort_requested
-            await self._end(Outcome.ENDED, by=abort.by, reason=abort.reason or None)
+            abort = cast("AbortRequest", self._held.abort)
+            why = error_fields(accepted.error) if keeps_error else {"reason": abort.reason or None}
+            await self._end(Outcome.ENDED, by=abort.by, **why)
         elif decision == "fail":
             log.warning("%s has failed: %s", self._name, accepted.error)
             self._held.error = error_fields(accepted.error)["error"]
@@ -252,7 +279,7 @@ class Attempt:
         else:
             await self._store(accepted := rules.given_up(accepted))
             log.error(
-                "%s is given up after %d attempts (%s). It is kept, because its work may continue:"
+                "%s is given up after %d attempts (%s). It is kept, because it may be half done:"
                 " check the VM, and then run 'distjob retry' or 'distjob discard'",
                 self._name,
                 accepted.attempts,
@@ -269,7 +296,7 @@ class Attempt:
 
     def would_end_job(self, error: BaseException) -> bool:
         """Return whether no attempt would follow if the handler raised ``error`` now."""
-        in_progress = self._is_in_progress(needs_retry=self.steps.has_failed_cleanup)
+        in_progress = self._is_in_progress(needs_retry=self._replay.has_unfinished_cleanup)
         ending = replace(self._ending(error), in_progress=in_progress)
         # The handler's own timeout has aborted its work, which no attempt could then continue.
         decision, _ = self._decide(ending, is_last=is_cancellation(error))
@@ -287,7 +314,10 @@ class Attempt:
     ) -> Op[None]:
         """Make a `delegate` call of the handler."""
         step = self._lease._step_of_caller()  # noqa: SLF001
-        return self._untimed(self.delegation.delegate(kind, vms, name, error, step))
+        cleanup = self._replay.cleanup_number(step)
+        return self._untimed(
+            self.delegation.delegate(kind, vms, name, error, step, cleanup=cleanup)
+        )
 
     async def wait_for(self, operation: Op[None]) -> None:
         """Run an operation that waits for delegated jobs, outside of the time limit."""

@@ -26,10 +26,11 @@ from distjob.protocol import async_job as async_job_ops
 from distjob.protocol.effects import Op
 from distjob.rules.jobs import AsyncJobLike
 from distjob.rules.ticket import AbortRequest
-from distjob.worker import protocol, rules, steps
+from distjob.worker import protocol, rules
 from distjob.worker.attempt import Attempt, Handler
 from distjob.worker.delegation import Delegation
 from distjob.worker.loop import Worker, check_handlers, check_result
+from distjob.worker.replay import Caller
 from distjob.worker.rules import JobOutcome
 from distjob.worker.stop import Stop
 
@@ -108,8 +109,9 @@ def run(
       `~distjob.JobEvicted` mean that the job is aborted.
     - After another exception or a crash, the job is tried again in 1, 4, 16 and then 60 seconds.
     - After the last attempt, the job has failed. But it is *given up*, and kept for an operator, if
-      its work may continue: its worker died, or it has an unfinished libvirt call, a cleanup that
-      the last attempt has not reached, or a phase that is not the name of a step.
+      it may be half done: its worker died, or it has an unfinished libvirt call, a started step
+      that the last attempt has not reached, or a phase that is not the name of a step.
+    - A job that would end through the error of a step with ``cleanup=True`` is given up too.
 
     A stop interrupts the handlers, waits up to 10 seconds for them, and detaches their jobs. In a
     thread, the lease's ``check``, ``set_progress`` and waiting methods raise
@@ -126,8 +128,8 @@ def run(
             `delegate`. At least as many may wait in ``add_limits``, and clean up at once after an
             abort. A further one is interrupted there as by a stop, and is started again later
             with a new ``wait``.
-        attempts: How often a job is tried. An attempt that a stop or a lost lease ends is free, and
-            so is a crash during a wait for permits.
+        attempts: How often a job is tried. An attempt that a stop or an outage ends is free, and
+            so is a crash during a wait for permits. A blocked event loop is no outage.
         hold: The time limit of an attempt, in seconds or as a timedelta. Waits in ``add_limits``
             and `delegate` do not count. At the limit the lease is lost, and the attempt counts as a
             crash does. The next one can start while a thread of the last one still runs. On
@@ -178,7 +180,9 @@ def outcome(jobs: Client, vm: str, ticket: str, *, wait: Seconds = 0) -> JobOutc
     return _run(shard.runner, protocol.outcome(shard.state, vm, ticket, rest or 0))
 
 
-def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) -> T:
+def step(
+    job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A, cleanup: bool = False
+) -> T:
     """In a handler, call ``function(*args)``, unless the job has stored a result for ``name``.
 
     The result or the `JobFailed` of the function is stored in the job, and later attempts get it
@@ -186,9 +190,9 @@ def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) 
     two workers can run that step at once.
 
     A stop gives the step 5 seconds, and then interrupts its waits and long libvirt calls. No step
-    starts after a stop, or after an error that will be retried. So a step in ``finally`` runs at
-    the job's end: after success, a failure, an abort or the last attempt's error. Around a step,
-    catch only `JobFailed`, and an `asyncio.timeout` that encloses it. Catch other errors inside it.
+    starts after a stop, or after an error that will be retried. So a step in ``finally`` or in
+    ``except Exception`` runs at the job's end: after a failure, an abort or the last attempt's
+    error. To go on after a step, catch only `JobFailed`, or an `asyncio.timeout` that encloses it.
 
     Args:
         job: The handler's job.
@@ -196,6 +200,9 @@ def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) 
             becomes the job's phase.
         function: The work. On asyncio, its result is awaited if it is awaitable.
         *args: The arguments of ``function``. For keyword arguments, use `functools.partial`.
+        cleanup: Whether the step restores the VM, as a rollback does. If the job would end through
+            its error, the job is given up and keeps the VM, and ``distjob retry`` runs the step
+            again. An abort request does not apply to its `delegate`.
 
     Returns:
         The result as JSON restores it, so a tuple becomes a list. The names and results of one job
@@ -207,19 +214,20 @@ def step(job: AsyncJobLease, name: str, function: Callable[[*A], T], *args: *A) 
             too large.
         LeaseLost: ``job`` was lost.
     """
-    name = steps.check_arguments(name, function)
     if not isinstance(job, _HandlerLease):
         raise BadRequest(
             "step needs the job that distjob.worker.run has given to a handler;"
             " on asyncio, use distjob.worker.aio"
         )
+    steps = job._attempt.steps  # noqa: SLF001
+    caller = Caller(sys.exception(), is_handler=_handled.get() is job, is_marked=cleanup)
+    name = steps.check_arguments(name, function, caller)
 
     async def call() -> object:
         check_result(result := function(*args), f"the step {name!r}")
         return result
 
-    caller = steps.Caller(sys.exception(), is_handler=_handled.get() is job)
-    return cast("T", run_sync(job._attempt.steps.run(name, call, caller)))  # noqa: SLF001
+    return cast("T", run_sync(steps.run(name, call, caller)))
 
 
 def delegate(
@@ -233,7 +241,8 @@ def delegate(
 
     A busy VM gets its job once it is free, and does not delay the others. The call sets the
     progress of ``job``, and a phase if the handler has set none. It forwards an abort request, and
-    the new jobs do not start after that, or after the end of ``job``.
+    the new jobs do not start after that, or after the end of ``job``. Neither applies in a step
+    with ``cleanup=True``.
 
     ``job`` stores the VMs before any of them gets its job. The same call of a later attempt answers
     for all of them, whichever it lists. If the handler returns without that call, the worker makes
@@ -327,6 +336,10 @@ class _HandlerLease(AsyncJobLease):
     def _owner(self) -> Owner:
         return self._attempt.work
 
+    @property
+    def abort_requested(self) -> AbortRequest | None:
+        return self._attempt.steps.check_abort()
+
     def _step_of_caller(self) -> str:
         return self._attempt.steps.running
 
@@ -410,7 +423,9 @@ class _HandlerLease(AsyncJobLease):
     def wait_abort(self, timeout: Seconds | None = None) -> AbortRequest | None:
         seconds = None if timeout is None else check_wait(timeout)
         operation = async_job_ops.wait_abort(self._runner.state, self._held, seconds)
-        return self._run(operation)
+        request = self._run(operation)
+        shown = self.abort_requested
+        return request if timeout is None else shown
 
 
 class _Threads:

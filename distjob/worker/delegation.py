@@ -89,13 +89,22 @@ class Delegation:
         return parts.decode(self._held.more) or []
 
     def delegate(
-        self, kind: object, vms: object, name: object, error: BaseException | None, step: str = ""
+        self,
+        kind: object,
+        vms: object,
+        name: object,
+        error: BaseException | None,
+        step: str = "",
+        *,
+        cleanup: int = 0,
     ) -> Op[None]:
         """Accept a job on each of ``vms``, and wait until all have ended.
 
         ``error`` is the exception that the handler is handling; see `before_phase`.
+        ``step`` and ``cleanup`` are those of `Call`.
         """
         call, held = self._new_call(kind, vms, name, step), self._held
+        call.cleanup = cleanup
         if held.phase == _PHASES[call.kind] and held.progress and parts.decode(held.more) is None:
             call.done = max(0, int(held.progress.total or 0) - len(call.parts))  # begun by 0.5.0
         for earlier in self._calls.copy():
@@ -134,6 +143,10 @@ class Delegation:
     def cancelled(self, step: str | None) -> list[Call]:
         """Return the `unanswered` calls that the handler has cancelled, and has not repeated."""
         return [call for call in self.unanswered(step) if call in self._cancelled]
+
+    def has_call_of(self, step: str) -> bool:
+        """Return whether ``step`` has a call that is open or has failed."""
+        return any(call.step == step for call in self._calls)
 
     @property
     def has_open_calls(self) -> bool:
@@ -214,8 +227,12 @@ class Delegation:
         key = "/".join(filter(None, (*parent, call.kind, call.name)))
         if call.step:
             key += f"\n{call.step}"  # no name has a line break
+        if call.cleanup > 1:  # a retry needs new jobs in place of the failed ones
+            key += f"\n{call.cleanup}"
+        # The workers of every release abort a job whose parent was asked to abort.
+        link = None if call.cleanup else parent
         name = call.name or None
-        return protocol.request_for(vm, call.kind, labels, key, "", name=name, parent=parent)
+        return protocol.request_for(vm, call.kind, labels, key, "", name=name, parent=link)
 
     def _handlers_phase(self) -> str:
         phase = callers_phase(decode_labels(self._held.ticket.more), self._held.phase)
@@ -296,7 +313,8 @@ class Delegation:
             calls = parts.encode([call for call in self._calls if call.parts])
             yield from protocol.update(self._state, self._held, accepted, delegated=calls)
         except OutcomeUnknown:
-            if self._held.abort is None:  # an aborted job accepts nothing, and needs no replica
+            # An aborted call accepts nothing, and needs no replica.
+            if self._held.abort is None or current.cleanup:
                 raise
         finally:
             self._is_saving = False
@@ -324,7 +342,7 @@ class Delegation:
 
     def _abort_reason(self, call: Call) -> str | None:
         """Return why the jobs of ``call`` must be aborted, or None."""
-        if self._held.abort is not None:
+        if self._held.abort is not None and not call.cleanup:
             return self._held.abort.reason
         if call in self._unwanted:
             parent = self._held.key.name

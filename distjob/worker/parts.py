@@ -66,6 +66,8 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
     """The call has raised its error, and the handler has gone on to another call or phase."""
     step: str = ""
     """The step that has made the call. The call is removed when that step has a result."""
+    cleanup: int = 0
+    """Which run of a marked cleanup has made the call, or 0. An abort does not apply to it."""
 
     @property
     def is_open(self) -> bool:

@@ -8,78 +8,17 @@ from __future__ import annotations
 import base64
 import json
 import zlib
-from collections.abc import Iterator
-from contextlib import suppress
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
-from distjob.errors import BadRequest, JobFailed, RecordError
-from distjob.worker import rules
-from distjob.worker.stop import is_cancellation
+from distjob.errors import RecordError
+from distjob.worker.failures import NOT_JSON, Failure, to_json
 
 MAX_STORED = 200_000
 """The most bytes for the names and results of one job. Its delegated jobs can have 700,000."""
 SMALL = 16
 """A result of this many bytes is stored in a full job too, so that its cleanup can succeed."""
-
-
-class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An exception that each later attempt gets again."""
-
-    kind: Literal["failed", "timeout", "invalid"]
-    text: str = ""
-    subclass: str = ""
-    """The module and the name of the class of a `JobFailed`."""
-    attributes: str = "{}"
-
-    @classmethod
-    def of(cls, error: BaseException) -> Failure:
-        """Return the failure that stands for ``error``."""
-        described = rules.describe(error)
-        if is_cancellation(error):
-            return cls("timeout", "the handler has cancelled a step")
-        if isinstance(error, TimeoutError):
-            return cls("timeout", described.partition(": ")[2])
-        if not rules.is_failure(error):  # its text is not meant for customers
-            return cls("failed", f"a step has failed{rules.DETAILS}{described}")
-        first, attributes = rules.leaves(error)[0], {}
-        for name, value in vars(first).items():
-            with suppress(*_NOT_JSON):
-                if len(_to_json(value)) <= rules.MAX_TEXT:
-                    attributes[name] = value
-        text = described.partition(": ")[2]
-        return cls("failed", text, _name_of(type(first)), _to_json(attributes))
-
-    def exception(self) -> Exception:
-        """Return a new exception. A class that this program lacks becomes `JobFailed`."""
-        if self.kind == "timeout":
-            return TimeoutError(self.text)
-        if self.kind == "invalid":
-            return BadRequest(self.text)
-        classes = {_name_of(each): each for each in _subclasses(JobFailed)}
-        cls = classes.get(self.subclass, JobFailed)
-        error = cls.__new__(cls)  # its constructor can have any parameters
-        error.args = (self.text,)
-        vars(error).update(json.loads(self.attributes))
-        return error
-
-
-def _subclasses(cls: type[JobFailed]) -> Iterator[type[JobFailed]]:
-    for each in cls.__subclasses__():
-        yield each
-        yield from _subclasses(each)
-
-
-def _name_of(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
-
-
-_NOT_JSON = TypeError, ValueError, RecursionError
-
-
-def _to_json(value: object) -> str:
-    return json.dumps(value, allow_nan=False, separators=(",", ":"))
 
 
 class Results(msgspec.Struct, omit_defaults=True):
@@ -90,7 +29,21 @@ class Results(msgspec.Struct, omit_defaults=True):
     cleanups: dict[str, Failure] = {}
     """The steps that have started after an error, each with that error."""
     possible_cleanups: set[str] = set()
-    """The steps that another task or thread than the handler's has called."""
+    """The marked cleanups, and the steps that another task or thread has called."""
+    latest: list[str] = []
+    """The step that has started last, after the earlier such steps that its attempt had missed."""
+    abort_seen: tuple[str, int] | None = None
+    """The check that first saw the abort request: the step before it, and its number since then."""
+    most_checks: int = 0
+    """The most abort checks that the handler has made between two steps."""
+    aborted: set[str] = set()
+    """The steps whose error was their answer to the abort request."""
+    repeats: dict[str, int] = {}
+    """How often the job was given up because of each marked cleanup."""
+    to_repeat: set[str] = set()
+    """The cleanups that the next attempt runs again. For 0.7.0, their failures stay in `ended`."""
+    after_failed_cleanup: list[str] = []
+    """The `cleanups` whose error was that of a cleanup in `repeats`, and so need not recur."""
 
     def room(self, name: str) -> int:
         """Return the bytes that remain for the result of a new step."""
@@ -106,8 +59,8 @@ class Results(msgspec.Struct, omit_defaults=True):
         An invalid value is stored as a failure, because the step has had its effect.
         """
         try:
-            text = _to_json(value)
-        except _NOT_JSON as error:
+            text = to_json(value)
+        except NOT_JSON as error:
             return Failure(
                 "invalid",
                 f"the step {name!r} has run, but its result is not JSON ({error!s:.100});"

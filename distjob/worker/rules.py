@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal, TypeAlias
 
 import msgspec
@@ -23,6 +23,10 @@ MAX_TEXT = 1000
 """The most characters of an exception's text that are stored."""
 DETAILS = " -- errors: "
 """In the text of a `JobFailed`, this precedes the errors of other jobs, which can name hosts."""
+BLOCKED = (
+    "the lease was lost while the event loop was blocked or the process was paused;"
+    " run blocking calls with asyncio.to_thread"
+)
 _SUBCLASS = f"({JobFailed.__name__})"
 """Follows the stored name of a subclass of `JobFailed`."""
 _INTERRUPTED = "Interrupted: "
@@ -44,7 +48,10 @@ class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
     A job that is "given up" still reserves its VM. It has failed once an operator discards it.
     """
     error: str | None = None
-    """The type of the exception that ended the last attempt, such as ``JobFailed``."""
+    """The type of the exception that ended the last attempt, such as ``JobFailed``.
+
+    An aborted job has one if a step has failed for another reason, or a cleanup was aborted.
+    """
     reason: str | None = None
     """The text of that exception, or the reason that was given for the abort."""
     by: Owner | None = None
@@ -115,6 +122,8 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     """A handler may end or detach its job itself."""
     is_stopping: bool = False
     is_overdue: bool = False
+    was_blocked: bool = False
+    """The lease was lost because the event loop did not run, and not through an outage."""
     deferred_for: tuple[str, ...] = ()
     """The resources, if the worker has interrupted the handler instead of letting it wait."""
     aborting: bool = False
@@ -139,7 +148,10 @@ def after_attempt(
         return decision, counted
     if ending.lease == "ended":  # no attempt can follow
         return "fail", replace(counted, error=text or f"{_INTERRUPTED}the work may not be over")
-    is_free = ending.lease == "lost" or ending.is_stopping or ending.deferred_for
+    if ending.was_blocked:
+        text = BLOCKED
+    is_outage = ending.lease == "lost" and not ending.was_blocked
+    is_free = is_outage or ending.is_stopping or ending.deferred_for
     if is_free and not ending.is_overdue:
         waits_for = ending.deferred_for or accepted.waits_for
         return "run", uncounted(accepted, accepted.attempts, waits_for)
@@ -222,6 +234,13 @@ def given_up(accepted: Acceptance) -> Acceptance:
     return replace(accepted, error=error, given_up=True, waits_for=(), retry_at=0.0)
 
 
+def with_reason(accepted: Acceptance, reason: str) -> Acceptance:
+    """Add to a job's error why it is given up. Customers do not see that part."""
+    name, _, text = accepted.error.partition(": ")
+    separator = "; " if DETAILS in text else DETAILS
+    return replace(accepted, error=f"{name}: {text}{separator}{reason}")
+
+
 def backoff(accepted: Acceptance) -> float:
     """Return the seconds for which a job stays without an owner before its next attempt."""
     if accepted.interrupted or not accepted.attempts:
@@ -270,15 +289,22 @@ def leaves(error: BaseException) -> list[BaseException]:
 
 def follows_stop(error: BaseException) -> bool:
     """Return whether the handler has raised ``error`` while it handled the exception of a stop."""
-    pending, seen = leaves(error), set()
+    return any(
+        isinstance(each, JobCancelled) or not isinstance(each, Exception) for each in causes(error)
+    )
+
+
+def causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield ``error``, and each exception that it contains or has replaced."""
+    pending, seen = [error], set()
     while pending:
-        if isinstance(each := pending.pop(), JobCancelled) or not isinstance(each, Exception):
-            return True
-        if id(each) not in seen:
-            seen.add(id(each))
-            for earlier in each.__cause__, each.__context__:
-                pending += [] if earlier is None else leaves(earlier)
-    return False
+        if id(each := pending.pop()) in seen:
+            continue
+        seen.add(id(each))
+        yield each
+        if isinstance(each, BaseExceptionGroup):
+            pending += each.exceptions
+        pending += [other for other in (each.__cause__, each.__context__) if other is not None]
 
 
 # -- outcomes ----------------------------------------------------------------------------------
@@ -308,7 +334,8 @@ def past_outcome(vm: str, entry: HistoryEntry, others: Sequence[HistoryEntry]) -
         )
     if last.outcome is Outcome.ENDED and last.by is None:
         return JobOutcome(vm=vm, ticket=entry.ticket, state="done")
-    return JobOutcome(vm=vm, ticket=entry.ticket, state="aborted", by=last.by, reason=last.reason)
+    details = _error_attributes(last.error, last.reason)
+    return JobOutcome(vm=vm, ticket=entry.ticket, state="aborted", by=last.by, **details)
 
 
 def _error_attributes(error: str | None, reason: str | None) -> dict[str, Any]:

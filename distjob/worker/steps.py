@@ -1,19 +1,24 @@
 """Run the steps of one attempt, and replay those that the job has stored.
 
 Each attempt starts at the top of the handler. A stored step returns its value or raises its
-failure, and the first step without a result runs.
+failure, and the first step without a result runs. A *cleanup* is a step that may undo earlier ones:
+it starts after an error, or is *marked* with ``cleanup=True``.
 
-A step that starts after an error is a *cleanup*, and may undo earlier steps. Their results are
-still stored, so no later attempt may continue from them. Two rules prevent that:
+A job frees its VM only when its work or its rollback has finished, as in one uninterrupted run of
+the handler. Otherwise it is given up, and says why. Five rules ensure that:
 
-1. A cleanup does not start after a stop, or after an error that will be retried. The attempt then
-   cannot end the job, even if the handler catches the error.
-2. Any other error is stored before its cleanup starts: as the result of the step that has raised
-   it, if any, and under the name of the cleanup. An error from outside of a step need not occur
-   again. A later attempt then gets it in place of a new step before that cleanup, and after it.
+1. A cleanup does not start after a stop, or after an error that will be retried.
+2. No attempt continues work that a cleanup may have undone. So an error is stored before its
+   cleanup starts, and a later attempt gets it in place of any new step before that cleanup. A step
+   in another task or thread cannot see the handler's error, and counts as a cleanup for this rule.
+3. A replay sees what the first run saw. An error has the same class. Between steps, an abort
+   request shows from the check that first saw it, or once the replay has caught up.
+4. An attempt that has missed the latest started step, or whose cleanup was refused, cannot end the
+   job. Only a plain return is believed, where a removed or renamed step explains it.
+5. A job that would end through the error of a marked cleanup is given up, and a retry runs that
+   step again. An abort does not apply to that step's delegated jobs, and hides no step's error.
 
-A step that another task or thread calls cannot see the handler's error, so it may be a cleanup. No
-later attempt may run a new step before it.
+replay.py makes these decisions. This module calls the steps, and writes to the store.
 
 This is written once, as coroutines. With a blocking client they never suspend.
 """
@@ -22,24 +27,25 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Awaitable, Callable
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
 
 from distjob._validation import check_label
-from distjob.errors import BadRequest, OutcomeUnknown
+from distjob.errors import BadRequest, JobEvicted, OutcomeUnknown
 from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob
-from distjob.worker import results, rules
-from distjob.worker.results import Failure, Results
-from distjob.worker.stop import cause_of_timeout, follows_timeout, is_cancellation
+from distjob.rules.ticket import AbortRequest
+from distjob.worker import rules
+from distjob.worker.failures import Failure
+from distjob.worker.replay import Caller, Replay
+from distjob.worker.stop import is_cancellation
 
 if TYPE_CHECKING:
     from distjob.worker.attempt import Attempt
 
 
-def check_arguments(name: object, function: object) -> str:
-    """Validate the arguments of ``step``, and return the name. Raises `BadRequest`."""
+def _check_arguments(name: object, function: object, cleanup: object) -> str:
     if not (name := check_label("a step's name", name)):
         raise BadRequest("a step's name must not be empty")
     if not callable(function):
@@ -49,6 +55,11 @@ def check_arguments(name: object, function: object) -> str:
             f"the step {name!r} needs a function, got {type(function).__name__};"
             " write step(job, name, function, argument), without calling the function"
         )
+    if not isinstance(cleanup, bool):
+        raise BadRequest(
+            f"the step {name!r} takes cleanup=True or False, got {type(cleanup).__name__};"
+            " write a cleanup as a step of its own, in except or finally"
+        )
     return name
 
 
@@ -57,175 +68,97 @@ def error_for_running_step(name: str) -> BadRequest:
     return BadRequest(f"the handler has returned during its step {name!r}; wait for each step")
 
 
-class Caller(NamedTuple):
-    """The task or the thread that calls a step."""
-
-    handling: BaseException | None
-    """The exception that it is handling, as in a ``finally`` block."""
-    is_handler: bool
-    """Whether it runs the handler itself, and so sees the handler's exceptions."""
-
-
-class _Unfinished(NamedTuple):
-    """A step that has raised an error, and has no result."""
-
-    name: str
-    error: BaseException
-    is_cleanup: bool
-
-
 class Steps:
     """The `step` calls of one attempt."""
 
     def __init__(self, attempt: Attempt, held: HeldJob) -> None:
         self._attempt, self._held = attempt, held
         self._lock = threading.Lock()
-        self._resumed = held.phase
-        """The name of the last step that an earlier attempt has started."""
-        self._reached: set[str] = set()
+        self.replay = Replay(held.more, held.phase)
         self.running = ""
-        self.has_caught_up = False
-        """The handler has got as far as the earlier attempts, so it knows all of its cleanups."""
-        self.refusal: BaseException | None = None
-        """The stop or the error because of which no further step starts."""
-        self._unfinished: _Unfinished | None = None
-        self._stored_errors: list[BaseException] = []
+        self._saw_abort = ""
+        """The latest step that has seen the abort request."""
         self._has_unsaved_results = False
         self._has_ended_call = False
 
-    @cached_property
-    def _results(self) -> Results:
-        return results.decode(self._held.more)
+    def check_abort(self) -> AbortRequest | None:
+        """Return the abort request, if the handler sees it at this point."""
+        request = self._held.abort
+        with self._lock:
+            if not self.running:
+                is_shown = self.replay.shows_abort(is_requested=request is not None)
+                return request if is_shown else None
+            if request is not None:
+                self._saw_abort = self.running
+            return request
 
-    @property
-    def has_failed_cleanup(self) -> bool:
-        """Whether a cleanup has raised an error that another attempt could overcome."""
-        return self._unfinished is not None and self._unfinished.is_cleanup
+    def check_arguments(self, name: object, function: object, caller: Caller) -> str:
+        """Validate the arguments of ``step``, and return the name. Raises `BadRequest`."""
+        with self._validating(caller):
+            return _check_arguments(name, function, caller.is_marked)
 
-    @property
-    def was_cancelled(self) -> bool:
-        """Whether the latest step was cancelled."""
-        return self._unfinished is not None and is_cancellation(self._unfinished.error)
-
-    def is_stored(self, error: BaseException | None) -> bool:
-        """Return whether each later attempt would get ``error`` too."""
-        if error in self._stored_errors:
-            return True
-        if isinstance(error, BaseExceptionGroup):
-            return all(map(self.is_stored, error.exceptions))
-        # `asyncio.timeout` converts the cancellation.
-        return isinstance(error, TimeoutError) and cause_of_timeout(error) in self._stored_errors
-
-    def note_end_of_handler(self) -> None:
-        """Keep the job from ending if the handler has missed a cleanup that had started."""
-        if self.refusal is None and not self.has_caught_up:
-            failure = self._results.cleanups.get(self._resumed)
-            self.refusal = None if failure is None else failure.exception()
+    @contextmanager
+    def _validating(self, caller: Caller) -> Iterator[None]:
+        """Keep the job from ending if the block rejects the call of a cleanup."""
+        try:
+            yield
+        except BadRequest as error:
+            if caller.is_cleanup:
+                self.replay.refuse(error)
+            raise
 
     async def run(self, name: str, call: Callable[[], Awaitable[object]], caller: Caller) -> Any:
         """Run or replay a step."""
-        self._enter(name)
+        with self._lock:
+            with self._validating(caller):
+                self._check_order(name)
+            self.replay.reach(name, caller)
+            self.running = name
+        self._attempt.delegation.has_steps = True
         try:
-            cause, is_cleanup = None, caller.handling is not None
-            if name not in self._results.ended:
-                await self._admit(name, caller)
-                cause = await self._execute(name, call, is_cleanup=is_cleanup)
-            result = self._results.ended[name]
-            if not is_cleanup:  # the error that has led to a cleanup need not occur again
-                result = self._results.cleanups.get(name, result)
-            if isinstance(result, str):
-                return results.value_of(result)
-            if cause is None:
-                raise self._exception(result)
-            raise self._exception(result) from cause
+            cause = None
+            if name not in self.replay.stored.ended:
+                await self._admit(name)
+                cause = await self._execute(name, call)
+            return self.replay.answer(name, cause)
         finally:
             self._attempt.stop.is_in_step = False
             self.running = ""
 
-    def _enter(self, name: str) -> None:
-        with self._lock:
-            if self.running:
-                raise BadRequest(
-                    f"the step {name!r} was called while the step {self.running!r} is running;"
-                    " steps cannot be nested or concurrent, so call its function directly"
-                )
-            if name in self._reached:
-                raise BadRequest(
-                    f"the handler has already called a step named {name!r}; give each step its"
-                    " own name, in a loop by adding the item or its number"
-                )
-            self.running = name
-        self._reached.add(name)
-        self._attempt.delegation.has_steps = True
-        if name == self._resumed:
-            self.has_caught_up = True
-
-    def _exception(self, failure: Failure) -> Exception:
-        self._stored_errors.append(error := failure.exception())
-        return error
+    async def prepare_retry(self, failed_cleanups: list[str]) -> None:
+        """Store that the next attempt runs these steps again."""
+        self.replay.prepare_retry(failed_cleanups)
+        self._has_unsaved_results = True
+        await self.save()
 
     # -- before a step -------------------------------------------------------------------------
 
-    async def _admit(self, name: str, caller: Caller) -> None:
-        """Raise unless a step without a result may start, and note whether it is a cleanup."""
+    def _check_order(self, name: str) -> None:
+        if self.running:
+            raise BadRequest(
+                f"the step {name!r} was called while the step {self.running!r} is running;"
+                " steps cannot be nested or concurrent, so call its function directly"
+            )
+        if self.replay.has_reached(name):
+            raise BadRequest(
+                f"the handler has already called a step named {name!r}; give each step its"
+                " own name, in a loop by adding the item or its number"
+            )
+
+    async def _admit(self, name: str) -> None:
+        """Raise unless a step without a result may start."""
+        replay = self.replay
         try:
             await self._attempt.check_next_step()
-            if self.refusal is not None:
-                raise self.refusal
-            if (error := self._new_error(name, caller.handling)) is not None:
+            if replay.refusal is not None:
+                raise replay.refusal
+            if (error := replay.new_error(name)) is not None:
                 await self._admit_cleanup(name, error)
         except BaseException as refusal:
-            self.refusal = refusal
+            replay.refusal = refusal
             raise
-        if name == self._resumed:
-            return  # an earlier attempt has admitted it
-        if caller.handling is not None:
-            self._results.cleanups.setdefault(name, Failure.of(caller.handling))
-            self._has_unsaved_results = True
-        elif failure := self._reason_to_refuse(name):
-            raise self._exception(failure)
-        elif not caller.is_handler:
-            self._results.possible_cleanups.add(name)
-            self._has_unsaved_results = True
-
-    def _reason_to_refuse(self, name: str) -> Failure | None:
-        """Return why a new step that is no cleanup must not start, or None."""
-        if name in self._results.cleanups:
-            return None  # it has started before, and has then set another phase
-        if not self.has_caught_up:
-            for cleanup, failure in self._results.cleanups.items():
-                if cleanup not in self._reached:
-                    return failure
-            if later := self._results.possible_cleanups - self._reached:
-                return Failure(
-                    "invalid",
-                    f"the step {name!r} was not started, because {min(later)!r} has already run,"
-                    " and may be its cleanup; call steps in the handler's own task or thread",
-                )
-        if self._results.room(name) < 0:
-            return Failure(
-                "invalid",
-                f"the step {name!r} was not started, because the job's steps have used their"
-                f" {results.MAX_STORED:,} bytes; return smaller results, or split the job",
-            )
-        return None
-
-    def _new_error(self, name: str, handling: BaseException | None) -> BaseException | None:
-        """Return the error that precedes a step, unless the job has stored it."""
-        if self.is_stored(handling):
-            handling = None
-        # No step has raised. If this one has started before, a refusal would come too late.
-        if self._unfinished is None:
-            return None if name == self._resumed else handling
-        error = self._unfinished.error
-        # The handler has caught the step's error, and has gone on.
-        if handling is None:
-            return error
-        # Either a timeout has cancelled the step, or the error of another task in its group.
-        if is_cancellation(error):
-            return error if all(map(follows_timeout, rules.leaves(handling))) else handling
-        # The handler may have converted the step's error.
-        return handling if rules.is_failure(handling) else error
+        replay.start(name)
+        self._has_unsaved_results = True
 
     async def _admit_cleanup(self, name: str, error: BaseException) -> None:
         await self._attempt.work.after_error(error)
@@ -235,19 +168,18 @@ class Steps:
                 " To go on after an error, catch it inside a step"
             )
             raise error
-        if self._unfinished is not None:
-            self._set_result(self._unfinished.name, Failure.of(error))
-        self._unfinished = None
-        self._stored_errors.append(error)
+        if self.replay.unfinished:
+            self._set_result(self.replay.unfinished, Failure.of(error))
+        self.replay.note_final(error)
 
     # -- the step ------------------------------------------------------------------------------
 
     async def _execute(
-        self, name: str, call: Callable[[], Awaitable[object]], *, is_cleanup: bool
+        self, name: str, call: Callable[[], Awaitable[object]]
     ) -> BaseException | None:
         """Call the function, and store its result. Return its `JobFailed`, if any."""
         attempt = self._attempt
-        self.has_caught_up = attempt.stop.is_in_step = True
+        attempt.stop.is_in_step = True
         try:
             await self.save(next_step=name)
             await attempt.show_step(name)
@@ -256,9 +188,9 @@ class Steps:
             if attempt.work.is_handing_on:
                 await attempt.check_next_step()
         except BaseException as error:
-            self._unfinished = _Unfinished(name, error, is_cleanup)
+            self.replay.note_unfinished(name, error)
             if attempt.work.is_handing_on:
-                self.refusal = error
+                self.replay.refusal = error
             raise
         self._set_result(name, result)
         await self.save()
@@ -274,14 +206,24 @@ class Steps:
         except GeneratorExit:
             raise
         except BaseException as error:
+            if self._held.abort is not None:
+                self._note_error_after_abort(name, error)
             await work.after_error(error, name)
             if not rules.is_failure(error) or work.may_continue(name):
                 raise
             return Failure.of(error), error
-        return self._results.result_for(name, value), None
+        return self.replay.stored.result_for(name, value), None
+
+    def _note_error_after_abort(self, name: str, error: BaseException) -> None:
+        """Note whether the abort request explains the error of a step."""
+        was_told = self._saw_abort == name or self._attempt.work.forwards_abort(name)
+        if was_told or isinstance(error, JobEvicted) or is_cancellation(error):
+            self.replay.stored.aborted.add(name)
+        else:
+            self.replay.stored.aborted.discard(name)
 
     def _set_result(self, name: str, result: str | Failure) -> None:
-        self._results.ended[name], self._has_unsaved_results = result, True
+        self.replay.stored.ended[name], self._has_unsaved_results = result, True
         self._has_ended_call |= self._attempt.work.has_long_call(name)
 
     async def save(self, *, next_step: str = "") -> None:
@@ -291,14 +233,15 @@ class Steps:
         """
 
         def store() -> Op[None]:
-            delegation, steps = self._attempt.delegation, self._results
+            delegation, steps = self._attempt.delegation, self.replay.stored
             try:
                 yield from delegation.store_steps(
                     steps.encode(), steps.ended, ends_call=self._has_ended_call, phase=next_step
                 )
             except OutcomeUnknown:
                 # An aborted job must end without the replicas, but only they make a cleanup safe.
-                if next_step or self._held.abort is None:
+                is_cleanup = next_step in steps.cleanups or next_step in steps.possible_cleanups
+                if is_cleanup or self._held.abort is None:
                     raise
             else:
                 self._has_unsaved_results = self._has_ended_call = False

@@ -62,6 +62,12 @@ class Work(Owner):
         """Return whether ``step`` has made the latest long call."""
         return self._call_of(step) is not None
 
+    def forwards_abort(self, step: str) -> bool:
+        """Return whether an abort request stops a long call or the delegated jobs of ``step``."""
+        if (call := self._call_of(step)) and call.can_abort:
+            return True
+        return self._attempt.delegation.has_call_of(step)
+
     def may_continue(self, step: str) -> bool:
         """Return whether libvirt may still be working for ``step``."""
         return self.has_long_call(step) and has_call(self._lease.labels)

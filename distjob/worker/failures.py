@@ -1,0 +1,116 @@
+"""Store an exception, and restore it for a later attempt, without I/O.
+
+A replay must enter the ``except`` blocks that the first run entered, so an exception returns with
+its own class. Stored data never causes an import, nor a call of a user's constructor.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Literal
+
+import msgspec
+
+from distjob.errors import BadRequest, JobFailed
+from distjob.worker import rules
+from distjob.worker.stop import is_cancellation
+
+NOT_JSON = TypeError, ValueError, RecursionError
+"""The errors of `to_json`."""
+
+
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An exception that each later attempt gets again."""
+
+    kind: Literal["failed", "timeout", "invalid"]
+    text: str = ""
+    """The text for the class of `kind`, which replaces a class that cannot be restored."""
+    subclass: str = ""
+    """The module and the name of the exception's own class."""
+    attributes: str = "{}"
+    arguments: str = "[]"
+    """The ``args`` of an exception that is no `JobFailed`."""
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failure:
+        """Return the failure that stands for ``error``."""
+        if is_cancellation(error):
+            return cls("timeout", "the handler has cancelled a step")
+        text = _text_for(error)
+        if rules.is_failure(error):
+            first = rules.leaves(error)[0]
+            return cls("failed", text, _name_of(type(first)), _attributes_of(first))
+        return cls(
+            "timeout" if isinstance(error, TimeoutError) else "failed",
+            text,
+            _name_of(type(error)),
+            _attributes_of(error),
+            _arguments_of(error),
+        )
+
+    def exception(self) -> Exception:
+        """Return a new exception, of the original class if that can be restored."""
+        if self.kind == "invalid":
+            return BadRequest(self.text)
+        classes = {_name_of(each): each for each in _with_subclasses(Exception)}
+        if (cls := classes.get(self.subclass)) is not None:
+            if issubclass(cls, JobFailed):
+                return self._instance(cls, [self.text])
+            with suppress(TypeError):  # a group or a class of an extension needs other arguments
+                error = self._instance(cls, json.loads(self.arguments))
+                # Another text shows that the class depends on state that was not stored.
+                if _text_for(error) == self.text:
+                    return error
+        return self._instance(TimeoutError if self.kind == "timeout" else JobFailed, [self.text])
+
+    def _instance(self, cls: type[Exception], arguments: list[object]) -> Exception:
+        # The class's own constructor can have any parameters, and any effect.
+        base: Any = next(each for each in cls.__mro__ if each.__module__ == "builtins")
+        error: Exception = base.__new__(cls, *arguments)
+        base.__init__(error, *arguments)
+        vars(error).update(json.loads(self.attributes))
+        return error
+
+
+def _text_for(error: BaseException) -> str:
+    described = rules.describe(error)
+    if rules.is_failure(error) or isinstance(error, TimeoutError):
+        return described.partition(": ")[2]
+    return f"a step has failed{rules.DETAILS}{described}"  # its text is not meant for customers
+
+
+def _attributes_of(error: BaseException) -> str:
+    return to_json({name: value for name, value in vars(error).items() if _is_small_json(value)})
+
+
+def _arguments_of(error: BaseException) -> str:
+    # The `args` of an OSError lack its file names.
+    arguments = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
+    # JSON turns a tuple into a list, which would change the text.
+    if _is_small_json(arguments) and json.loads(to_json(arguments)) == list(arguments):
+        return to_json(arguments)
+    return to_json([rules.describe(error).partition(": ")[2]])
+
+
+def _is_small_json(value: object) -> bool:
+    try:
+        return len(to_json(value)) <= rules.MAX_TEXT
+    except NOT_JSON:
+        return False
+
+
+def _with_subclasses(cls: type[Exception]) -> Iterator[type[Exception]]:
+    yield cls
+    for each in cls.__subclasses__():
+        yield from _with_subclasses(each)
+
+
+def _name_of(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def to_json(value: object) -> str:
+    """Return ``value`` as compact JSON. Raises one of `NOT_JSON`."""
+    return json.dumps(value, allow_nan=False, separators=(",", ":"))

@@ -1,0 +1,332 @@
+"""Compare one attempt with the stored steps, and decide what it may do, without I/O.
+
+steps.py states the rules, and carries out these decisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from distjob.worker import results, rules
+from distjob.worker.failures import Failure
+from distjob.worker.results import Results
+from distjob.worker.stop import cause_of_timeout, follows_timeout, is_cancellation
+
+if TYPE_CHECKING:
+    import msgspec
+
+EXTRA_CHECKS = 100
+"""A replay that makes this many more abort checks than any earlier attempt is polling."""
+
+
+class Caller(NamedTuple):
+    """The task or the thread that calls a step."""
+
+    handling: BaseException | None
+    """The exception that it is handling, as in a ``finally`` block."""
+    is_handler: bool
+    """Whether it runs the handler itself, and so sees the handler's exceptions."""
+    is_marked: bool = False
+    """Whether it has passed ``cleanup=True``."""
+
+    @property
+    def is_cleanup(self) -> bool:
+        """Whether the step may undo earlier steps."""
+        return self.is_marked or self.handling is not None
+
+
+class Replay:
+    """The position of one attempt among the steps that its job has stored."""
+
+    def __init__(self, more: msgspec.Raw, phase: str) -> None:
+        self._more = more
+        self._resumed = phase
+        """The name of the last step that an earlier attempt has started."""
+        self._reached: dict[str, Caller] = {}
+        self.has_caught_up = False
+        """The handler has reached that step, or has started a new one."""
+        self.refusal: BaseException | None = None
+        """The stop or the error because of which no further step starts, and the job cannot end."""
+        self.difference = ""
+        """How this attempt differs from the earlier ones, if that keeps the job from ending."""
+        self._absent: Failure | None = None
+        """An error that has not occurred again, although a cleanup had started after it."""
+        self._errors: dict[str, BaseException] = {}
+        """The own error of each step that has raised one."""
+        self.unfinished = ""
+        """The step that has raised an error, and has no result."""
+        self._stored_errors: list[BaseException] = []
+        self._substitutes: list[BaseException] = []
+        """The errors that were raised in place of a step, to lead the handler to a cleanup."""
+        self._checks = 0
+        """The abort checks since the last step."""
+        self._has_seen_abort = False
+
+    @cached_property
+    def stored(self) -> Results:
+        """The job's steps, with the changes of this attempt. Raises `RecordError`."""
+        stored = results.decode(self._more)
+        while stored.to_repeat:
+            stored.ended.pop(stored.to_repeat.pop(), None)
+        if (stored.ended or stored.cleanups) and not stored.latest:
+            # 0.7.0 stores only the phase, and shows an abort request at every check.
+            stored.latest = [self._resumed] if self._resumed else []
+            stored.most_checks = -EXTRA_CHECKS
+        return stored
+
+    def _missed(self) -> list[str]:
+        """Return the steps that this attempt must reach before it can end the job."""
+        stored = self.stored
+        required = [*stored.repeats, *stored.after_failed_cleanup, *stored.latest]
+        return [name for name in dict.fromkeys(required) if name not in self._reached]
+
+    # -- what the handler sees (rule 3) --------------------------------------------------------
+
+    def shows_abort(self, *, is_requested: bool) -> bool:
+        """Count an abort check between two steps, and return whether it sees a request."""
+        self._checks += 1
+        if self._has_seen_abort or not is_requested:
+            return self._has_seen_abort
+        check = next(reversed(self._reached), ""), self._checks
+        is_replaying = not self.has_caught_up and bool(self._missed())
+        is_polling = self._checks > self.stored.most_checks + EXTRA_CHECKS
+        if not is_replaying or is_polling or check == self.stored.abort_seen:
+            self._has_seen_abort, self.stored.abort_seen = True, check
+        return self._has_seen_abort
+
+    def answer(self, name: str, cause: BaseException | None) -> Any:
+        """Return the value of a step that has a result, or raise its error."""
+        result, caller = self.stored.ended[name], self._reached[name]
+        # The error that had led to this cleanup came from outside of a step, and has not recurred.
+        absent = self.stored.cleanups.get(name) if caller.handling is None else None
+        if absent is not None and name not in self.stored.after_failed_cleanup:
+            if not caller.is_marked:
+                raise self._exception(absent)
+            self._absent = absent  # to raise it would skip the other cleanups of this block
+        if isinstance(result, str):
+            return results.value_of(result)
+        self._errors[name] = error = self._exception(result)
+        if cause is None:
+            raise error
+        raise error from cause
+
+    def _exception(self, failure: Failure) -> Exception:
+        self._stored_errors.append(error := failure.exception())
+        return error
+
+    def is_stored(self, error: BaseException | None) -> bool:
+        """Return whether each later attempt would get ``error`` too."""
+        if _is_among(error, self._stored_errors):
+            return True
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self.is_stored, error.exceptions))
+        # `asyncio.timeout` converts the cancellation.
+        return isinstance(error, TimeoutError) and self.is_stored(cause_of_timeout(error))
+
+    # -- whether a step starts (rules 1 and 2) -------------------------------------------------
+
+    def has_reached(self, name: str) -> bool:
+        """Return whether the handler has called this step in this attempt."""
+        return name in self._reached
+
+    def reach(self, name: str, caller: Caller) -> None:
+        """Note the call of a step. Raise the caller's error if the step must be skipped."""
+        if caller.handling is not None and self._missed():
+            self._compare_error(name, caller.handling)
+        self._reached[name] = caller
+        if name not in self.stored.ended:
+            self.stored.most_checks = max(self.stored.most_checks, self._checks)
+        self._checks = 0
+        if name == self._resumed:
+            self.has_caught_up = True
+
+    def _compare_error(self, name: str, error: BaseException) -> None:
+        """Check that the earlier attempts have reached this step through an error too."""
+        stored = self.stored
+        if name in stored.cleanups:
+            self._stored_errors.append(error)
+            self._substitutes.clear()
+            return
+        if _is_among(error, self._substitutes) and not self.has_caught_up:
+            raise error  # no attempt has done the work of this cleanup's block
+        came_without_error = name in stored.ended or name in stored.latest
+        is_new_error = not (self.has_caught_up or self.is_stored(error))
+        # The error has skipped finished work, on which the later steps rely.
+        work = {*stored.ended} - {*stored.cleanups, *stored.possible_cleanups}
+        skips_work = self.has_caught_up and work - {*self._reached, *stored.latest}
+        if came_without_error or is_new_error or skips_work:
+            self.difference = f"the handler has reached its step {name!r} with a new error"
+            self.refuse(error)
+
+    def refuse(self, error: BaseException) -> None:
+        """Let no further step start, and keep this attempt from ending the job."""
+        if self.refusal is None:
+            self.refusal = error
+
+    def new_error(self, name: str) -> BaseException | None:
+        """Return the error that precedes a step, unless the job has stored it."""
+        handling = self._reached[name].handling
+        if self.is_stored(handling):
+            handling = None
+        # No step has raised. If this one has started before, a refusal would come too late.
+        if not self.unfinished:
+            return None if name == self._resumed else handling
+        error = self._errors[self.unfinished]
+        # The handler has caught the step's error, and has gone on.
+        if handling is None:
+            return error
+        # Either a timeout has cancelled the step, or the error of another task in its group.
+        if is_cancellation(error):
+            return error if all(map(follows_timeout, rules.leaves(handling))) else handling
+        # The handler may have converted the step's error.
+        return handling if rules.is_failure(handling) else error
+
+    def note_final(self, error: BaseException) -> None:
+        """Note that a cleanup follows ``error``, which no attempt will therefore retry."""
+        self.unfinished = ""
+        self._stored_errors.append(error)
+
+    def start(self, name: str) -> None:
+        """Note that a step without a result starts, or raise an error in its place."""
+        stored, caller = self.stored, self._reached[name]
+        if caller.handling is not None:
+            stored.cleanups.setdefault(name, Failure.of(caller.handling))
+        elif failure := self._reason_not_to_start(name):
+            self._substitutes.append(error := self._exception(failure))
+            raise error
+        if caller.is_marked or not (caller.is_handler or caller.is_cleanup):
+            stored.possible_cleanups.add(name)
+        stored.latest = [*self._missed(), name]
+        self.has_caught_up = True
+
+    def _reason_not_to_start(self, name: str) -> Failure | None:
+        """Return why a step that follows no error must not start, or None."""
+        stored = self.stored
+        if name == self._resumed or name in stored.cleanups:  # an earlier attempt has started it
+            return None
+        if self._reached[name].is_marked:
+            is_needed = self.has_caught_up or stored.repeats or self._absent
+            return None if is_needed else self._error_of_later_cleanup()
+        # A retry has repaired a cleanup, but its failure had already started further cleanups.
+        for cleanup in stored.after_failed_cleanup:
+            if cleanup not in self._reached:
+                self._absent = stored.cleanups[cleanup]
+        if self._absent is not None:
+            return self._absent
+        if not self.has_caught_up:
+            if failure := self._error_of_later_cleanup():
+                return failure
+            if name not in stored.latest and (later := stored.possible_cleanups - {*self._reached}):
+                return Failure(
+                    "invalid",
+                    f"the step {name!r} was not started, because {min(later)!r} has already run,"
+                    " and may be its cleanup; call steps in the handler's own task or thread,"
+                    " and give a changed handler a new job name",
+                )
+        if stored.room(name) < 0:
+            return Failure(
+                "invalid",
+                f"the step {name!r} was not started, because the job's steps have used their"
+                f" {results.MAX_STORED:,} bytes; return smaller results, or split the job",
+            )
+        return None
+
+    def _error_of_later_cleanup(self) -> Failure | None:
+        """Return the error that has led an earlier attempt to a cleanup beyond this point."""
+        stored, missed = self.stored, self._missed()
+        has_gone_on = bool(missed) and stored.cleanups.keys().isdisjoint(missed)
+        for cleanup, failure in stored.cleanups.items():
+            # The handler has recovered from a step's failure, which that step will raise again.
+            is_fallback = has_gone_on and failure in stored.ended.values()
+            if cleanup not in self._reached and not is_fallback:
+                return failure
+        return None
+
+    def note_unfinished(self, name: str, error: BaseException) -> None:
+        """Note that a step has raised an error that is not its result."""
+        self.unfinished, self._errors[name] = name, error
+
+    @property
+    def has_unfinished_cleanup(self) -> bool:
+        """Whether a cleanup has raised an error that another attempt could overcome."""
+        return bool(self.unfinished) and self._reached[self.unfinished].is_cleanup
+
+    @property
+    def was_cancelled(self) -> bool:
+        """Whether the latest step was cancelled."""
+        return bool(self.unfinished) and is_cancellation(self._errors[self.unfinished])
+
+    # -- whether the attempt can end the job (rule 4) ------------------------------------------
+
+    def note_end_of_handler(self, error: BaseException | None) -> None:
+        """Keep the job from ending if the handler has left the path of the earlier attempts."""
+        missed = self._missed()
+        if self._absent is not None:
+            self.difference = "the work cannot continue after its cleanup"
+            self.refuse(self._absent.exception())
+        elif missed and not (error is None and self._is_explained_by_deploy(missed)):
+            self.difference = f"the handler has not reached its step {missed[0]!r}"
+            early_return = Failure("invalid", "the handler has returned early")
+            self.refuse(self.stored.cleanups.get(missed[0], early_return).exception())
+
+    def _is_explained_by_deploy(self, missed: list[str]) -> bool:
+        """Return whether a handler that has returned may only have lost or renamed a step."""
+        stored = self.stored
+        if stored.repeats:  # an operator waits for the cleanups
+            return False
+        if not self.has_caught_up and not stored.cleanups.keys().isdisjoint(missed):
+            return False  # a rollback has started, so the job is not done
+        if len({*stored.ended, *missed} - {*self._reached}) == 1:  # all other steps are there
+            return True
+        # It has run new steps, and had no reason to return early.
+        return self.has_caught_up and not (self._stored_errors or self._has_seen_abort)
+
+    # -- errors of steps (rule 5) --------------------------------------------------------------
+
+    def _failed_steps(self, error: BaseException | None) -> list[str]:
+        """Return the steps whose errors have led to ``error``, in the order of their calls."""
+        if error is None:
+            return []
+        causes = list(rules.causes(error))
+        return [name for name, each in self._errors.items() if _is_among(each, causes)]
+
+    def failed_cleanups(self, error: BaseException | None) -> list[str]:
+        """Return the marked cleanups through which the handler has ended with ``error``."""
+        failed = self._failed_steps(error)
+        # An error that is raised again, as by another task's future, can lose its context.
+        if self.unfinished and self.unfinished not in failed:
+            failed.append(self.unfinished)
+        return [name for name in failed if self._reached[name].is_marked]
+
+    def prepare_retry(self, failed: list[str]) -> None:
+        """Let the next attempt run these cleanups again."""
+        stored = self.stored
+        for name in failed:
+            stored.to_repeat.add(name)
+            stored.repeats[name] = stored.repeats.get(name, 0) + 1
+        for name, caller in self._reached.items():
+            is_consequence = not set(failed).isdisjoint(self._failed_steps(caller.handling))
+            if is_consequence and name in stored.cleanups.keys() - stored.after_failed_cleanup:
+                stored.after_failed_cleanup.append(name)
+
+    def cleanup_number(self, name: str) -> int:
+        """Return 1 for a marked cleanup, plus its retries by an operator, and otherwise 0."""
+        if name in self._reached and self._reached[name].is_marked:
+            return 1 + self.stored.repeats.get(name, 0)
+        return 0
+
+    def after_abort(self, error: BaseException | None) -> tuple[rules.Decision, str]:
+        """Return how a job with an abort request ends, and the step's error for its outcome."""
+        for name in reversed(self._failed_steps(error)):
+            text, is_own = rules.describe(self._errors[name]), name not in self.stored.aborted
+            if self._reached[name].is_cleanup:  # the VM may not be as it was
+                return "fail" if is_own else "abort", text
+            if is_own:
+                return "abort", text
+        return "abort", ""
+
+
+def _is_among(error: BaseException | None, errors: Iterable[BaseException]) -> bool:
+    return any(error is each for each in errors)  # a class may define its own equality
