@@ -19,6 +19,7 @@ from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from distjob.worker import aio
 from distjob.worker.attempt import result_of as do
+from distjob.worker.retry import retry as retry_operation
 from support.wait import until
 
 __all__ = ["APIS", "InterruptedStore", "Worker", "do", "module_for"]
@@ -32,11 +33,11 @@ def module_for(job):
     return worker if isinstance(job, distjob.AsyncJobLease) else aio
 
 
-def step(job, name, function, *args):
+def step(job, name, function, *args, **options):
     """Run a step whose function may be a coroutine function, in the API of ``job``."""
     if module_for(job) is aio:
-        return aio.step(job, name, function, *args)
-    return do(worker.step(job, name, lambda: run_sync(do(function(*args)))))
+        return aio.step(job, name, function, *args, **options)
+    return do(worker.step(job, name, lambda: run_sync(do(function(*args))), **options))
 
 
 def in_thread(job, function, *args):
@@ -124,6 +125,13 @@ def ending(jobs, vm, ticket):
     """Wait for a job's end, and return its state, error and reason."""
     found = worker.outcome(jobs, vm, ticket, wait=TIMEOUT)
     return found.state, found.error, found.reason
+
+
+def retry(jobs, vm):
+    """Do what ``distjob retry`` does, once the worker has left the job."""
+    until(lambda: jobs.status(vm).long.left)
+    shard = jobs._router.route(vm)
+    shard.runner.run(retry_operation(shard.state, vm))
 
 
 def running(jobs):

@@ -89,7 +89,7 @@ def test_error_returns_after_an_interrupted_cleanup(jobs, start, end, point, err
     start({"backup": backup})
     assert (end()[0], end()[2][-4:], backup.calls) == ("failed", "full", ["delete"])
     public = worker.outcome(jobs, *end.args[1:]).public_reason
-    assert public == ("full" if error is JobFailed else "a step has failed")
+    assert public == ("full" if error is JobFailed else None)
 
 
 def test_job_is_given_up_if_its_last_attempt_does_not_reach_the_cleanup(start, end):
@@ -252,7 +252,8 @@ def test_job_is_not_done_after_its_rollback(start, end, stopped_in, state):
                 await backup.step(job, "enable")
 
     deploy_when_parked(start, backup, handler)
-    assert end() == (state, "JobFailed", "broken")
+    why = " -- errors: the handler has not reached its step 'undo'" * (state == "given up")
+    assert end() == (state, "JobFailed", f"broken{why}")
 
 
 def test_no_work_follows_a_cleanup_whose_phase_a_fail_over_has_lost(start, end, monkeypatch):
@@ -260,9 +261,9 @@ def test_no_work_follows_a_cleanup_whose_phase_a_fail_over_has_lost(start, end, 
     monkeypatch.setattr(
         loop.Attempt, "show_step", lambda self, name: do(name == "delete" or show(self, name))
     )
-    backup = Backup(before_copy=[nothing, JobFailed()], copy=[OSError()], delete=["park"])
+    backup = Backup(before_copy=[JobFailed()], delete=["park"])
     deploy_when_parked(start, backup, backup)
-    assert (end()[0], backup.calls) == ("failed", ["snapshot", "copy", "delete", "delete"])
+    assert (end()[0], backup.calls) == ("failed", ["snapshot", "delete", "delete"])
 
 
 def test_caught_error_of_the_last_attempt_is_stored_before_the_next_step(start, end):

@@ -1,0 +1,126 @@
+"""The statements of a generated handler. Each runs against a worker or against the oracle."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import dataclass
+
+from distjob import JobFailed
+
+WORK = {"succeeds": 10, "fails": 2, "is down": 2, "is down once": 2, "polls": 2, "delegates": 1}
+CLEANUP = {"succeeds": 10, "fails": 1, "is down": 1, "is down once": 2, "delegates": 3}
+CALLERS = {"handler": 8, "shield": 1, "task": 1}
+
+
+async def run_block(statements, runtime):
+    for statement in statements:
+        await statement.run(runtime)
+
+
+@dataclass
+class Step:
+    name: str
+    behaviour: str
+    is_cleanup: bool = False
+    caller: str = "handler"
+
+    async def run(self, runtime):
+        await runtime.step(self)
+
+
+@dataclass
+class AbortCheck:
+    waits: bool
+
+    async def run(self, runtime):
+        if await runtime.is_aborted(self.waits):
+            raise JobFailed("cancelled")
+
+
+@dataclass
+class Finally:
+    body: list
+    cleanups: list
+
+    async def run(self, runtime):
+        try:
+            await run_block(self.body, runtime)
+        finally:
+            await run_block(self.cleanups, runtime)
+
+
+@dataclass
+class Rollback:
+    body: list
+    cleanups: list
+
+    async def run(self, runtime):
+        try:
+            await run_block(self.body, runtime)
+        except Exception:
+            await run_block(self.cleanups, runtime)
+            raise
+
+
+@dataclass
+class Fallback:
+    body: list
+    caught: type
+    fallback: Step
+
+    async def run(self, runtime):
+        try:
+            await run_block(self.body, runtime)
+        except self.caught:
+            await self.fallback.run(runtime)
+
+
+@dataclass
+class Timeout:
+    body: list
+
+    async def run(self, runtime):
+        try:
+            async with runtime.timeout():
+                await run_block(self.body, runtime)
+        except TimeoutError:
+            raise JobFailed("too slow") from None
+
+
+class Generator:
+    """Makes one handler for the ``api``."""
+
+    def __init__(self, rng, api):
+        self._rng, self._api, self._numbers = rng, api, itertools.count(1)
+
+    def _pick(self, weights):
+        return self._rng.choices(list(weights), list(weights.values()))[0]
+
+    def _step(self, behaviour, *, is_cleanup=False, caller="handler"):
+        name = f"{'cleanup' if is_cleanup else 'work'} {next(self._numbers)}"
+        return Step(name, behaviour, is_cleanup, caller)
+
+    def _cleanups(self):
+        caller = self._pick(CALLERS | {"task": 0})  # another task does not see the error
+        behaviours = [self._pick(CLEANUP) for _ in range(self._rng.randint(1, 2))]
+        return [self._step(each, is_cleanup=True, caller=caller) for each in behaviours]
+
+    def block(self, depth=0):
+        return [self._statement(depth) for _ in range(self._rng.randint(1, 2) + (depth == 0))]
+
+    def _statement(self, depth):
+        kinds = {Step: 5, AbortCheck: 3, Timeout: self._api == "asyncio"}
+        if depth < 2:
+            kinds |= {Finally: 3, Rollback: 3, Fallback: 2}
+        kind = self._pick(kinds)
+        if kind is Step:
+            return self._step(self._pick(WORK), caller=self._pick(CALLERS))
+        if kind is AbortCheck:
+            return AbortCheck(waits=self._rng.random() < 0.5)
+        if kind is Timeout:
+            return Timeout([self._step(self._pick(WORK)), self._step("hangs")])
+        body = self.block(depth + 1)
+        if kind is Fallback:
+            behaviour, caught = self._rng.choice([("fails", JobFailed), ("is down", OSError)])
+            return Fallback([*body, self._step(behaviour)], caught, self._step("succeeds"))
+        return kind(body, self._cleanups())

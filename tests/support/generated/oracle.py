@@ -1,0 +1,83 @@
+"""Judge a job by the runs that its handler has in plain Python.
+
+A job may free its VM only if its steps and its result are those of one such run, and no cleanup has
+made that run fail. A step may repeat until it ends.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from contextlib import nullcontext
+
+from distjob import JobFailed
+from distjob.backend.runtime import run_sync
+from support.generated.handlers import run_block
+
+
+class PlainRun:
+    """One run in which each step ends as it last did in ``job``."""
+
+    timeout = nullcontext
+
+    def __init__(self, job, checks_before_abort):
+        self._job, self.checks_left = job, checks_before_abort
+        self.steps, self.failed_cleanups, self.is_done = [], [], True
+        try:
+            run_sync(run_block(job.statements, self))
+        except (JobFailed, OSError) as error:
+            self.is_done = False
+            self._note_causes(error)
+
+    def _note_causes(self, error):
+        while error is not None:
+            if str(error).startswith("cleanup"):
+                self.failed_cleanups.append(str(error))
+            error = error.__context__
+
+    async def is_aborted(self, _waits):
+        self.checks_left -= 1
+        return self.checks_left < 0
+
+    async def step(self, one):
+        error = self._job.errors.get(one.name)
+        was_aborted = error is JobFailed and one.behaviour == "delegates"
+        if error is InterruptedError or (was_aborted and one.is_cleanup):
+            self.steps.append("a step that has not finished")
+        self.steps.append(one.name)
+        if error is not None:
+            raise error(one.name)
+
+
+def plain_runs(job):
+    """Yield a run for each check at which the abort request can first be seen."""
+    for checks in itertools.count() if job.is_aborted else [math.inf]:
+        yield (run := PlainRun(job, checks))
+        if run.checks_left >= 0:
+            return
+
+
+def matching_runs(job):
+    steps = [name for name, _ in itertools.groupby(n for n in job.started if n != "new")]
+    if job.is_repaired:  # a cleanup that is retried can run after a later one
+        return [run for run in plain_runs(job) if set(run.steps) == set(steps)]
+    return [run for run in plain_runs(job) if run.steps == steps]
+
+
+def judge(job, outcome):
+    """Return "ended", or why the job was given up. Raises AssertionError for a violation."""
+    runs = matching_runs(job)
+    if outcome.state != "given up":
+        if outcome.state != "done" and set(job.started) <= {"new"}:
+            return "ended"  # before any work
+        runs = [run for run in runs if run.is_done == (outcome.state == "done")]
+        assert runs, "half-done work has freed its VM"
+        assert not all(run.failed_cleanups for run in runs), "a failed cleanup has freed its VM"
+        return "ended"
+    if job.was_killed_last:
+        return "killed"
+    if job.added and "its step" in outcome.reason:
+        return "failed check" if job.errors.get("new") else "needless"
+    assert any(run.failed_cleanups for run in runs), "the job is given up without a cause"
+    assert "the cleanup" in outcome.reason
+    return "failed cleanup"
