@@ -60,6 +60,8 @@ class Replay:
         self._stored_errors: list[BaseException] = []
         self._substitutes: list[BaseException] = []
         """The errors that were raised in place of a step, to lead the handler to a cleanup."""
+        self._started = 0
+        """The number of steps that this attempt has started."""
         self._checks = 0
         """The abort checks since the last step."""
         self._has_seen_abort = False
@@ -90,7 +92,8 @@ class Replay:
         if self._has_seen_abort or not is_requested:
             return self._has_seen_abort
         check = next(reversed(self._reached), ""), self._checks
-        is_replaying = not self.has_caught_up and bool(self._missed())
+        # One new step may be a deploy's addition. More suggest that the missed step is gone.
+        is_replaying = bool(self._missed()) and self._started <= 1
         is_polling = self._checks > self.stored.most_checks + EXTRA_CHECKS
         if not is_replaying or is_polling or check == self.stored.abort_seen:
             self._has_seen_abort, self.stored.abort_seen = True, check
@@ -199,6 +202,7 @@ class Replay:
         if caller.is_marked or not (caller.is_handler or caller.is_cleanup):
             stored.possible_cleanups.add(name)
         stored.latest = [*self._missed(), name]
+        self._started += 1
         self.has_caught_up = True
 
     def _reason_not_to_start(self, name: str) -> Failure | None:
@@ -243,6 +247,15 @@ class Replay:
             if cleanup not in self._reached and not is_fallback:
                 return failure
         return None
+
+    def note_result(self, name: str, result: str | Failure) -> None:
+        """Note that a step has ended."""
+        stored = self.stored
+        stored.ended[name] = result
+        # A check that a deploy has added has failed. A retry with the old handler may omit it.
+        is_added = self._started == 1 and len(stored.latest) > 1
+        if is_added and isinstance(result, Failure) and not self._reached[name].is_cleanup:
+            stored.latest = self._missed()
 
     def note_unfinished(self, name: str, error: BaseException) -> None:
         """Note that a step has raised an error that is not its result."""

@@ -223,7 +223,8 @@ class Steps:
             self.replay.stored.aborted.discard(name)
 
     def _set_result(self, name: str, result: str | Failure) -> None:
-        self.replay.stored.ended[name], self._has_unsaved_results = result, True
+        self.replay.note_result(name, result)
+        self._has_unsaved_results = True
         self._has_ended_call |= self._attempt.work.has_long_call(name)
 
     async def save(self, *, next_step: str = "") -> None:
