@@ -68,23 +68,44 @@ class RunnerLike(Protocol):
 
 
 class OpenBlocks:
-    """Counts the ``with`` blocks that rely on a lease. The last one to exit ends the job."""
+    """Tracks the ``with`` blocks that rely on a lease. The last one to exit ends the job.
 
-    __slots__ = ("_count", "_lock")
+    The outermost block is the first that was entered. A block of another thread or task can exit
+    after it. A *caller* identifies a thread or task, whose own blocks exit in reverse order.
+    """
+
+    __slots__ = ("_inner", "_lock", "_outermost", "failed")
 
     def __init__(self) -> None:
-        self._count = 0
+        self._outermost: object = None
+        """The caller of the outermost block while that is open."""
+        self._inner: list[object] = []
         self._lock = signal_safe(threading.RLock())
+        self.failed = False
+        """Whether an exception has left the outermost or the last block."""
 
-    def enter(self) -> None:
+    def enter(self, caller: object) -> None:
         with self._lock:
-            self._count += 1
+            if self._outermost is None and not self._inner:
+                self._outermost = caller
+            else:
+                self._inner.append(caller)
 
-    def leave(self) -> bool:
+    def is_outermost(self, caller: object) -> bool:
+        """Return whether the next block that ``caller`` leaves is the outermost one."""
+        with self._lock:
+            return caller == self._outermost and caller not in self._inner
+
+    def leave(self, caller: object) -> bool:
         """Return whether no block remains. `ExitStack.push` leaves without having entered."""
         with self._lock:
-            self._count = max(0, self._count - 1)
-            return self._count == 0
+            if caller in self._inner:
+                self._inner.remove(caller)
+            elif caller == self._outermost or not self._inner:
+                self._outermost = None
+            else:  # another caller has entered the block, so take it for the innermost one
+                self._inner.pop()
+            return self._outermost is None and not self._inner
 
 
 class BaseLease:
@@ -126,37 +147,55 @@ class BaseLease:
         elif self._held.dependency is not None and not self._runner.forked:
             self._held.dependency.note_interrupted(self._held)
 
-    def _leave_block(self, error: BaseException | None) -> bool:
+    def _leave_block(self, caller: object, error: BaseException | None) -> bool:
         """Return whether the block that exits must end the job. An inner one only checks it."""
-        is_outermost = self._blocks.leave()
+        is_last = self._record_exit(caller, error)
         if self.ended:
             return False
         if error is not None:
-            return is_outermost
-        if is_outermost and not self._outlives_blocks:
+            return is_last
+        if is_last and not self._outlives_blocks:
             return True
         BaseLease.check(self)
         return False
 
+    def _record_exit(self, caller: object, error: BaseException | None) -> bool:
+        """Record the exit of a block, and return whether it was the last one."""
+        blocks = self._blocks
+        # This precedes `leave`, after which another thread may end the job. A worker judges the
+        # exception of its handler itself.
+        if error is not None and blocks.is_outermost(caller) and not self._outlives_blocks:
+            self._note_failure(error)
+        if not blocks.leave(caller):
+            return False
+        if error is not None:
+            self._note_failure(error)
+        if blocks.failed and not self.ended:
+            self._held.detaches = self._held.must_detach
+        return True
+
     def _note_failure(self, error: BaseException) -> None:
         """Record that ``error`` leaves the job's block, and decide whether to detach the job.
 
-        The hooks and the history report the error. `HeldJob.detaches` is the decision.
+        The hooks and the history report the first error. No later one undoes a decision to detach.
         """
-        held = self._held
-        held.error = type(error).__name__
+        held, blocks = self._held, self._blocks
+        if self.ended or held.must_detach:
+            return
+        if not blocks.failed:
+            blocks.failed, held.error = True, type(error).__name__
         if held.detaches_on_error is not None:
-            held.detaches = held.detaches_on_error
-        else:  # until now, `detaches` is true for an adopted job
-            held.detaches = (held.may_orphan or held.detaches) and is_interruption(error)
-        if held.detaches and not self.lost:
+            held.must_detach = held.detaches_on_error
+        else:  # `HeldJob.detaches` is true for an adopted job
+            held.must_detach = (held.may_orphan or held.detaches) and is_interruption(error)
+        if held.must_detach and not self.lost:
             log.warning(
                 "%s: detaching %s (token %d) after %s, because its work may continue."
                 " Adopt or discard it",
                 held.key,
                 self.job,
                 self.token,
-                held.error,
+                type(error).__name__,
             )
 
     def _renew_every(self, seconds: float) -> None:
@@ -497,14 +536,14 @@ class BaseLeases(Mapping[str, L], Generic[L]):
         for lease in self._leases.values():
             lease._finish_in_background(detach=lease._held.detaches)  # noqa: SLF001
 
-    def _enter_block(self) -> None:
+    def _enter_block(self, caller: object) -> None:
         for lease in self._leases.values():
-            lease._blocks.enter()  # noqa: SLF001
+            lease._blocks.enter(caller)  # noqa: SLF001
 
-    def _leave_block(self) -> Self:
+    def _leave_block(self, caller: object, error: BaseException | None) -> Self:
         """Return the leases that no other block relies on, which this block must end."""
         leases = self._leases.items()
-        return type(self)({vm: one for vm, one in leases if one._blocks.leave()})  # noqa: SLF001
+        return type(self)({vm: one for vm, one in leases if one._record_exit(caller, error)})  # noqa: SLF001
 
     def _not_ended(self) -> list[L]:
         return [lease for lease in self._leases.values() if not lease.ended]

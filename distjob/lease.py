@@ -112,7 +112,7 @@ class Lease(BaseLease):
     def __enter__(self) -> Self:
         """Call `check`, so that the block runs only if the job is held."""
         self.check()
-        self._blocks.enter()
+        self._blocks.enter(threading.get_ident())
         return self
 
     def __exit__(
@@ -125,16 +125,14 @@ class Lease(BaseLease):
 
         If another block of this lease is still open, only raise LeaseLost if the job is lost.
         """
-        if not self._leave_block(error):
+        if not self._leave_block(threading.get_ident(), error):
             return
-        if error is None:
-            self.end()
-            return
-        self._note_failure(error)
-        detaches = self._held.detaches
+        detaches = self._held.must_detach
         try:
             (cast("AsyncJobLease", self).detach if detaches else self.end)()
         except DistjobError as end_error:
+            if error is None:
+                raise
             action = "detaching" if detaches else "ending"
             error.add_note(f"{action} the job also failed: {end_error}")
 
@@ -373,7 +371,7 @@ class Leases(BaseLeases[Lease]):
     def __enter__(self) -> Self:
         """Call `check`, so that the block runs only if all of the jobs are held."""
         self.check()
-        self._enter_block()
+        self._enter_block(threading.get_ident())
         return self
 
     def __exit__(
@@ -383,18 +381,16 @@ class Leases(BaseLeases[Lease]):
         trace: TracebackType | None,
     ) -> None:
         """End or detach each remaining job, as its own block would. Never replace an exception."""
-        self._leave_block()._finish(error)
+        self._leave_block(threading.get_ident(), error)._finish(error)
         if error is None and not self.ended:  # an outer block has the remaining jobs
             self.check()
 
     def _finish(self, error: BaseException | None) -> None:
         if self.ended:
             return
-        if error is not None:
-            for lease in self._not_ended():
-                lease._note_failure(error)
+        has_failed = any(lease._blocks.failed for lease in self._not_ended())
         try:
-            self._release(may_detach=error is not None)
+            self._release(may_detach=has_failed)
         except DistjobError as end_error:
             if error is None:
                 raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -25,6 +26,15 @@ from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
+
+
+def _caller() -> object:
+    """Identify the current task, without keeping it and the leases in its frames alive."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # the garbage collector closes a coroutine outside of its event loop
+        task = None
+    return object() if task is None else weakref.ref(task)
 
 
 class Lease(BaseLease):
@@ -108,7 +118,7 @@ class Lease(BaseLease):
     async def __aenter__(self) -> Self:
         """Call `check`, so that the block runs only if the job is held."""
         self.check()
-        self._blocks.enter()
+        self._blocks.enter(_caller())
         return self
 
     async def __aexit__(
@@ -121,16 +131,14 @@ class Lease(BaseLease):
 
         If another block of this lease is still open, only raise LeaseLost if the job is lost.
         """
-        if not self._leave_block(error):
+        if not self._leave_block(_caller(), error):
             return
-        if error is None:
-            await self.end()
-            return
-        self._note_failure(error)
-        detaches = self._held.detaches
+        detaches = self._held.must_detach
         try:
             await (cast("AsyncJobLease", self).detach() if detaches else self.end())
         except DistjobError as end_error:
+            if error is None:
+                raise
             action = "detaching" if detaches else "ending"
             error.add_note(f"{action} the job also failed: {end_error}")
 
@@ -267,7 +275,7 @@ class Leases(BaseLeases[Lease]):
     async def __aenter__(self) -> Self:
         """Call `check`, so that the block runs only if all of the jobs are held."""
         self.check()
-        self._enter_block()
+        self._enter_block(_caller())
         return self
 
     async def __aexit__(
@@ -277,18 +285,16 @@ class Leases(BaseLeases[Lease]):
         trace: TracebackType | None,
     ) -> None:
         """End or detach each remaining job, as its own block would. Never replace an exception."""
-        await self._leave_block()._finish(error)
+        await self._leave_block(_caller(), error)._finish(error)
         if error is None and not self.ended:  # an outer block has the remaining jobs
             self.check()
 
     async def _finish(self, error: BaseException | None) -> None:
         if self.ended:
             return
-        if error is not None:
-            for lease in self._not_ended():
-                lease._note_failure(error)
+        has_failed = any(lease._blocks.failed for lease in self._not_ended())
         try:
-            await self._release(may_detach=error is not None)
+            await self._release(may_detach=has_failed)
         except DistjobError as end_error:
             if error is None:
                 raise

@@ -211,7 +211,9 @@ class PermitSet:
         if held.dependency is self:
             return self.beginning
         jobs = tuple(self.unconfirmed)
-        return not any(job.may_orphan or (job.ended and job.detaches) for job in jobs)
+        return not any(
+            job.may_orphan or (job.detaches if job.ended else job.must_detach) for job in jobs
+        )
 
 
 def _deadline_of(permit: HeldJob) -> float:

@@ -96,6 +96,8 @@ def _unfinished_tickets(state: ClientState) -> dict[Key, dict[str, bool]]:
     for held in state.holdings.being_ended():  # the session may close before the end is committed
         detaches[held.key, held.ticket.id] = held.detaches
     for held in state.holdings.jobs():
+        if held.must_detach and not held.ended:  # a block of another task or thread is still open
+            detaches[held.key, held.ticket.id] = True
         if (dependency := held.dependency or held.part_of) and dependency.ends_at_close(held):
             detaches[held.key, held.ticket.id] = False
     by_key: dict[Key, dict[str, bool]] = {}

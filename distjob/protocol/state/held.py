@@ -39,6 +39,7 @@ class HeldJob:
         "loss_callbacks",
         "loss_cause",
         "more",
+        "must_detach",
         "part_of",
         "pending_progress",
         "phase",
@@ -82,6 +83,8 @@ class HeldJob:
         """Background cleanup detaches the job instead of ending it."""
         self.detaches_on_error: bool | None = None
         """Whether an exception in the lease's block detaches the job; None if its type decides."""
+        self.must_detach = False
+        """An exception detaches the job, when its last block exits or its client is closed."""
         self.hold_until = math.inf
         """The hold limit: when the job is lost even though its session is alive."""
         self.loss_cause: How | None = None
