@@ -9,11 +9,15 @@ A *manual hold* is a maintenance job that was detached on purpose, and waits for
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import EXCLUSIVE, decode_labels
+from distjob.rules.labels import EXCLUSIVE, callers_phase, decode_labels
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, JobFields, Left
+
+_MAINTENANCE = f"async {AsyncJob.MAINTENANCE}"
 
 
 class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -105,15 +109,31 @@ def complete_acceptance(job: AsyncHolder) -> AsyncHolder:
     return msgspec.structs.replace(job, more=more, outlives=True)
 
 
+def has_own_work(job: str, labels: Mapping[str, str], phase: str) -> bool:
+    """Return whether a job's owner may have left work half done that libvirt knows nothing of.
+
+    An example is the copy of a disk, on which the guest must not start. ``job`` is the type, as
+    `JobStatus.job` names it.
+    """
+    return job == _MAINTENANCE or bool(callers_phase(labels, phase))
+
+
+def is_hold(
+    job: str, left: Left | None, labels: Mapping[str, str], accepted: Acceptance | None
+) -> bool:
+    """Return whether a job with these fields of `JobStatus` is a manual hold."""
+    if job != _MAINTENANCE or left is not Left.DETACHED:
+        return False
+    # A failed ``dom.job`` block and an accepted job are detached too, but not by an operator.
+    return EXCLUSIVE not in labels and accepted is None
+
+
 def is_manual_hold(job: Holder) -> bool:
-    """Return whether ``job`` is a manual hold, as `JobStatus.on_hold` does."""
-    return (
-        isinstance(job, AsyncHolder)
-        and job.ticket.kind is AsyncJob.MAINTENANCE
-        and job.owner_gone is Left.DETACHED
-        and EXCLUSIVE not in decode_labels(job.ticket.more)
-        and acceptance_of(job.more) is None
-    )
+    """Apply `is_hold` to a stored job."""
+    if not isinstance(job, AsyncHolder):
+        return False
+    labels, accepted = decode_labels(job.ticket.more), acceptance_of(job.more)
+    return is_hold(f"async {job.ticket.kind}", job.owner_gone, labels, accepted)
 
 
 def was_manual_hold(job: AsyncHolder) -> bool:

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
-from distjob.rules.labels import EXCLUSIVE, NO_LABELS
-from distjob.rules.ownerless import Acceptance
+from distjob.rules.labels import NO_LABELS
+from distjob.rules.ownerless import Acceptance, is_hold
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
 
@@ -73,12 +73,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def on_hold(self) -> bool:
         """Whether this is a manual hold (``distjob hold``), which has no owner on purpose."""
-        return (
-            self.job == f"async {AsyncJob.MAINTENANCE}"
-            and self.left is Left.DETACHED
-            and EXCLUSIVE not in self.labels
-            and self.accepted is None
-        )
+        return is_hold(self.job, self.left, self.labels, self.accepted)
 
     @property
     def needs_owner(self) -> bool:
