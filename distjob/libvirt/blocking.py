@@ -253,8 +253,8 @@ class Domains:
         connections of many hosts at once.
 
         Only jobs that the wrapper or ``distjob run`` has begun are ended, and not those that a
-        worker will continue. Operators' holds are left alone too. Unlike a waiting call, this
-        also ends a ``maintenance`` block or one with a phase, unless it has ``on_error="detach"``.
+        worker will continue. Operators' holds are left alone too. A ``maintenance`` block, or a
+        block with a phase, may be half done. It is kept until it is adopted or discarded.
 
         Args:
             *conns: The ``libvirt.virConnect`` of each host to ask.

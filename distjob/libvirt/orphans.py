@@ -3,7 +3,7 @@
 Only a job that the wrapper or ``distjob run`` has begun for one process is ended here. Any other
 job stands for a request that a program has accepted, and that program decides when it is done.
 
-A call that meets an orphan ends fewer jobs than ``sync`` and `reconcile`; see `_has_own_work`.
+A block that may be half done although libvirt is idle is kept too; see `has_own_work`.
 """
 
 from __future__ import annotations
@@ -49,17 +49,18 @@ from distjob.rules.labels import (
     SOURCE_STATE,
     TARGET_ID,
     as_label,
-    callers_phase,
     has_call,
     is_tracked,
     own_labels,
 )
+from distjob.rules.ownerless import has_own_work
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 
 log = logging.getLogger("distjob")
 
 _FOR_A_WORKER = "a worker will continue it; if there is none, run distjob discard"
+_HALF_DONE = "its owner's work may be half done; check the guest, then adopt or discard the job"
 
 
 class Orphan(NamedTuple):
@@ -97,12 +98,16 @@ async def reconcile_vm(
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return True if job is None else None
-        if _has_own_work(job) and not job.abort:
+        if has_own_work(job.job, job.labels, job.phase) and not job.abort:
             return None  # there is nothing to end or to forward, so libvirt is not asked
         by_identity = await _by_identity(settings, conns)
         if await settings.runtime.call(_uses_monitor, by_identity.values(), vm):
             return False  # a query would wait, and occupy a slot of the program's connection
-        return (await _reconcile_one(settings, vm, job, by_identity, for_call=True)).ended
+        seen, worker = await _observe(settings, vm, job, by_identity)
+        if not job.abort:
+            # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
+            worker = None
+        return (await _reconcile_one(settings, vm, job, seen, worker)).ended
     except (DistjobError, libvirt.libvirtError) as error:
         log.info("VM %r: a call could not reconcile the VM's async job: %s", vm, error)
         return None
@@ -149,7 +154,8 @@ async def _reconcile_all(
             # Another controller may adopt, end or evict the job at any time, and the store may
             # pause its grants. The job is then left for the next run.
             with suppress(WrongJob, NotOwner, LeaseLost, JobTimeout):
-                results.append(await _reconcile_one(settings, status.vm, status.long, conns))
+                seen, worker = await _observe(settings, status.vm, status.long, conns)
+                results.append(await _reconcile_one(settings, status.vm, status.long, seen, worker))
     return results
 
 
@@ -165,14 +171,6 @@ def _is_continued(job: JobStatus) -> bool:
     # A reconciliation that adopts a job records a call, so this one was adopted by a program.
     was_handed_over = job.adopted and not has_call(job.labels)
     return CONTINUED in job.labels or was_handed_over or not is_tracked(job.labels)
-
-
-def _has_own_work(job: JobStatus) -> bool:
-    """Return whether the job's owner may have left work half done that libvirt knows nothing of.
-
-    An example is the copy of a disk. A call that ended such a job could start the guest on it.
-    """
-    return kind_of(job) is AsyncJob.MAINTENANCE or bool(callers_phase(job.labels, job.phase))
 
 
 def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
@@ -191,27 +189,31 @@ def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
     return SOURCE_ID in job.labels or is_migration(kind_of(job), job.labels)
 
 
-async def _reconcile_one(
-    settings: proxy.DomainSettings,
-    vm: str,
-    job: JobStatus,
-    conns: dict[str, native.Direct],
-    *,
-    for_call: bool = False,
-) -> Orphan:
+async def _observe(
+    settings: proxy.DomainSettings, vm: str, job: JobStatus, conns: dict[str, native.Direct]
+) -> tuple[dict[str, State], native.Direct | None]:
+    """Return the guest's state by daemon, and the domain on which libvirt does the job's work."""
     source = job.labels.get(SOURCE_ID)
     seen: dict[str, State] = {}
-    worker = None  # the domain on which libvirt does the job's work
+    worker = None
     for identity in sorted(conns, key=lambda identity: identity != source):
         domain = await settings.runtime.call(find_domain, conns[identity], vm)
         seen[identity] = await settings.runtime.call(state_of, domain)
         may_work = seen[identity] is State.BUSY and source in (identity, None) and worker is None
         if may_work and await settings.runtime.call(_does_the_work, domain, job):
             worker = domain
-    if for_call and not job.abort:
-        # Each update of the progress changes the ticket, which makes an adopter's attempt fail.
-        worker = None
-    labels = own_labels(job.labels)
+    return seen, worker
+
+
+async def _reconcile_one(
+    settings: proxy.DomainSettings,
+    vm: str,
+    job: JobStatus,
+    seen: dict[str, State],
+    worker: native.Direct | None,
+) -> Orphan:
+    """End, update or keep an orphan, given the result of `_observe`."""
+    source, labels = job.labels.get(SOURCE_ID), own_labels(job.labels)
     if _is_continued(job):
         if worker is not None and (CALL in labels or job.abort):
             await _update(settings, vm, job, {CONTINUED: "yes"} | labels, worker)
@@ -223,8 +225,9 @@ async def _reconcile_one(
     reason = unfinished(kind_of(job), job.labels, seen, placed)
     if not reason:
         # A status reads the job before its owner's session, so ``job`` can lack the last phase.
-        if for_call and _has_own_work((await result_of(settings.jobs.status(vm))).long or job):
-            return Orphan(vm, job, ended=False, reason="its owner's steps may be unfinished")
+        latest = (await result_of(settings.jobs.status(vm))).long or job
+        if has_own_work(latest.job, latest.labels, latest.phase):
+            return Orphan(vm, job, ended=False, reason=_HALF_DONE)
         # The ticket makes this fail if the job has had another owner since it was listed.
         await result_of(settings.jobs.discard(vm, ticket=job.ticket))
         return Orphan(vm, job, ended=True, reason="libvirt's work is over")

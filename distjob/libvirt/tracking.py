@@ -42,6 +42,7 @@ from distjob.rules.labels import (
     own_labels,
     with_own_labels,
 )
+from distjob.rules.ownerless import has_own_work
 from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
@@ -282,6 +283,8 @@ async def detach_if_unfinished(held: LongHeld) -> None:
         own.setdefault(CONTINUED, "yes")
     if CONTINUED in own:
         ender = "Its next owner"
+    elif has_own_work(lease.job, lease.labels, lease.phase):
+        ender = "Its block may be half done, so only its next owner or 'distjob discard'"
     elif SOURCE_ID in own:
         ender = "'distjob libvirt sync' or Domains.reconcile"
     else:

@@ -282,8 +282,17 @@ def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(
     assert (state, call.result()) == ("orphaned", 0)
 
 
-def test_reconcile_ends_an_unfinished_block(env, unfinished):
-    assert [orphan.ended for orphan in env.domains.reconcile(env.conn)] == [True]
+def test_reconcile_and_sync_keep_and_report_an_unfinished_block(env, me, unfinished):
+    sync = import_module("distjob.libvirt.orphans").reconcile_host
+    for [orphan] in me.do(me.domains.reconcile(env.conn)), sync(env.domains._settings, env.conn):
+        assert (orphan.ended, "adopt or discard" in orphan.reason) == (False, True)
+    assert env.jobs.status(env.vm).long.ticket == unfinished.ticket
+
+
+def test_stopped_maintenance_block_does_not_promise_that_sync_ends_it(env, caplog):
+    with pytest.raises(SystemExit), env.dom.job("maintenance"):
+        raise SystemExit
+    assert "only its next owner or 'distjob discard' ends it" in caplog.text
 
 
 def test_lookup_of_an_orphans_missing_guest_is_not_reported(env, libvirt, orphan, program):

@@ -118,7 +118,7 @@ def crash_in_block(env, kind, **options):
         block.__exit__(None, None, None)
 
 
-@pytest.mark.parametrize("kind", ["save", "maintenance"])
+@pytest.mark.parametrize("kind", ["save", "snapshot"])
 def test_orphan_of_a_block_is_ended_only_by_its_own_host(env, me, libvirt, tmp_path, kind):
     crash_in_block(env, kind)
     (tmp_path / "other").mkdir()
