@@ -30,6 +30,7 @@ from distjob.cli.output import (
     EX_TEMPFAIL,
     exit_on_signals,
     fail,
+    mute,
     mute_controller_warnings,
     mute_evictions,
     print_message,
@@ -125,7 +126,8 @@ def sync(
     as soon as no other copy can have run, and reports the guest until then.
 
     Also ends the orphaned jobs whose work libvirt has finished, unless a worker will continue them.
-    For the others, it updates the progress and forwards an abort request to libvirt.
+    For the others, it updates the progress and forwards an abort request to libvirt. It keeps and
+    reports a maintenance block, or a block with a phase, because that may be half done.
 
     The host's name and the store are those of the hook's settings, unless options give them.
 
@@ -138,6 +140,8 @@ def sync(
         raise click.UsageError("--connect names a remote host, so --host is needed")
     mute_controller_warnings()
     mute_evictions()
+    # A late start looks for a hold under other spellings of the UUID on purpose.
+    mute(lambda record: "each spelling is a separate" in str(record.msg))
     settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
     identity = Identity(host) if host and remote else identify(settings, host)
     store = settings.store(source)
@@ -164,9 +168,8 @@ def sync(
                 processes = partial(living_at, conn.getURI(), LIBVIRT)
                 report = placement.sync(own, conn, markers, is_own, processes)
         _print_report(report, identity.name)
-        failed = 0
         if state is not None:
-            failed = _print_starts(late_starts.repeat(settings, state, conn, own))
+            _print_starts(late_starts.repeat(settings, state, conn, own))
         guests = [] if remote else list(kept_off.find(settings, own, conn))
         for guest in guests:
             print_message(f"{guest.problem}; {guest.remedy}")
@@ -179,7 +182,7 @@ def sync(
             text = f"{verb} {status_title(orphan.job)} of {name!r} ({orphan.vm}): {orphan.reason}"
             click.echo(printable(text))
     has_conflict = report.duplicated or report.leftover or report.stranded or report.errors
-    if has_conflict or off or failed:
+    if has_conflict or off:
         sys.exit(EX_DUPLICATED)
     sys.exit(EX_DATAERR if report.unreadable else 0)
 
@@ -194,24 +197,21 @@ def _starts_after_a_failure(
     except DistjobError as error:
         if state is not None and pending.find(state):
             _print_starts(late_starts.repeat(settings, state, conn, error))
-            guests = kept_off.find_pending(state, conn)
-            for guest in guests.values():
+            guests = list(kept_off.find_in(state, None, conn))
+            for guest in guests:
                 print_message(f"{guest.problem}; {guest.remedy}")
             if metrics_file is not None:
                 _write_metrics(metrics_file, kept_off_guests=len(guests))
         raise
 
 
-def _print_starts(results: Iterable[late_starts.Result]) -> int:
-    """Print each result when it is known. Return the number of faults."""
-    faults = 0
+def _print_starts(results: Iterable[late_starts.Result]) -> None:
+    """Print each result when it is known."""
     for result in results:
         if result.problem:
             print_message(f"did not start guest {result.name!r} ({result.vm}): {result.problem}")
         else:
             click.echo(printable(f"started {result.name!r} ({result.vm})"))
-        faults += result.is_fault
-    return faults
 
 
 def _sync_stopped(identity: Identity | None, store: Settings, metrics: Path | None) -> NoReturn:

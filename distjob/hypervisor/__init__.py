@@ -13,7 +13,7 @@ boot.py         recognize a boot, its starts, and a shutdown
 pending.py      the starts of a boot that an outage has refused
 hook.py         the hook's decisions
 launchers.py    which of several copies of the launcher counts
-kept_off.py     report the guests whose start was refused
+kept_off.py     report the guests whose start was refused or has failed
 late_starts.py  repeat the pending starts, for sync
 guest_xml.py    the hook's reading and marking of a guest's XML
 incoming.py     how the hook recognizes the target of a live migration

@@ -53,6 +53,7 @@ PROBE_UUID = "9d0c5a1e-7f3b-4c62-8a54-d157704b0000"
 """The guest of probe.py. The hook reads the store, and then refuses it with `PROBE_REPLY`."""
 PROBE_REPLY = "the hook works, and refuses this test guest"
 _ALLOW, _REFUSE = 10, 11
+_START_FAILED = "by a failure of its start; see the log of libvirt's daemon"
 _CLOSE_SECONDS = 1.0
 _BATCH_SECONDS = 10.0
 """How long one process takes guests from the queue. The launcher kills it if it runs too long."""
@@ -128,10 +129,12 @@ def _handle(caller: Caller, operation: str, name: str, source: Source) -> bool:
         raise
     if not allowed:
         note("the store was unreachable")
-    elif _has_current_launcher() and caller.has_lock_driver():
-        note("by the lock driver, or by a failure of its start; see the log of libvirt's daemon")
-    else:
+    elif not _has_current_launcher():
         note(None)
+    elif caller.has_lock_driver():
+        note("by the lock driver, or by a failure of its start; see the log of libvirt's daemon")
+    elif kept_off.has_note(caller.state, name):  # an admitted start can still fail
+        note(_START_FAILED)
     return allowed
 
 
@@ -174,6 +177,7 @@ def _prepare(caller: Caller, request: _Request, settings: HostSettings, source: 
         start.forget()  # the agent must not take this start for an earlier one
         advice = "Start it again when the store is reachable"
         return _admits(caller, request, settings, source, advice)
+    kept_off.note(caller.state, request.name, _START_FAILED, cause)
     try:
         allowed = _admits(caller, request, settings, source, "distjob libvirt sync will start it")
     except Exception as error:
@@ -387,8 +391,7 @@ def _allows_start(job: JobStatus) -> bool:
 
     ``distjob hold`` makes a maintenance job without an owner, so that job needs no live session.
     """
-    on_hold = job.job == "async maintenance" and job.left == "detached"
-    return on_hold or (job.alive and job.job in _START_JOBS)
+    return job.on_hold or (job.alive and job.job in _START_JOBS)
 
 
 def _explain(error: Exception) -> str:

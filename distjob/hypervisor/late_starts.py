@@ -17,6 +17,7 @@ from distjob.hypervisor.incoming import state_folder
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
+from distjob.rules.ownerless import has_own_work
 from distjob.rules.status import JobStatus
 
 _NO_AGENT = "the agent does not answer"
@@ -29,8 +30,6 @@ class Result(NamedTuple):
     vm: str
     name: str
     problem: str = ""
-    is_fault: bool = False
-    """Whether the start has failed, and `kept_off.find` does not report on the guest."""
 
 
 def needs_daemon(settings: HostSettings) -> bool:
@@ -57,19 +56,21 @@ def repeat(
     for start in pending.find(state):
         if boot.is_shutting_down():
             return
-        obstacle = _obstacle(store.client, start.vm) if isinstance(store, Host) else ""
         domain = next((one for one in conn.listAllDomains() if one.UUIDString() == start.vm), None)
         if domain is not None and domain.isActive():  # the hook is deciding on another start
             continue
-        has_moved = domain is not None and isinstance(store, Host) and _has_moved(store, domain)
+        obstacle, has_moved = "", False
+        if domain is not None and isinstance(store, Host):
+            obstacle, has_moved = _obstacle(store.client, domain), _has_moved(store, domain)
         # The file is read last, because the guest may have been started and stopped meanwhile.
         if (refusal := start.read()) is None:
             continue
-        if domain is None or _is_cancelled(domain, refusal.cause):
+        if domain is None or pending.is_cancelled(domain, refusal.cause):
             start.forget()
         elif has_moved:
             start.forget()
-            kept_off.note(state, domain.name(), reason := "another host has claimed or saved it")
+            reason = "another host has claimed or saved it"
+            kept_off.note(state, domain.name(), reason, cause="")  # it has started there
             yield Result(start.vm, domain.name(), reason)
         elif obstacle:
             yield Result(start.vm, domain.name(), obstacle)
@@ -77,12 +78,6 @@ def repeat(
             yield _start(state, domain, start, refusal)
             # If the store has failed again, each further start would only block libvirt.
             may_start = start.read() in (None, refusal)
-
-
-def _is_cancelled(domain: Any, cause: str) -> bool:
-    if cause == pending.AUTOSTART:
-        return not domain.autostart()
-    return cause == pending.SAVED and not domain.hasManagedSaveImage()
 
 
 def _has_moved(host: Host, domain: Any) -> bool:
@@ -95,20 +90,34 @@ def _has_moved(host: Host, domain: Any) -> bool:
     return not domain.hasManagedSaveImage() and saves.is_saved_elsewhere(host, vm)
 
 
-def _obstacle(client: Client, vm: str) -> str:
+def _obstacle(client: Client, domain: Any) -> str:
     """Return why the start has to wait, or "". A job may be changing the stopped guest's disks."""
-    try:
-        job = next(filter(_may_change_guest, client.status(vm).holders), None)
-    except RecordError as error:
-        return str(error)
-    return f"it waits for the end of the job {job.job!r} of {job.controller!r}" if job else ""
+    for vm in _names_of(domain):
+        try:
+            holders = client.status(vm).holders
+        except RecordError as error:
+            return str(error)
+        if job := next(filter(_may_change_guest, holders), None):
+            return f"it waits for the end of the job {job.job!r} of {job.controller!r} on VM {vm!r}"
+    return ""
+
+
+def _names_of(domain: Any) -> list[str]:
+    """Return the VMs under which an operator may have put a guest on hold.
+
+    The store does not know a stopped guest's name, so a hold on that name has no twin on the UUID.
+    """
+    uuid = domain.UUIDString()
+    digits = uuid.replace("-", "")
+    return [uuid, domain.name(), uuid.upper(), digits, digits.upper()]
 
 
 def _may_change_guest(job: JobStatus) -> bool:
-    if job.job == "async maintenance":  # a manual hold has no owner
-        return True
-    # Any other job without an owner may be from before the power cut, and must keep no guest off.
-    return job.alive and job.job not in ("query", "agent query", "query + agent query")
+    if job.alive:
+        return job.job not in ("query", "agent query", "query + agent query")
+    # A job without an owner may be from before the power cut. It keeps the guest off only if it is
+    # a hold or half done. The phase of a job that is released with its owner does not count.
+    return job.on_hold or has_own_work(job.job, job.labels, job.phase if job.left else "")
 
 
 def _start(state: Path, domain: Any, start: pending.Start, refusal: pending.Refusal) -> Result:
@@ -123,7 +132,7 @@ def _start(state: Path, domain: Any, start: pending.Start, refusal: pending.Refu
             start.postpone(refusal.cause)
         elif start.read() == refusal:  # libvirt has refused before it called the hook
             start.forget()
-            kept_off.note(state, name, str(error))
-        return Result(start.vm, name, str(error), is_fault=refusal.cause != pending.AUTOSTART)
+        kept_off.note(state, name, str(error), refusal.cause)
+        return Result(start.vm, name, str(error))
     start.forget()  # a hook whose checks are switched off has not done so
     return Result(start.vm, name)

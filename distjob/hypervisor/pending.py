@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 AUTOSTART, SAVED, ONCE = "autostart", "saved", "once"
 """Why a guest is started: it has autostart, has a managed save, or is only wanted in this boot."""
@@ -70,6 +70,13 @@ class Start:
             file.parent.mkdir(parents=True, exist_ok=True)
             temporary.write_text(f"{cause} {os.urandom(8).hex()}")
             temporary.replace(file)
+
+
+def is_cancelled(domain: Any, cause: str) -> bool:
+    """Return whether an operator has removed the ``cause`` of a guest's start."""
+    if cause == AUTOSTART:
+        return not domain.autostart()
+    return cause == SAVED and not domain.hasManagedSaveImage()
 
 
 def find(state: Path) -> list[Start]:

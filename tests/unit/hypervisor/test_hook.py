@@ -16,11 +16,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from distjob import BackendUnavailable, Client, ConfigError
-from distjob.hypervisor import boot, daemons, hook, pending, saves
+from distjob import BackendUnavailable, Client, ConfigError, worker
+from distjob.hypervisor import boot, daemons, hook, kept_off, pending, saves
 from distjob.hypervisor.files import DATA
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.placement.host import Host
+from distjob.rules.labels import EXCLUSIVE
 from distjob.testing import crash
 from support.placement import corrupt
 from support.store_requests import fail_once, raises
@@ -153,6 +154,16 @@ def test_only_a_hold_allows_a_start_without_a_live_owner(daemon, jobs, kind, own
         lease.detach()
     assert daemon.call("prepare") == verdict
     jobs.close()
+
+
+@pytest.mark.parametrize("job", ["block", "accepted"])
+def test_detached_maintenance_job_that_is_no_hold_allows_no_start(daemon, jobs, job):
+    daemon.set(require_job="yes")
+    if job == "block":
+        jobs.begin_async(VM, "maintenance", labels={EXCLUSIVE: "yes"}).detach()
+    else:
+        worker.accept(jobs, VM, "maintenance")
+    assert (jobs.status(VM).long.left, daemon.call("prepare")) == ("detached", REFUSE)
 
 
 def test_sync_job_of_a_dead_controller_allows_no_start(daemon, jobs):
@@ -433,6 +444,23 @@ def test_agent_can_postpone_only_the_start_that_was_pending(daemon, starts):
         assert daemon.call("prepare") == ALLOW
     start.postpone_admitted()
     assert bool(start.read()) == (starts == 1)
+
+
+@pytest.mark.parametrize(
+    ("is_of_boot", "launcher", "reports"),
+    [(True, {"watchdog": "yes"}, 1), (False, {"watchdog": "yes"}, 0), (True, {}, 0)],
+)
+def test_admitted_guest_of_the_boot_is_reported_if_its_launcher_can_end_that(
+    daemon, is_of_boot, launcher, reports
+):
+    guest = SimpleNamespace(UUIDString=lambda: VM, name=lambda: "web", autostart=lambda: False)
+    conn, state = SimpleNamespace(listAllDomains=lambda _: [guest]), daemon.folder / "state"
+    daemon.environment |= launcher
+    if is_of_boot:
+        pending.Start(state, VM).postpone(pending.ONCE)
+    for _ in range(2):  # the second start is an operator's, and fails too
+        assert (daemon.call("prepare"), daemon.call("release")) == (ALLOW, ALLOW)
+        assert len(list(kept_off.find_in(state, None, conn))) == reports
 
 
 def test_wait_ends_with_its_daemon(daemon, monkeypatch):

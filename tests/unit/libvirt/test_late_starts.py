@@ -9,12 +9,14 @@ from importlib import import_module
 
 import pytest
 
-from distjob import BackendUnavailable, ConfigError
+from distjob import BackendUnavailable, Client, ConfigError
 from distjob.hypervisor import boot, kept_off, late_starts, pending
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from distjob.placement.saves import Save
+from distjob.testing import crash
+from distjob.testing.memory import MemoryStore
 from support.store_requests import raises
 
 
@@ -111,9 +113,27 @@ def test_start_waits_for_a_change_but_not_for_a_query(env, repeat):
 
 
 @pytest.mark.parametrize(("job", "result"), [("maintenance", "pending"), ("backup", "running")])
-def test_job_without_an_owner_delays_the_start_only_for_maintenance(env, repeat, job, result):
+def test_detached_job_without_a_phase_delays_only_for_maintenance(env, repeat, job, result):
     env.jobs.begin_async(env.vm, job).detach()
     assert repeat() == result
+
+
+@pytest.mark.parametrize(("policy", "result"), [("orphan", "pending"), ("release", "running")])
+def test_crashed_job_with_a_phase_delays_the_start_if_it_is_kept(env, repeat, policy, result):
+    with Client(MemoryStore(env.server)) as owner:
+        lease = owner.begin_async(env.vm, "snapshot", on_owner_loss=policy)
+        lease.set_phase("copy")
+        crash(owner)
+        assert repeat() == result
+
+
+@pytest.mark.parametrize("spelling", ["name", "upper case", "digits"])
+def test_start_waits_for_a_hold_under_any_name_of_the_guest(env, repeat, spelling):
+    names = {"name": env.raw.name(), "upper case": env.vm.upper(), "digits": uuid.UUID(env.vm).hex}
+    env.jobs.begin_async(names[spelling], "maintenance").detach()
+    assert repeat() == "pending"
+    env.jobs.discard(names[spelling])
+    assert repeat() == "running"
 
 
 def test_start_waits_while_the_jobs_of_its_guest_are_unreadable(env, repeat):
@@ -127,6 +147,51 @@ def test_start_that_libvirt_refuses_is_not_repeated(env, settings, repeat, monke
     monkeypatch.setattr(type(env.raw), "create", raises(error))
     assert repeat() == "off"
     assert ["no such network" in text for text in reports(env, settings)] == [True]
+
+
+@pytest.mark.parametrize("cause", [pending.AUTOSTART, pending.SAVED, pending.ONCE])
+def test_start_that_fails_after_the_hook_is_reported_while_it_is_wanted(
+    env, settings, start, repeat, monkeypatch, cause
+):
+    def fail(_domain):
+        start.admit(cause)
+        raise import_module("libvirt").libvirtError("no such disk")
+
+    env.raw.create()
+    env.raw.managedSave()
+    env.raw.setAutostart(cause == pending.AUTOSTART)
+    start.postpone(cause)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(env.raw), "create", fail)
+        repeat()
+    assert repeat() == "off"
+    assert ["no such disk" in text for text in reports(env, settings)] == [True]
+    env.raw.setAutostart(0)
+    env.raw.managedSaveRemove()
+    assert bool(reports(env, settings)) == (cause == pending.ONCE)
+
+
+def test_guest_without_autostart_is_not_reported_once_it_has_moved(
+    env, settings, start, repeat, tmp_path
+):
+    env.raw.setAutostart(0)
+    start.postpone(pending.ONCE)
+    kept_off.note(tmp_path, env.raw.name(), "the store was unreachable", pending.ONCE)
+    Host(env.jobs, "b").start(env.vm, "test")
+    assert (repeat(), reports(env, settings)) == ("off", [])
+
+
+@pytest.mark.usefixtures("start")
+def test_start_that_fails_in_an_outage_stays_in_the_metric(env, settings, monkeypatch, tmp_path):
+    command, file = import_module("distjob.cli.libvirt"), tmp_path / "distjob.prom"
+    settings.allow_without_store = True
+    monkeypatch.setattr(type(env.raw), "create", raises(OSError("no such disk")))
+    with (
+        pytest.raises(BackendUnavailable),
+        command._starts_after_a_failure(settings, tmp_path, env.conn, file),
+    ):
+        raise BackendUnavailable("down")
+    assert "\ndistjob_placement_kept_off_guests 1\n" in file.read_text()
 
 
 def test_new_outage_ends_the_round_and_keeps_the_start(env, start, repeat, monkeypatch):
