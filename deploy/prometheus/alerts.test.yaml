@@ -179,7 +179,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: host-a}
             exp_annotations:
-              summary: guests of host-a are still off after its boot, because distjob has refused their start
+              summary: guests of host-a are still off after its boot, because their start was refused or has failed
               what_to_do: Run distjob doctor --host on that host. If the store is unreachable, bring it back, and sync starts the guests. Otherwise doctor prints the reason and the remedy.
               runbook: docs/howto/runbooks.md#a-guest-is-kept-off
       - {eval_time: 10m, alertname: DistjobGuestKeptOff, exp_alerts: []}

@@ -161,7 +161,7 @@ groups:
         for: 5m  # after a power cut, the store may be late, and sync then starts the guests
         labels: {severity: critical}
         annotations:
-          summary: "guests of {{ $labels.instance }} are still off after its boot, because distjob has refused their start"
+          summary: "guests of {{ $labels.instance }} are still off after its boot, because their start was refused or has failed"
           what_to_do: Run distjob doctor --host on that host. If the store is unreachable, bring it back, and sync starts the guests. Otherwise doctor prints the reason and the remedy.
           runbook: docs/howto/runbooks.md#a-guest-is-kept-off
       - alert: DistjobLeftoverClaim
