@@ -191,6 +191,16 @@ class Stalled(JobEvent, frozen=True, kw_only=True):
         return True
 
 
+class Concluded(JobEvent, frozen=True, kw_only=True):
+    """A worker of this client has decided the outcome of an accepted job, or has given it up.
+
+    An attempt after which the job is retried has no such event.
+    """
+
+    outcome: Literal["done", "failed", "aborted", "given up"]
+    """The job's new state, as in `distjob.worker.JobOutcome`."""
+
+
 class SessionEvent(Event, frozen=True, kw_only=True):
     """Base class of the events about a session. A client has one session at a time per shard."""
 

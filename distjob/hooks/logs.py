@@ -17,6 +17,7 @@ from distjob.hooks import (
     AbortRequested,
     Begun,
     Blocker,
+    Concluded,
     Ended,
     Event,
     Evicted,
@@ -68,7 +69,7 @@ class LogHook:
         match event:
             case Begun(waited=waited) if waited < self._long_wait:
                 return logging.DEBUG
-            case Waiting() | Ended() | Renewed() | StoreFailed() | StoreSlow():
+            case Waiting() | Ended() | Concluded() | Renewed() | StoreFailed() | StoreSlow():
                 return logging.DEBUG
             case _:
                 return logging.INFO
@@ -129,6 +130,8 @@ def _job_message(event: JobEvent) -> tuple[Any, ...]:  # noqa: C901, PLR0912  on
             return text, event.vm, job, owner_name(event.by), reason
         case Stalled():
             return "VM %r: %s has made no progress for %.0f s", event.vm, job, event.seconds
+        case Concluded():
+            return "VM %r: %s has the outcome %r", event.vm, job, event.outcome
         case Evicted():
             holder, outcome = owner_name(event.owner), _EVICTION_OUTCOMES[event.how]
             if event.resource and event.how == "orphaned":

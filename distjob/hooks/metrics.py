@@ -2,6 +2,7 @@
 
 Metrics are labelled by job type and never by VM or resource, which keeps the number of series
 bounded. A permit in a resource has the type ``resource shared`` or ``resource exclusive``.
+The outcomes of accepted jobs also have the job's name, which selects a handler.
 
 This module needs the ``metrics`` extra: ``pip install "distjob-vm[metrics]"``. No other part of
 distjob imports it.
@@ -31,6 +32,7 @@ from distjob._util import clock
 from distjob._util.locks import signal_safe
 from distjob.hooks import (
     Begun,
+    Concluded,
     Ended,
     Event,
     Evicted,
@@ -73,8 +75,8 @@ _WAIT_BUCKETS = (
 _HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600, 14400, 86400)
 _DEPTH_BUCKETS = (1, 2, 3, 5, 10, 20, 50, 100, 200, 500)
 _LATENESS_BUCKETS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.17, 0.25, 0.35, 0.45, 0.57)
-_Mode = Literal["livesum", "livemin", "livemax"]
-"""How multiprocess mode combines the values of a gauge in all live processes."""
+_Mode = Literal["livesum", "livemin", "livemax", "max"]
+"""How multiprocess mode combines the values of a gauge. Only "max" includes dead processes."""
 
 
 class Metrics:
@@ -165,6 +167,16 @@ class Metrics:
         self._evicted = counter(
             "evicted", "Jobs of other clients that were evicted.", "type", "how"
         )
+        by_outcome = "type", "name", "outcome"
+        self._outcomes = counter("outcomes", "Accepted jobs ended or given up.", *by_outcome)
+        # Names are not known in advance, so the counter starts at 1, which Prometheus does not
+        # count as an increase. An alert on this gauge also sees the first failure.
+        self._last_outcome = gauge(
+            "last_outcome_timestamp_seconds",
+            "When an accepted job last had this outcome, in seconds since the epoch.",
+            *by_outcome,
+            mode="max",
+        )
         # A client can find an orphan of a kind that it has never begun itself.
         for kind in AsyncJob:
             self._init_series(f"async {kind}")
@@ -207,6 +219,9 @@ class Metrics:
                 self._lost.labels(job, event.how).inc()
             case Evicted():
                 self._evicted.labels(job, event.how).inc()
+            case Concluded():
+                self._outcomes.labels(job, event.job_name, event.outcome).inc()
+                self._last_outcome.labels(job, event.job_name, event.outcome).set(clock.wall())
 
     def _record_session_event(self, event: Event) -> None:
         match event:

@@ -27,10 +27,12 @@ from distjob.errors import (
     JobTimeout,
     LeaseLost,
     OutcomeUnknown,
+    RecordError,
     WrongJob,
 )
 from distjob.history import protocol as history
-from distjob.history.rules import MAX_WRITE_DELAY, Outcome, accepted_entry
+from distjob.history.rules import MAX_WRITE_DELAY, HistoryEntry, Outcome, accepted_entry
+from distjob.hooks import Concluded
 from distjob.protocol import async_job, begin, lease
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.flow import admit
@@ -38,6 +40,7 @@ from distjob.protocol.replication import confirm
 from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session, with_retries
 from distjob.protocol.state import ClientState, HeldJob, Waiter
+from distjob.protocol.state.holdings import event_fields
 from distjob.protocol.state.window import Priority
 from distjob.protocol.status import status
 from distjob.protocol.update import read_record, update_with_any_session
@@ -321,6 +324,9 @@ def update(
     held.more = more
     if ends_call:
         held.ticket = replace(held.ticket, more=without_last_call(held.ticket.more))
+    # `more` is unchanged if the job has had a new owner.
+    if cast("Acceptance", acceptance_of(more)).given_up and not before.given_up:
+        state.outbox.emit(Concluded(**event_fields(held), outcome="given up"))
 
 
 def _store_acceptance(
@@ -349,7 +355,7 @@ def _store_acceptance(
 def write_outcome(
     state: ClientState, held: HeldJob, age: float, outcome: Outcome, fields: Mapping[str, Any]
 ) -> Op[None]:
-    """Write the outcome of a job that was accepted ``age`` seconds ago.
+    """Write the outcome of a job that was accepted ``age`` seconds ago, and tell the hooks.
 
     The store refuses the write once the job's session has ended. The outcome must reach the
     replicas, unless the job was aborted: a lost replica must not keep its VM reserved.
@@ -361,13 +367,28 @@ def write_outcome(
         held.ticket, ticket, wall - age, outcome, more=held.more, ended=round(wall, 3), **fields
     )
     try:
+        yield from _store_outcome(state, held, entry)
+    except (RecordError, ConfigError):  # the worker ends the job without its entry
+        state.outbox.emit(_concluded(held, entry))
+        raise
+    state.outbox.emit(_concluded(held, entry))
+
+
+def _concluded(held: HeldJob, entry: HistoryEntry) -> Concluded:
+    if entry.outcome is Outcome.FAILED:
+        return Concluded(**event_fields(held), outcome="failed")
+    return Concluded(**event_fields(held), outcome="done" if entry.by is None else "aborted")
+
+
+def _store_outcome(state: ClientState, held: HeldJob, entry: HistoryEntry) -> Op[None]:
+    try:
         is_kept = yield from history.write_now(state, held.session, held.key.name, [entry])
     except SessionEnded:
         yield from lose_session(state, held.session, ENDED_BY_STORE)
         raise lease.not_held_error(held) from None
     if is_kept and state.pauses:
         try:
-            yield from _confirm_outcome(state, held.key.name, ticket)
+            yield from _confirm_outcome(state, held.key.name, entry.ticket)
         except BackendUnavailable:
             if entry.by is None:
                 raise

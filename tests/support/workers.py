@@ -69,7 +69,8 @@ class InterruptedStore(MemoryStore):
 class Worker:
     """A running worker with its own client. Leaving the block stops it, and raises its error."""
 
-    def __init__(self, api, settings, handlers, **options):
+    def __init__(self, api, settings, handlers, *, hooks=(), **options):
+        self._hooks = hooks
         self._ready, self._stop = threading.Event(), threading.Event()
         self._loop = None
         self._pool = ThreadPoolExecutor(1)
@@ -82,13 +83,13 @@ class Worker:
         def call(handler, job):
             return run_sync(handler(job))
 
-        with distjob.connect(settings) as self.jobs:
+        with distjob.connect(settings, hooks=self._hooks) as self.jobs:
             self._ready.set()
             handlers = {kind: partial(call, handler) for kind, handler in handlers.items()}
             worker.run(self.jobs, handlers, stop=self._stop, **options)
 
     async def _asyncio(self, settings, handlers, options):
-        async with distjob.aio.connect(settings) as self.jobs:
+        async with distjob.aio.connect(settings, hooks=self._hooks) as self.jobs:
             self._loop = asyncio.get_running_loop()
             self._task = asyncio.create_task(aio.run(self.jobs, handlers, **options))
             self._ready.set()

@@ -176,7 +176,7 @@ class Holdings:
             elif held.abort is None and (owned := record.owned(held.ticket.id)) and owned.abort:
                 held.abort = owned.abort
                 by, reason = owned.abort.by, owned.abort.reason
-                self._outbox.emit(AbortRequested(**_event_fields(held), by=by, reason=reason))
+                self._outbox.emit(AbortRequested(**event_fields(held), by=by, reason=reason))
                 self._outbox.add_callbacks(
                     partial(callback, owned.abort) for callback in held.abort_callbacks
                 )
@@ -221,7 +221,7 @@ class Holdings:
         for held, changed_at in tuple(self._progress_changed_at.items()):
             if now - changed_at >= STALL_AFTER:
                 del self._progress_changed_at[held]
-                self._outbox.emit(Stalled(**_event_fields(held), seconds=now - changed_at))
+                self._outbox.emit(Stalled(**event_fields(held), seconds=now - changed_at))
 
     def set_hold_limit(self, held: HeldJob, deadline: float) -> None:
         """Make the job expire at ``deadline``, on the local clock, unless it expires earlier."""
@@ -260,7 +260,8 @@ class Holdings:
         return True
 
 
-def _event_fields(held: HeldJob) -> dict[str, Any]:
+def event_fields(held: HeldJob) -> dict[str, Any]:
+    """Return the fields of `JobEvent` for a held job."""
     ticket = held.ticket
     return {
         **held.key.fields,
