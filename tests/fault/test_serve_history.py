@@ -16,9 +16,10 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 from selenium.webdriver import ActionChains, Keys
 
-from distjob import Client, JobEvicted, JobTimeout, connect
+from distjob import Client, JobEvicted, JobTimeout, connect, worker
 from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.history.codec import MAX_BYTES, Stamp, StoredHistory, encode
@@ -31,6 +32,7 @@ from distjob.store import ABSENT, Committed
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text, texts
 from support.wait import until
+from support.workers import Worker, ending
 
 pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.timeout(180)]
 ZONE = "Asia/Calcutta"
@@ -316,6 +318,74 @@ def test_bars_are_where_the_axis_says(page: Any, server: ServeProcess) -> None:
         (box,) = page.execute_script(BOXES, css)
         expected = [axis["03:00"] + scale * seconds for seconds in (start, end)]
         assert [box["left"], box["right"]] == pytest.approx(expected, abs=2), css
+
+
+def accepted_job(start: float, **fields: Any) -> list[HistoryEntry]:
+    """Return the entries of the whole job, its acceptance and its two attempts, in 1000 seconds."""
+    job, adopted = ("async backup", "nightly"), {"outcome": Outcome.ADOPTED, "left": Left.DETACHED}
+    whole = entry(*job, "c", start, 0, 1000, **fields)
+    return [
+        replace(whole, ticket=f"key-{whole.token}", token=None),
+        entry(*job, "a", start, 0, 100, left_at=NIGHT + start + 0.01, **adopted),
+        entry(*job, "b", start + 100, 0, 500, left_at=NIGHT + start + 400, **adopted),
+        entry(*job, "c", start + 600, 0, 400, **fields),
+    ]
+
+
+def test_attempts_of_an_accepted_job_are_parts_of_one_bar(
+    page: Any, server: ServeProcess, settings: Any
+) -> None:
+    failed = accepted_job(0, outcome=Outcome.FAILED, error="OSError")
+    store_history(settings, "retried", [*failed, *accepted_job(1200)])
+    open_history(page, server, "retried")
+    find(page, ".bar").click()
+    save_screenshot(page, "history-accepted")
+    first, second = page.execute_script(BOXES, ".bar")
+    assert first["top"] == second["top"]
+    scale = (second["left"] - first["left"]) / 1200
+    _, *attempts = page.execute_script(BOXES, ".bar[title*=failed] .holding")
+    edges = [box[side] - first["left"] for box in attempts for side in ("left", "right")]
+    assert edges == pytest.approx([scale * seconds for seconds in (100, 400, 600, 1000)], abs=2)
+    assert "failed: OSError" in text(page, "#details")
+    assert len(texts(page, "#rows tr[aria-current]")) == 4
+    find(page, "#rows tr:last-child button").click()
+    assert find(page, ".bar[aria-current]").accessible_name.endswith("ended")
+    assert_readable(page, 1280)
+
+
+@pytest.mark.parametrize("missing", [(), (1,), (2,), (3,), (1, 2, 3)], ids=str)
+def test_jobs_stay_apart_with_missing_owners_and_clock_skew(
+    page: Any, server: ServeProcess, settings: Any, missing: tuple[int, ...]
+) -> None:
+    kept = [each for index, each in enumerate(accepted_job(0)) if index not in missing]
+    later = [*accepted_job(1000), entry("async backup", "by-hand", "a", 1998, 0, 500)]
+    store_history(settings, vm := f"without {missing}", [*kept, *later])
+    open_history(page, server, vm)
+    widths = [box["right"] - box["left"] for box in page.execute_script(BOXES, ".bar")]
+    assert [width / widths[-1] for width in widths] == pytest.approx([2, 2, 1], abs=0.05)
+
+
+def test_real_accepted_job_is_one_bar_until_and_after_its_end(
+    page: Any, server: ServeProcess, recording: Any
+) -> None:
+    async def fail(_job: Any) -> None:
+        raise OSError
+
+    def only_bar() -> str:
+        open_history(page, server, "db-7")
+        (bar,) = page.execute_script(BOXES, ".bar")
+        return str(bar["title"])
+
+    with connect(recording) as client:
+        ticket = worker.accept(client, "db-7", "backup")
+    assert only_bar().endswith("detached")
+    with connect(recording) as client:
+        lease = client.adopt("db-7", "backup")
+        assert only_bar().endswith("running")
+        lease.detach()
+    with Worker("blocking", recording, {"backup": fail}, attempts=2) as running:
+        ending(running.jobs, "db-7", ticket)
+    assert only_bar().endswith("failed: OSError")
 
 
 @pytest.mark.parametrize("width", [1280, 375])

@@ -1,5 +1,6 @@
 // The history page's entry point: loads the history that the URL selects, and handles zoom and selection.
 
+import { joinAccepted } from "./accepted.js";
 import { element, plural } from "./dom.js";
 import { details, symbol, tableRow, withPeriods } from "./entry.js";
 import { describeGap, drawTimeline } from "./timeline.js";
@@ -45,7 +46,7 @@ async function load() {
 
 function show(body) {
   const entries = body.entries.map((entry) => withPeriods(entry, body.now));
-  data = { ...body, entries };
+  data = { ...body, entries, joined: joinAccepted(entries) };
   const scope = body.until !== null ? ` from ${period(body.since, body.until)}` : body.since !== null ? ` since ${dateTime(body.since)}` : "";
   const notes = [
     !body.enabled && "This VM has no stored history, and distjob serve has no history setting. To record jobs, add history: {keep: 200, max_age: 30d} to the settings of the controllers.",
@@ -77,7 +78,7 @@ function legend() {
     data.gaps.length > 0 && ["gap", "entries may be missing"],
     data.until !== null && ["band", "the entered time"],
   ];
-  const outcomes = [...new Set(data.entries.map((entry) => entry.outcome))].filter(symbol);
+  const outcomes = [...new Set(data.joined.map((entry) => entry.outcome))].filter(symbol);
   return [
     ...samples.filter(Boolean).map(([kind, text]) => element("li", {}, element("span", { class: `sample ${kind}` }), text)),
     ...outcomes.map((outcome) => element("li", {}, symbol(outcome), outcome)),
@@ -128,7 +129,8 @@ function select(entries, preferredBar) {
   const mark = (node, isCurrent) => (isCurrent ? node.setAttribute("aria-current", "true") : node.removeAttribute("aria-current"));
   const current = drawn.bars.filter((bar) => bar.entries.includes(entries[0]));
   const tabStop = preferredBar ?? current[0] ?? drawn.bars[0];
-  for (const entry of data.entries) mark(entry.row, entries.includes(entry));
+  const members = entries.flatMap((entry) => entry.members ?? entry);
+  for (const entry of data.entries) mark(entry.row, members.includes(entry));
   for (const bar of drawn.bars) {
     mark(bar, current.includes(bar));
     bar.tabIndex = bar === tabStop ? 0 : -1;
@@ -139,7 +141,7 @@ function select(entries, preferredBar) {
 }
 
 function showEntry(entry) {
-  selected = [entry];
+  selected = [data.joined.find((job) => job.members?.includes(entry)) ?? entry];
   setView(around(selected, 1));
   select(selected).focus();
 }

@@ -2,6 +2,7 @@
 //
 // No bar covers another. A bar has a minimum width, and takes the first lane of its row that has
 // room. Short entries that would collide are drawn as one bar with their number.
+// An accepted job is one entry here; see accepted.js.
 
 import { element, plural } from "./dom.js";
 import { describe, symbol } from "./entry.js";
@@ -10,6 +11,7 @@ import { period, ticks } from "./times.js";
 const SLOTS = ["async", "sync", "agent"];
 // Sizes in pixels.
 const MIN_BAR = 6;
+const MIN_PART = 4; // the borders of a part need this much
 const SHORT_BAR = 12; // only shorter bars are grouped
 const SYMBOL = 16;
 const COUNT = 34; // the number of entries in a group
@@ -47,7 +49,7 @@ export function drawTimeline(root, history, view, { grouped }) {
     if (x(time) + label.length * CHARACTER < width + 8) axis.append(sized(element("span", {}, label), { left: x(time) }));
   }
   for (const slot of SLOTS) {
-    const entries = history.entries.filter((entry) => entry.slots.includes(slot) && isVisible(entry));
+    const entries = history.joined.filter((entry) => entry.slots.includes(slot) && isVisible(entry));
     const groups = grouped ? groupShort(entries, x) : entries.map((entry) => [entry]);
     root.append(track(slot, groups.map((group) => (group.length > 1 ? groupBar(group, x) : entryBar(group[0], x, isVisible))), width));
   }
@@ -78,24 +80,47 @@ function button(entries, text, ...children) {
   return Object.assign(node, { entries });
 }
 
-function entryBar(entry, x, isVisible) {
-  const left = x(entry.start);
+function partsOfRequest(entry, x, isVisible) {
   // This part has a minimum width. The others are omitted if they are too short to be seen.
   const essential = entry.granted === null ? "waiting" : "holding";
   const periods = { waiting: [entry.start, entry.waitEnd], holding: [entry.waitEnd, entry.holdEnd], "ownerless-time": [entry.holdEnd, entry.end] };
-  const parts = Object.entries(periods)
+  return Object.entries(periods)
     .filter(([, [start, end]]) => isVisible({ start, end }))
     .map(([kind, [start, end]]) => ({ kind, width: x(end) - x(start) }))
-    .filter((part, _, visible) => part.kind === essential || part.width >= 2 || visible.length === 1);
-  for (const part of parts) {
-    part.width = Math.max(part.width, part.kind === essential ? MIN_BAR : 4);
-    part.node = sized(element("span", { class: part.kind }), { width: part.width });
+    .filter((part, _, visible) => part.kind === essential || part.width >= 2 || visible.length === 1)
+    .map(({ kind, width }) => ({ kind, width: Math.max(width, kind === essential ? MIN_BAR : MIN_PART) }));
+}
+
+// A short attempt takes its minimum width from the next part, so that many of them do not lengthen the bar.
+function partsOfAccepted(job, x, isVisible) {
+  const parts = [];
+  let right = x(job.start);
+  const extendTo = (time, kind, minimum = 0) => {
+    const width = Math.max(x(time) - right, minimum);
+    if (x(time) < right || width < MIN_PART) return;
+    parts.push({ kind, width });
+    right += width;
+  };
+  extendTo(job.waitEnd, "waiting");
+  extendTo(job.owners[0].waitEnd, "holding"); // earlier owners may be missing
+  for (const owner of job.owners) {
+    extendTo(owner.waitEnd, "ownerless-time");
+    if (isVisible({ start: owner.waitEnd, end: owner.holdEnd })) extendTo(owner.holdEnd, "holding", MIN_BAR);
   }
+  extendTo(job.owners.at(-1).end, "ownerless-time");
+  extendTo(job.end, "holding", parts.length ? 0 : MIN_BAR); // and so may later ones
+  return parts;
+}
+
+function entryBar(entry, x, isVisible) {
+  const left = x(entry.start);
+  const parts = (entry.owners ? partsOfAccepted : partsOfRequest)(entry, x, isVisible);
+  for (const part of parts) part.node = sized(element("span", { class: part.kind }), { width: part.width });
   const mark = isVisible({ start: entry.end, end: entry.end }) && symbol(entry.outcome);
   const width = parts.reduce((sum, part) => sum + part.width, mark ? SYMBOL : 0);
   const node = button([entry], describe(entry), ...parts.map((part) => part.node), mark);
   const label = `${entry.controller} · ${entry.job_name ?? entry.job.replace(/^async /, "")}${entry.outcome === "ended" ? "" : ` · ${entry.outcome}`}`;
-  return { node, left, width, label, inside: parts.find((part) => part.kind === "holding") };
+  return { node, left, width, label, inside: parts.findLast((part) => part.kind === "holding") };
 }
 
 function groupBar(entries, x) {
