@@ -12,8 +12,10 @@ from distjob.cli.output import (
     mute_evictions,
     print_result,
 )
+from distjob.cli.virsh_advice import advise_domjobabort
 from distjob.client import connect
 from distjob.limits.announcements import PermitWaiter
+from distjob.rules.jobs import AsyncJob
 from distjob.rules.messages import owner_name, status_title
 from distjob.rules.status import JobStatus
 
@@ -32,6 +34,9 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
     The job's owner is notified immediately and decides whether to stop. This command does not wait,
     not even for a running nested job. Only the first request is recorded. If the job has no
     owner, the request is kept for its next owner (see "distjob adopt").
+
+    A peer-to-peer migration under "distjob run" continues without its command. To stop it, run the
+    "virsh domjobabort" command that is printed.
 
     If no async job is running, this cancels the oldest waiting async request that has limits.
 
@@ -54,6 +59,8 @@ def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: 
                 client, vm, ticket=ticket, reason=reason, api="distjob abort", wait=wait
             )
     print_result(f"VM {vm!r}: {_describe_result(job)}")
+    if job.job == f"async {AsyncJob.MIGRATION_OUT}":
+        advise_domjobabort(vm, job.labels)
 
 
 def _describe_result(job: JobStatus) -> str:

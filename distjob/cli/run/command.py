@@ -36,6 +36,7 @@ from distjob.cli.run.execute import (
 )
 from distjob.cli.run.permits import Permits, acquire_all, parse_permits, permit_options
 from distjob.cli.run.watchdog import Policy
+from distjob.cli.virsh_advice import advise_domjobabort
 from distjob.client import Client
 from distjob.config import load
 from distjob.errors import DistjobError
@@ -170,6 +171,8 @@ def run(
             leases = client.begin_many(requests, api=api, labels=labels, wait=wait, limits=permits)
 
         def finish(code: int) -> None:
+            if migrates and code and any(each.abort_requested for each in jobs.values()):
+                advise_domjobabort(lease.vm, lease.labels, command)
             if orphans:
                 _end_or_detach(lease, code, explicit=on_owner_loss is not None, permits=permits)
             if not leases.ended:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import distjob
+from support.cli import invoke
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of
 from support.wait import until
@@ -51,9 +53,11 @@ def guest(hooked_hosts, config):
 
 
 @contextmanager
-def migrating(guest, *command):
+def migrating(guest, *command, **options):
     """Run ``command``, and yield its process when the guest's memory is being copied."""
-    with subprocess.Popen([sys.executable, *command], stdin=subprocess.DEVNULL) as process:
+    with subprocess.Popen(
+        [sys.executable, *command], stdin=subprocess.DEVNULL, **options
+    ) as process:
         try:
             until(lambda: guest.jobStats().get("data_processed"), TIMEOUT)
             yield process
@@ -110,6 +114,32 @@ def test_sync_forwards_the_abort_of_run_to_a_peer_to_peer_migration(hooked_hosts
         until(lambda: jobs.placement(vm).hosts == ("host-a",), TIMEOUT)
         assert a.sync().returncode == 0
         assert jobs.status(vm).idle
+
+
+@pytest.mark.parametrize("adviser", ["run", "abort"])
+def test_printed_command_stops_the_migration_of_an_aborted_run(
+    hooked_hosts, config, guest, adviser
+):
+    a, b = hooked_hosts
+    run = ("-m", "distjob", "run", "web-1", "--async", "migration-out", "--config", config, "--")
+    virsh = ("virsh", "-c", a.uri, "migrate", "--live", "--p2p", "--bandwidth", "1", "web-1")
+    command = (*run, *virsh, b.uri, b.migration_uri())
+    with migrating(guest, *command, stderr=subprocess.PIPE, text=True) as process:
+        of_abort = invoke("abort", "web-1", "--config", config).stderr
+        _, of_run = process.communicate(timeout=TIMEOUT)
+    assert guest.jobInfo()[0]
+    if adviser == "run":  # this command has the URI, so it works on any host
+        host, [printed] = b, re.findall(r"To stop it, run: (.*)", of_run)
+    else:
+        host, [printed] = a, re.findall(r"To stop it, run on host-a: (.*)", of_abort)
+    environment = {"PATH": os.environ["PATH"], "LIBVIRT_DEFAULT_URI": host.uri}
+    subprocess.run(["sh", "-c", printed], env=environment, check=True, timeout=TIMEOUT)
+    until(lambda: not guest.jobInfo()[0], TIMEOUT)
+    assert guest.isActive()
+    with distjob.connect(config) as jobs:
+        until(lambda: jobs.placement(guest.UUIDString()).hosts == ("host-a",), TIMEOUT)
+        assert a.sync().returncode == 0
+        assert jobs.status(guest.UUIDString()).idle
 
 
 def test_run_keeps_the_job_of_a_failed_virsh_until_sync_ends_it_without_placement(
