@@ -304,3 +304,35 @@ tests:
               what_to_do: Check that a worker has a handler for these jobs, and read its log.
               runbook: docs/howto/runbooks.md#a-vm-is-stuck
       - {eval_time: 16m, alertname: DistjobNoWorker, exp_alerts: []}
+  - name: a worker's first failure is at 2 min, and it restarts at 10 min; it gives up a job at 70 min
+    interval: 1m
+    input_series:
+      - series: 'distjob_last_outcome_timestamp_seconds{instance="ctl-a", type="async maintenance", name="resize", outcome="failed"}'
+        values: _x2 120x7 stale
+      - series: 'distjob_last_outcome_timestamp_seconds{instance="ctl-a", type="async backup", outcome="given up"}'
+        values: _x70 4200x65
+      - series: 'distjob_last_outcome_timestamp_seconds{instance="ctl-b", type="async backup", outcome="done"}'
+        values: 0+60x135
+      - series: 'distjob_last_outcome_timestamp_seconds{instance="ctl-b", type="async backup", outcome="aborted"}'
+        values: 0+60x135
+    alert_rule_test:
+      - {eval_time: 1m, alertname: DistjobJobFailed, exp_alerts: []}
+      - eval_time: 2m
+        alertname: DistjobJobFailed
+        exp_alerts: &failed_resize
+          - exp_labels: {severity: warning, instance: ctl-a, type: async maintenance, name: resize, outcome: failed}
+            exp_annotations:
+              summary: an accepted resize job on ctl-a had the outcome 'failed' in the last hour
+              what_to_do: &after_failure The worker's log names the VM and the error. Check the VM, and remove the cause. A job that is given up keeps its VM until you run distjob retry or distjob discard.
+              runbook: docs/howto/runbooks.md#a-job-has-failed
+      - {eval_time: 61m, alertname: DistjobJobFailed, exp_alerts: *failed_resize}
+      - {eval_time: 63m, alertname: DistjobJobFailed, exp_alerts: []}
+      - eval_time: 70m
+        alertname: DistjobJobFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ctl-a, type: async backup, outcome: given up}
+            exp_annotations:
+              summary: an accepted async backup job on ctl-a had the outcome 'given up' in the last hour
+              what_to_do: *after_failure
+              runbook: docs/howto/runbooks.md#a-job-has-failed
+      - {eval_time: 131m, alertname: DistjobJobFailed, exp_alerts: []}

@@ -101,6 +101,17 @@ groups:
           summary: "accepted {{ or $labels.name $labels.type }} jobs are waiting, and no worker runs one"
           what_to_do: Check that a worker has a handler for these jobs, and read its log.
           runbook: docs/howto/runbooks.md#a-vm-is-stuck
+      - alert: DistjobJobFailed
+        # increase(distjob_outcomes_total) would miss the first failure after a worker's start.
+        # The range keeps the alert when the worker restarts.
+        expr: >-
+          time() - max by (type, name, outcome, instance)
+          (max_over_time(distjob_last_outcome_timestamp_seconds{outcome=~"failed|given up"}[1h])) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "an accepted {{ or $labels.name $labels.type }} job on {{ $labels.instance }} had the outcome '{{ $labels.outcome }}' in the last hour"
+          what_to_do: The worker's log names the VM and the error. Check the VM, and remove the cause. A job that is given up keeps its VM until you run distjob retry or distjob discard.
+          runbook: docs/howto/runbooks.md#a-job-has-failed
       - alert: DistjobLeaseLost
         expr: sum by (type, instance) (increase(distjob_lost_total{how="session"}[10m])) > 0
         labels: {severity: critical}

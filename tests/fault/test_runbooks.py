@@ -42,6 +42,12 @@ def back_up(job):
         raise OSError('the pool is not mounted')
 worker.run(jobs, {'backup': back_up}, attempts=1)
 """
+FAILS = """
+def back_up(job):
+    if not os.path.exists('space'):
+        raise distjob.JobFailed('the pool is full')
+worker.run(jobs, {'backup': back_up})
+"""
 
 
 class Site:
@@ -154,6 +160,21 @@ def test_given_up_job_is_retried_or_discarded(site):
         assert worker.outcome(site.jobs, VM, ticket, wait=WAIT).state == "done"
 
         book.run("discard", TICKET=give_up("lost"))
+        site.assert_is_free(book)
+
+
+def test_failed_job_is_found_in_the_log_and_the_history_and_requested_again(site):
+    def request(key):
+        ticket = worker.accept(site.jobs, VM, "backup", key=key)
+        return worker.outcome(site.jobs, VM, ticket, wait=WAIT).state
+
+    process = site.controller(FAILS)
+    with runbook("A job has failed", site.terminal) as book:
+        assert request("first") == "failed"
+        assert VM in next(line for line in process.stderr if "has failed" in line)
+        book.run("history")
+        (site.folder / "space").touch()
+        assert (request("first"), request("second")) == ("failed", "done")
         site.assert_is_free(book)
 
 
