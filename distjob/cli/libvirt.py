@@ -61,7 +61,7 @@ EX_DUPLICATED = 3
 METRICS = {
     "duplicated_guests": "Guests of this host that another host also claims.",
     "leftover_claims": "Guests of this host with a claim that a migration has left.",
-    "kept_off_guests": "Guests that are off after a refused start at boot.",
+    "kept_off_guests": "Guests that are off after a refused or failed start at boot.",
     "sync_timestamp_seconds": "When distjob libvirt sync last finished.",
     "stranded_guests": "Guests of this host that a migration has left paused.",
 }

@@ -251,6 +251,8 @@ class Attempt:
         """End or give up a job that is not done, according to the steps that have failed."""
         if failed := self._replay.failed_cleanups(error):
             await self.steps.prepare_retry(failed)
+            # The handler or the libvirt wrapper may have replaced the error that needs a repair.
+            accepted = replace(accepted, error=rules.describe(self._replay.errors[failed[0]]))
             reason = f"the cleanup {failed[0]!r} has failed"
             await self._apply("give up", rules.with_reason(accepted, reason))
         elif self._replay.difference:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from distjob.errors import BadRequest
 from distjob.worker import results, rules
 from distjob.worker.failures import Failure
 from distjob.worker.results import Results
@@ -53,7 +54,7 @@ class Replay:
         """How this attempt differs from the earlier ones, if that keeps the job from ending."""
         self._absent: Failure | None = None
         """An error that has not occurred again, although a cleanup had started after it."""
-        self._errors: dict[str, BaseException] = {}
+        self.errors: dict[str, BaseException] = {}
         """The own error of each step that has raised one."""
         self.unfinished = ""
         """The step that has raised an error, and has no result."""
@@ -110,7 +111,7 @@ class Replay:
             self._absent = absent  # to raise it would skip the other cleanups of this block
         if isinstance(result, str):
             return results.value_of(result)
-        self._errors[name] = error = self._exception(result)
+        self.errors[name] = error = self._exception(result)
         if cause is None:
             raise error
         raise error from cause
@@ -138,6 +139,8 @@ class Replay:
         """Note the call of a step. Raise the caller's error if the step must be skipped."""
         if caller.handling is not None and self._missed():
             self._compare_error(name, caller.handling)
+        if caller.is_marked and name in self.stored.ended:
+            self._compare_order(name)
         self._reached[name] = caller
         if name not in self.stored.ended:
             self.stored.most_checks = max(self.stored.most_checks, self._checks)
@@ -163,6 +166,16 @@ class Replay:
             self.difference = f"the handler has reached its step {name!r} with a new error"
             self.refuse(error)
 
+    def _compare_order(self, cleanup: str) -> None:
+        """Check that no renamed step has repeated work that a finished cleanup had undone."""
+        order, reached = list(self.stored.ended), self._reached
+        position = order.index(cleanup)
+        gone = [name for name in order[:position] if name not in reached]
+        late = [name for name in order[position:] if name in reached]
+        if gone and not all(reached[name].is_cleanup for name in late):
+            self.difference = f"the handler has not reached its step {gone[0]!r}"
+            self.refuse(BadRequest(f"the step {late[0]!r} has run after the cleanup {cleanup!r}"))
+
     def refuse(self, error: BaseException) -> None:
         """Let no further step start, and keep this attempt from ending the job."""
         if self.refusal is None:
@@ -176,7 +189,7 @@ class Replay:
         # No step has raised. If this one has started before, a refusal would come too late.
         if not self.unfinished:
             return None if name == self._resumed else handling
-        error = self._errors[self.unfinished]
+        error = self.errors[self.unfinished]
         # The handler has caught the step's error, and has gone on.
         if handling is None:
             return error
@@ -199,7 +212,7 @@ class Replay:
         elif failure := self._reason_not_to_start(name):
             self._substitutes.append(error := self._exception(failure))
             raise error
-        if caller.is_marked or not (caller.is_handler or caller.is_cleanup):
+        elif not caller.is_handler:
             stored.possible_cleanups.add(name)
         stored.latest = [*self._missed(), name]
         self._started += 1
@@ -226,8 +239,7 @@ class Replay:
                 return Failure(
                     "invalid",
                     f"the step {name!r} was not started, because {min(later)!r} has already run,"
-                    " and may be its cleanup; call steps in the handler's own task or thread,"
-                    " and give a changed handler a new job name",
+                    " and may be its cleanup; call steps in the handler's own task or thread",
                 )
         if stored.room(name) < 0:
             return Failure(
@@ -259,7 +271,7 @@ class Replay:
 
     def note_unfinished(self, name: str, error: BaseException) -> None:
         """Note that a step has raised an error that is not its result."""
-        self.unfinished, self._errors[name] = name, error
+        self.unfinished, self.errors[name] = name, error
 
     @property
     def has_unfinished_cleanup(self) -> bool:
@@ -269,7 +281,7 @@ class Replay:
     @property
     def was_cancelled(self) -> bool:
         """Whether the latest step was cancelled."""
-        return bool(self.unfinished) and is_cancellation(self._errors[self.unfinished])
+        return bool(self.unfinished) and is_cancellation(self.errors[self.unfinished])
 
     # -- whether the attempt can end the job (rule 4) ------------------------------------------
 
@@ -303,7 +315,7 @@ class Replay:
         if error is None:
             return []
         causes = list(rules.causes(error))
-        return [name for name, each in self._errors.items() if _is_among(each, causes)]
+        return [name for name, each in self.errors.items() if _is_among(each, causes)]
 
     def failed_cleanups(self, error: BaseException | None) -> list[str]:
         """Return the marked cleanups through which the handler has ended with ``error``."""
@@ -333,7 +345,7 @@ class Replay:
     def after_abort(self, error: BaseException | None) -> tuple[rules.Decision, str]:
         """Return how a job with an abort request ends, and the step's error for its outcome."""
         for name in reversed(self._failed_steps(error)):
-            text, is_own = rules.describe(self._errors[name]), name not in self.stored.aborted
+            text, is_own = rules.describe(self.errors[name]), name not in self.stored.aborted
             if self._reached[name].is_cleanup:  # the VM may not be as it was
                 return "fail" if is_own else "abort", text
             if is_own:

@@ -29,7 +29,7 @@ class Results(msgspec.Struct, omit_defaults=True):
     cleanups: dict[str, Failure] = {}
     """The steps that have started after an error, each with that error."""
     possible_cleanups: set[str] = set()
-    """The marked cleanups, and the steps that another task or thread has called."""
+    """The steps that another task or thread than the handler's has called."""
     latest: list[str] = []
     """The step that has started last, after the earlier such steps that its attempt had missed."""
     abort_seen: tuple[str, int] | None = None

@@ -65,7 +65,9 @@ def check_job(job, seed):
 def check_retry(job, verdict):
     """Repair the cleanups, take the deploy back, and retry the job."""
     failed = [name for run in matching_runs(job) for name in run.failed_cleanups]
-    job.is_repaired, job.added = True, []
+    job.is_repaired = True
+    if verdict != "failed cleanup":
+        job.added = []
     retry(job.jobs, job.vm)
     outcome = job.finish()
     if verdict == "failed cleanup":

@@ -1,0 +1,333 @@
+"""A job whose work or rollback has not finished keeps its VM, and says why."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from contextlib import suppress
+
+import pytest
+
+from distjob import JobFailed, worker
+from distjob.worker import stop
+from support.workers import TIMEOUT, do, ending, module_for, retry, step
+
+on_asyncio = pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+
+
+class Case:
+    """An accepted job. Its steps are recorded, and raise the next of their ``errors``."""
+
+    def __init__(self, jobs, start):
+        self.jobs, self.start = jobs, start
+        self.ticket = worker.accept(jobs, "vm", "backup")
+        self.calls, self.errors, self._is_parked = [], {}, threading.Event()
+
+    def step(self, job, name, **options):
+        return step(job, name, lambda: self.calls.append(name) or self.fail(name), **options)
+
+    def cleanup(self, job, name):
+        return self.step(job, name, cleanup=True)
+
+    def fail(self, name):
+        if self.errors.get(name):
+            raise self.errors[name].pop(0)(name)
+
+    async def abort(self, job):
+        await do(job._parent.abort("vm", reason="not needed"))
+        await do(job.wait_abort())
+
+    async def park(self, job):
+        """Wait for the worker's stop, but only once."""
+        if not self._is_parked.is_set():
+            self._is_parked.set()
+            await do(job.wait_abort())
+
+    def run_until_parked(self, handler, attempts=2):
+        with self.start({"backup": handler}, attempts=attempts):
+            assert self._is_parked.wait(TIMEOUT)
+
+    def run(self, handler, **others):
+        """Return the state and the reason with which the job ends."""
+        with self.start({"backup": handler, **others}, attempts=2):
+            return ending(self.jobs, "vm", self.ticket)[::2]
+
+    def retry(self, handler, **others):
+        retry(self.jobs, "vm")
+        self.calls.clear()
+        return self.run(handler, **others)
+
+
+@pytest.fixture
+def case(jobs, start, monkeypatch):
+    monkeypatch.setattr(stop, "STEP_GRACE", 0.0)
+    return Case(jobs, start)
+
+
+def given_up(text, why):
+    return "given up", f"{text} -- errors: {why}"
+
+
+# -- what a replay sees ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "check", [lambda job: job.abort_requested, lambda job: job.wait_abort(0)], ids=["get", "wait"]
+)
+def test_abort_shows_from_the_check_that_first_saw_it(case, check):
+    seen = []
+
+    async def handler(job):
+        seen.append(bool(await do(check(job))))
+        await step(job, "drain", case.abort, job)
+        seen.append(bool(await do(check(job))))
+        await case.cleanup(job, "undrain")
+
+    case.errors = {"undrain": [OSError]}
+    assert (case.run(handler)[0], seen) == ("done", [False, True, False, True])
+
+
+def test_replay_that_polls_sees_the_abort(jobs, case):
+    async def old(job):
+        await step(job, "copy", case.park, job)
+
+    async def new(job):
+        while not await do(job.wait_abort(1)):
+            pass
+        await old(job)
+
+    case.run_until_parked(old)
+    jobs.abort("vm")
+    assert case.run(new)[0] == "done"
+
+
+def test_replay_enters_the_except_block_of_the_first_run(case):
+    async def handler(job):
+        try:
+            await case.step(job, "start")
+        except ConnectionError:
+            await step(job, "undo", case.park, job)
+            await case.step(job, "report")
+            raise
+
+    case.errors = {"start": [ConnectionError]}
+    case.run_until_parked(handler, attempts=1)
+    assert (case.run(handler), case.calls) == (("failed", "start"), ["start", "report"])
+
+
+# -- missed steps ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("errors", "state"), [([], "done"), ([JobFailed], "failed")])
+def test_new_check_gives_the_job_up_and_the_old_handler_ends_it(case, errors, state):
+    async def old(job):
+        await case.step(job, "stop")
+        try:
+            await case.park(job)
+            await case.step(job, "change")
+        finally:
+            await case.step(job, "start")
+
+    async def new(job):
+        await case.step(job, "check")
+        await old(job)
+
+    case.errors = {"check": [JobFailed], "change": list(errors)}
+    case.run_until_parked(old)
+    assert case.run(new) == given_up("check", "the handler has not reached its step 'stop'")
+    assert (case.retry(old)[0], case.calls) == (state, ["change", "start"])
+
+
+def test_new_check_does_not_roll_back_work_on_which_later_steps_rely(case):
+    async def handler(job):
+        with suppress(JobFailed):
+            try:
+                if case.calls:
+                    await case.step(job, "check")
+                await case.step(job, "attach")
+            except Exception:
+                await case.cleanup(job, "detach")
+                raise
+        await step(job, "copy", case.park, job)
+
+    case.errors = {"check": [JobFailed]}
+    case.run_until_parked(handler)
+    assert (case.run(handler)[0], case.calls) == ("given up", ["attach", "check"])
+
+
+@pytest.mark.parametrize(
+    ("names", "state"),
+    [
+        (["stop", "start"], "done"),
+        (["stop", "start", "notify"], "done"),
+        (["log", "stop", "start", "report"], "done"),
+        (["stop"], "given up"),
+        (["halt", "start", "report"], "given up"),
+    ],
+)
+def test_return_is_believed_if_a_harmless_change_explains_it(case, names, state):
+    async def handler(job, names=("stop", "start", "report")):
+        for name in names:
+            await case.step(job, name, cleanup=name == "start")
+        await case.park(job)
+
+    case.run_until_parked(handler)
+    assert case.run(lambda job: handler(job, names))[0] == state
+
+
+@pytest.mark.parametrize(
+    ("name", "function", "cleanup", "text"),
+    [
+        ("stop", list, True, "has already called"),
+        ("start", None, True, "needs a function"),
+        ("start", list, list, "takes cleanup=True or False"),
+    ],
+)
+def test_invalid_call_of_a_cleanup_keeps_the_vm(case, name, function, cleanup, text):
+    async def handler(job):
+        await case.step(job, "stop")
+        await do(module_for(job).step(job, name, function, cleanup=cleanup))
+
+    state, reason = case.run(handler)
+    assert (state, text in reason) == ("given up", True)
+
+
+def test_error_that_does_not_recur_skips_no_marked_cleanup(case):
+    async def handler(job):
+        try:
+            case.fail("lookup")
+        finally:
+            await step(job, "detach", case.park, job, cleanup=True)
+            await case.cleanup(job, "start")
+        await case.step(job, "report")
+
+    case.errors = {"lookup": [JobFailed]}
+    case.run_until_parked(handler)
+    assert case.run(handler) == given_up("lookup", "the work cannot continue after its cleanup")
+    assert case.calls == ["start"]
+
+
+# -- failed cleanups ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("errors", [[JobFailed], [OSError, OSError]])
+@pytest.mark.parametrize("state", ["done", "failed", "aborted"])
+def test_failed_cleanup_keeps_the_vm_until_a_retry(case, errors, state):
+    async def handler(job):
+        try:
+            try:
+                if state == "aborted":
+                    await step(job, "wait", case.abort, job)
+                if state != "done":
+                    raise JobFailed
+            finally:
+                await case.cleanup(job, "detach")
+                await case.cleanup(job, "delete")
+        finally:
+            await case.cleanup(job, "start")
+
+    case.errors = {"detach": list(errors)}
+    assert case.run(handler) == given_up("detach", "the cleanup 'detach' has failed")
+    assert case.calls[-1] == "start"
+    assert (case.retry(handler)[0], case.calls) == (state, ["detach", "delete"])
+
+
+@pytest.mark.parametrize("has_more_work", [False, True])
+def test_retry_does_not_finish_work_that_was_rolled_back(case, has_more_work):
+    async def handler(job):
+        try:
+            await case.cleanup(job, "thaw")
+            if has_more_work:
+                await case.step(job, "copy")
+        except Exception:
+            await case.cleanup(job, "undo")
+            raise
+        finally:
+            await case.cleanup(job, "enable")
+
+    case.errors = {"thaw": [JobFailed]}
+    case.run(handler)
+    assert (case.retry(handler)[0], case.calls) == ("given up", ["thaw"])
+
+
+def test_caught_failure_of_a_cleanup_does_not_keep_the_vm(case):
+    async def handler(job):
+        with suppress(JobFailed):
+            await case.cleanup(job, "delete")
+        raise JobFailed("full")
+
+    case.errors = {"delete": [JobFailed]}
+    assert case.run(handler) == ("failed", "full")
+
+
+@on_asyncio
+def test_timeout_of_a_cleanup_keeps_the_vm(case):
+    async def handler(job):
+        async with asyncio.timeout(0):
+            await step(job, "start", asyncio.Event().wait, cleanup=True)
+
+    assert case.run(handler)[0] == "given up"
+
+
+def test_cleanup_delegates_after_an_abort_and_again_after_a_retry(case):
+    async def handler(job):
+        def start_all():
+            return module_for(job).delegate(job, "start", {"guest": None})
+
+        try:
+            await step(job, "wait", case.abort, job)
+            raise JobFailed
+        finally:
+            await step(job, "start all", start_all, cleanup=True)
+
+    def start(job):
+        return case.step(job, "start")
+
+    case.errors = {"start": [JobFailed]}
+    assert (case.run(handler, start=start)[0], case.calls) == ("given up", ["start"])
+    assert (case.retry(handler, start=start), case.calls) == (("aborted", "not needed"), ["start"])
+
+
+@pytest.mark.parametrize(
+    ("failing", "result"),
+    [
+        ("", ("aborted", "not needed")),
+        ("change", ("aborted", "change")),
+        ("undo", ("failed", "undo")),
+    ],
+)
+def test_abort_hides_no_error_of_an_unmarked_step(case, failing, result):
+    def poll(job):
+        if job.abort_requested:
+            raise JobFailed("cancelled")
+
+    async def handler(job):
+        try:
+            await step(job, "wait", case.abort, job)
+            await case.step(job, "change")
+            await step(job, "poll", poll, job)
+        finally:
+            await case.step(job, "undo")
+
+    case.errors = {failing: [JobFailed]}
+    assert case.run(handler) == result
+
+
+# -- a blocked event loop ----------------------------------------------------------------------
+
+
+@on_asyncio
+@pytest.mark.real_time
+def test_step_that_blocks_the_event_loop_uses_an_attempt(jobs, case, start, caplog):
+    def block(job):
+        case.calls.append("copy")
+        while job.remaining:
+            time.sleep(0.01)
+
+    handlers = {"backup": lambda job: step(job, "copy", block, job)}
+    start(handlers, {"session": {"ttl": 1}}, attempts=2)
+    state, _, reason = ending(jobs, "vm", case.ticket)
+    assert (state, case.calls) == ("given up", ["copy", "copy"])
+    assert "asyncio.to_thread" in reason
+    assert "asyncio.to_thread" in caplog.text
