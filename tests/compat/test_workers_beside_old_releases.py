@@ -263,6 +263,26 @@ def test_old_worker_finishes_the_cleanup_of_a_new_one_and_repeats_no_step(settin
         assert ending(jobs, "vm", ticket) == ("failed", "JobFailed", "the pool is full")
 
 
+@with_each(WITH_STEPS)
+def test_job_of_an_old_worker_keeps_its_vm_if_the_new_handler_misses_its_step(settings, old):
+    def check():
+        raise distjob.JobFailed("the VM is off")
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        old(f"""{OLD_WORKER}
+            calls = []
+            def handler(job):
+                worker.step(job, "stop", calls.append, "stop")
+                job.wait_abort()
+            worker.run(jobs, dict(backup=handler), stop=when(lambda: calls))
+        """)
+        handlers = {"backup": lambda job: step(job, "check", check)}
+        with Worker("blocking", settings, handlers, attempts=1):
+            state, _, reason = ending(jobs, "vm", ticket)
+    assert (state, reason.endswith("has not reached its step 'stop'")) == ("given up", True)
+
+
 @pytest.mark.third_tier  # it checks released code, which cannot change
 @with_each(WITH_MARKERS)
 def test_old_release_keeps_a_new_field_only_where_the_codec_says(settings, old):

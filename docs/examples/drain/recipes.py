@@ -40,16 +40,31 @@ async def power_off(dom: AsyncDomain) -> None:
         await dom.destroy()  # a real service tries shutdown() first
 
 
+async def power_on(dom: AsyncDomain) -> None:
+    if not await dom.isActive():
+        await dom.create()
+
+
+async def memory_of(dom: AsyncDomain) -> int:
+    text = await dom.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)
+    return int(ElementTree.fromstring(text).findtext("currentMemory"))  # noqa: S314
+
+
 async def resize(jobs: AsyncClient, job: AsyncJobLease) -> None:
     dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, job.labels["host"]))
     async with dom.job(job):
         was_running = await worker.step(job, "check", dom.isActive)
-        await worker.step(job, "stop", power_off, dom)
+        old = await worker.step(job, "read size", memory_of, dom)
         try:
+            await worker.step(job, "stop", power_off, dom)
             await worker.step(job, "change", dom.setMemoryFlags, int(job.labels["KiB"]), CONFIG)
-        finally:
             if was_running:
                 await worker.step(job, "start", dom.create)
+        except Exception:
+            await worker.step(job, "undo change", dom.setMemoryFlags, old, CONFIG, cleanup=True)
+            if was_running:
+                await worker.step(job, "undo stop", power_on, dom, cleanup=True)
+            raise
 
 
 async def disk_of(dom: AsyncDomain) -> str:
@@ -82,7 +97,7 @@ async def back_up(jobs: AsyncClient, job: AsyncJobLease) -> None:
             await worker.step(job, "snapshot", add_overlay, dom, overlay)
             await worker.step(job, "copy", asyncio.to_thread, shutil.copyfile, disk, copy)
         finally:
-            await worker.step(job, "merge", merge, dom, overlay)
+            await worker.step(job, "merge", merge, dom, overlay, cleanup=True)
 
 
 async def drain_in_time(jobs: AsyncClient, job: AsyncJobLease) -> None:

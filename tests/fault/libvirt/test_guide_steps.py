@@ -32,7 +32,7 @@ from support.guide_worker import EXAMPLE
 from support.libvirt_lab import DISK, TIMEOUT
 from support.servers import require_libvirt
 from support.wait import until
-from support.workers import APIS, Worker, do, ending, module_for
+from support.workers import APIS, Worker, do, ending, module_for, retry
 
 pytestmark = [pytest.mark.xdist_group("drain"), pytest.mark.timeout(900)]
 FOR_THREADS = {
@@ -68,7 +68,7 @@ class Probe:
         self.how, self.point = how, (step, moment)
         self.reached, self.effects = threading.Event(), Counter()
 
-    async def step(self, job, name, function, *args):
+    async def step(self, job, name, function, *args, **options):
         async def call():
             await self.reach(job, name, "before its effect")
             result = await do(function(*args))
@@ -78,7 +78,7 @@ class Probe:
 
         module = module_for(job)
         wrapped = (lambda: run_sync(call())) if module is worker else call
-        result = await do(module.step(job, name, wrapped))
+        result = await do(module.step(job, name, wrapped, **options))
         await self.reach(job, name, "after it")
         return result
 
@@ -100,6 +100,18 @@ class Abort(Probe):
         if point == self.point:
             await do(job._parent.abort(job.vm))
             await do(job.wait_abort())
+
+
+class Broken(Probe):
+    """Makes some steps fail before their effect."""
+
+    def __init__(self, error, *steps):
+        super().__init__()
+        self.error, self.steps = error, steps
+
+    async def reach(self, job, step, moment):
+        if step in self.steps and moment == "before its effect":
+            raise self.error(step)
 
 
 class Site:
@@ -134,8 +146,8 @@ class Site:
         module.worker = SimpleNamespace(step=self.step, delegate=module.worker.delegate)
         return module
 
-    def step(self, *args):
-        call = self.probe.step(*args)
+    def step(self, *args, **options):
+        call = self.probe.step(*args, **options)
         return run_sync(call) if self.api == "blocking" else call
 
     def worker(self, attempts):
@@ -236,19 +248,33 @@ def site(request, site_class, libvirt_pair, fresh_namespace, monkeypatch):
 
 
 class Resize:
-    steps = ("check", "stop", "change", "start")
+    steps = ("check", "read size", "stop", "change", "start")
 
-    def __init__(self, site):
-        self.site, self.guest, self.size = site, site.boot(), 16384
+    def __init__(self, site, **options):
+        self.site, self.guest, self.size = site, site.boot(**options), 16384
 
     def check(self, probe):
         site, guest, starts = self.site, self.guest, self.site.starts("a")
         self.size += 1024
-        labels = {"host": "a", "KiB": str(self.size)}
-        assert site.run(probe, guest.UUIDString(), "resize", labels) == DONE
+        assert self.run(probe) == DONE
         xml = guest.XMLDesc(site.libvirt.VIR_DOMAIN_XML_INACTIVE)
         assert f">{self.size}</currentMemory>" in xml
         assert (site.guests("a"), site.starts("a")) == ({guest.name(): True}, starts + 1)
+
+    def run(self, probe):
+        labels = {"host": "a", "KiB": str(self.size)}
+        return self.site.run(probe, self.guest.UUIDString(), "resize", labels)
+
+    def state(self):
+        return self.guest.isActive(), self.guest.XMLDesc(self.site.libvirt.VIR_DOMAIN_XML_INACTIVE)
+
+    def retry(self):
+        """Retry the job without a disturbance, and return how it has ended."""
+        site, vm = self.site, self.guest.UUIDString()
+        ticket, site.probe = site.jobs.status(vm).long.accepted.ticket, Probe()
+        retry(site.jobs, vm)
+        with site.worker(1):
+            return ending(site.jobs, vm, ticket)
 
 
 class Backup:
@@ -351,6 +377,37 @@ def test_abort_request_at_any_step_of_a_backup_leaves_no_overlay(site):
 
 def test_abort_request_during_a_resize_does_not_leave_the_guest_off(site):
     Resize(site).check(Abort("change"))
+
+
+@pytest.mark.parametrize("error", [distjob.JobFailed, ConnectionError])
+def test_resize_that_fails_at_any_step_leaves_the_guest_as_before(site, error):
+    before = (resize := Resize(site)).state()
+    for step in resize.steps:
+        assert resize.run(Broken(error, step)) == ("failed", error.__name__, step)
+        assert resize.state() == before
+
+
+@pytest.mark.parametrize("error", [distjob.JobFailed, ConnectionError])
+def test_resize_whose_rollback_fails_keeps_the_guest_until_a_retry_repairs_it(site, error):
+    before = (resize := Resize(site)).state()
+    for step, undo in product(("stop", "change", "start"), ("undo change", "undo stop")):
+        state, _, reason = resize.run(Broken(error, step, undo))
+        assert (state, f"the cleanup {undo!r} has failed" in reason) == ("given up", True)
+        assert resize.retry() == ("failed", error.__name__, step)
+        assert resize.state() == before
+
+
+@pytest.mark.parametrize("probe", [Probe, partial(Abort, "change")])
+def test_resize_of_a_guest_that_cannot_start_is_given_up_until_its_disk_is_back(site, probe):
+    disk = site.new_file(1)
+    before = (resize := Resize(site, devices=DISK.format(file=disk))).state()
+    moved = disk.rename(disk.with_suffix(".moved"))
+    state, _, reason = resize.run(probe())
+    assert (state, "the cleanup 'undo stop' has failed" in reason) == ("given up", True)
+    assert disk.name in reason
+    moved.rename(disk)
+    assert resize.retry()[:2] == ("failed" if probe is Probe else "aborted", "libvirtError")
+    assert resize.state() == before
 
 
 def test_backup_is_merged_after_the_error_of_its_last_attempt(site):

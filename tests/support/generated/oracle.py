@@ -77,7 +77,7 @@ def judge(job, outcome):
     if job.was_killed_last:
         return "killed"
     if job.added and "its step" in outcome.reason:
-        return "failed check" if job.errors.get("new") else "needless"
+        return "failed check" if job.added[0].behaviour == "fails" else "needless"
     assert any(run.failed_cleanups for run in runs), "the job is given up without a cause"
     assert "the cleanup" in outcome.reason
     return "failed cleanup"
