@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 EXTRA_CHECKS = 100
 """A replay that makes this many more abort checks than any earlier attempt is polling."""
+_UNDONE = "the work cannot continue after its cleanup"
 
 
 class Caller(NamedTuple):
@@ -61,8 +62,8 @@ class Replay:
         self._stored_errors: list[BaseException] = []
         self._substitutes: list[BaseException] = []
         """The errors that were raised in place of a step, to lead the handler to a cleanup."""
-        self._started = 0
-        """The number of steps that this attempt has started."""
+        self._started: list[str] = []
+        """The steps that this attempt has started."""
         self._checks = 0
         """The abort checks since the last step."""
         self._has_seen_abort = False
@@ -94,7 +95,7 @@ class Replay:
             return self._has_seen_abort
         check = next(reversed(self._reached), ""), self._checks
         # One new step may be a deploy's addition. More suggest that the missed step is gone.
-        is_replaying = bool(self._missed()) and self._started <= 1
+        is_replaying = bool(self._missed()) and len(self._started) <= 1
         is_polling = self._checks > self.stored.most_checks + EXTRA_CHECKS
         if not is_replaying or is_polling or check == self.stored.abort_seen:
             self._has_seen_abort, self.stored.abort_seen = True, check
@@ -139,7 +140,7 @@ class Replay:
         """Note the call of a step. Raise the caller's error if the step must be skipped."""
         if caller.handling is not None and self._missed():
             self._compare_error(name, caller.handling)
-        if caller.is_marked and name in self.stored.ended:
+        if caller.is_marked:
             self._compare_order(name)
         self._reached[name] = caller
         if name not in self.stored.ended:
@@ -167,13 +168,20 @@ class Replay:
             self.refuse(error)
 
     def _compare_order(self, cleanup: str) -> None:
-        """Check that no renamed step has repeated work that a finished cleanup had undone."""
-        order, reached = list(self.stored.ended), self._reached
+        """Check that no work of a cleanup's block has run after that cleanup."""
+        stored, reached = self.stored, self._reached
+        order = [*stored.ended] if cleanup in stored.ended else stored.latest
+        if cleanup not in order:
+            return
         position = order.index(cleanup)
-        gone = [name for name in order[:position] if name not in reached]
-        late = [name for name in order[position:] if name in reached]
-        if gone and not all(reached[name].is_cleanup for name in late):
-            self.difference = f"the handler has not reached its step {gone[0]!r}"
+        late = [name for name in (*order[position:], *self._started) if name in reached]
+        if all(reached[name].is_cleanup for name in late):
+            return
+        # A deploy may add a step at the top, so only these two signs count.
+        ends_block = next(reversed(reached)) in late
+        is_renamed = any(name not in reached for name in order[:position])
+        if ends_block or is_renamed:
+            self.difference = _UNDONE
             self.refuse(BadRequest(f"the step {late[0]!r} has run after the cleanup {cleanup!r}"))
 
     def refuse(self, error: BaseException) -> None:
@@ -215,7 +223,7 @@ class Replay:
         elif not caller.is_handler:
             stored.possible_cleanups.add(name)
         stored.latest = [*self._missed(), name]
-        self._started += 1
+        self._started.append(name)
         self.has_caught_up = True
 
     def _reason_not_to_start(self, name: str) -> Failure | None:
@@ -232,20 +240,34 @@ class Replay:
                 self._absent = stored.cleanups[cleanup]
         if self._absent is not None:
             return self._absent
-        if not self.has_caught_up:
-            if failure := self._error_of_later_cleanup():
-                return failure
-            if name not in stored.latest and (later := stored.possible_cleanups - {*self._reached}):
-                return Failure(
-                    "invalid",
-                    f"the step {name!r} was not started, because {min(later)!r} has already run,"
-                    " and may be its cleanup; call steps in the handler's own task or thread",
-                )
+        if not self.has_caught_up and (failure := self._reason_not_to_insert(name)):
+            return failure
         if stored.room(name) < 0:
             return Failure(
                 "invalid",
                 f"the step {name!r} was not started, because the job's steps have used their"
                 f" {results.MAX_STORED:,} bytes; return smaller results, or split the job",
+            )
+        return None
+
+    def _reason_not_to_insert(self, name: str) -> Failure | None:
+        """Return why new work must not run before steps that have already started, or None."""
+        stored = self.stored
+        if failure := self._error_of_later_cleanup():
+            return failure
+        if name in stored.latest:
+            return None
+        if later := stored.possible_cleanups - {*self._reached}:
+            return Failure(
+                "invalid",
+                f"the step {name!r} was not started, because {min(later)!r} has already run,"
+                " and may be its cleanup; call steps in the handler's own task or thread",
+            )
+        if stored.abort_seen and not self._has_seen_abort and self._missed():
+            return Failure(
+                "invalid",
+                f"the step {name!r} was not started, because an earlier attempt may have skipped"
+                " it after the abort request; give a changed handler a new job name",
             )
         return None
 
@@ -265,7 +287,7 @@ class Replay:
         stored = self.stored
         stored.ended[name] = result
         # A check that a deploy has added has failed. A retry with the old handler may omit it.
-        is_added = self._started == 1 and len(stored.latest) > 1
+        is_added = self._started == [name] and len(stored.latest) > 1
         if is_added and isinstance(result, Failure) and not self._reached[name].is_cleanup:
             stored.latest = self._missed()
 
@@ -289,7 +311,7 @@ class Replay:
         """Keep the job from ending if the handler has left the path of the earlier attempts."""
         missed = self._missed()
         if self._absent is not None:
-            self.difference = "the work cannot continue after its cleanup"
+            self.difference = _UNDONE
             self.refuse(self._absent.exception())
         elif missed and not (error is None and self._is_explained_by_deploy(missed)):
             self.difference = f"the handler has not reached its step {missed[0]!r}"

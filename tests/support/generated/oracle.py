@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from contextlib import nullcontext
 
 from distjob import JobFailed
@@ -76,7 +77,7 @@ def judge(job, outcome):
         return "ended"
     if job.was_killed_last:
         return "killed"
-    if job.added and "its step" in outcome.reason:
+    if job.added and re.search("its (step|cleanup)", outcome.reason):
         return "failed check" if job.added[0].behaviour == "fails" else "needless"
     assert any(run.failed_cleanups for run in runs), "the job is given up without a cause"
     assert "the cleanup" in outcome.reason

@@ -101,8 +101,8 @@ def test_many_disturbed_jobs_end_as_in_plain_python(check, part):
     ("owner", "name", "bug", "violation"),
     [
         (Replay, "shows_abort", lambda _, is_requested: is_requested, "without a cause"),
-        (Failure, "exception", lambda _: JobFailed(), "without a cause|half-done"),
-        (Replay, "note_end_of_handler", lambda *_: None, "half-done"),
+        (Failure, "exception", lambda _: JobFailed(), "without a cause|no cleanup has run"),
+        (Replay, "note_end_of_handler", lambda *_: None, "has freed its VM"),
         (Replay, "failed_cleanups", lambda *_: [], "failed cleanup has freed"),
         (Replay, "prepare_retry", lambda *_: None, "no cleanup has run again"),
         (Replay, "cleanup_number", lambda *_: 0, "without a cause|half-done"),

@@ -102,6 +102,23 @@ def test_replay_that_polls_sees_the_abort(jobs, case):
     assert case.run(new)[0] == "done"
 
 
+def test_deploy_does_not_start_work_that_an_abort_has_skipped(case):
+    async def new(job):
+        if not job.abort_requested:
+            await case.step(job, "copy")
+        await case.cleanup(job, "delete")
+
+    async def old(job):
+        await step(job, "wait", case.abort, job)
+        await new(job)
+
+    def handler(job):
+        return new(job) if case.calls else old(job)
+
+    case.errors = {"delete": [OSError]}
+    assert (case.run(handler)[0], case.calls) == ("given up", ["delete"])
+
+
 def test_replay_enters_the_except_block_of_the_first_run(case):
     async def handler(job):
         try:
@@ -164,6 +181,7 @@ def test_new_check_does_not_roll_back_work_on_which_later_steps_rely(case):
         (["log", "stop", "start", "report"], "done"),
         (["stop"], "given up"),
         (["halt", "start", "report"], "given up"),
+        (["stop", "change", "start", "report"], "given up"),
     ],
 )
 def test_return_is_believed_if_a_harmless_change_explains_it(case, names, state):
