@@ -257,6 +257,9 @@ class Attempt:
             await self._apply("give up", rules.with_reason(accepted, reason))
         elif self._replay.difference:
             await self._apply("give up", rules.with_reason(accepted, self._replay.difference))
+        elif cleanup := self._replay.broken_rollback(error):
+            reason = f"the code after the cleanup {cleanup!r} has failed"
+            await self._apply("give up", rules.with_reason(accepted, reason))
         elif decision == "abort":
             decision, text = self._replay.after_abort(error)
             await self._apply(decision, replace(accepted, error=text), keeps_error=bool(text))

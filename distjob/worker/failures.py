@@ -32,6 +32,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     attributes: str = "{}"
     arguments: str = "[]"
     """The ``args`` of an exception that is no `JobFailed`."""
+    binary: dict[str, bytes] = {}
+    """Its attributes that are bytes, such as the output of a command."""
 
     @classmethod
     def of(cls, error: BaseException) -> Failure:
@@ -42,12 +44,15 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
         if rules.is_failure(error):
             first = rules.leaves(error)[0]
             return cls("failed", text, _name_of(type(first)), _attributes_of(first))
+        # A rollback that logs an attribute must not fail for the lack of it.
+        attributes = vars(error).items()
         return cls(
             "timeout" if isinstance(error, TimeoutError) else "failed",
             text,
             _name_of(type(error)),
-            _attributes_of(error),
+            to_json({name: _shortened(value) for name, value in attributes}),
             _arguments_of(error),
+            {name: value[: rules.MAX_TEXT] for name, value in attributes if type(value) is bytes},
         )
 
     def exception(self) -> Exception:
@@ -70,7 +75,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
         base: Any = next(each for each in cls.__mro__ if each.__module__ == "builtins")
         error: Exception = base.__new__(cls, *arguments)
         base.__init__(error, *arguments)
-        vars(error).update(json.loads(self.attributes))
+        vars(error).update(json.loads(self.attributes) | self.binary)
         return error
 
 
@@ -83,6 +88,14 @@ def _text_for(error: BaseException) -> str:
 
 def _attributes_of(error: BaseException) -> str:
     return to_json({name: value for name, value in vars(error).items() if _is_small_json(value)})
+
+
+def _shortened(value: object) -> object:
+    if isinstance(value, str):
+        return value[: rules.MAX_TEXT]
+    if _is_small_json(value):
+        return value
+    return [] if isinstance(value, list) else None  # `add_note` needs a list
 
 
 def _arguments_of(error: BaseException) -> str:

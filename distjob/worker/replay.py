@@ -232,7 +232,8 @@ class Replay:
         if name == self._resumed or name in stored.cleanups:  # an earlier attempt has started it
             return None
         if self._reached[name].is_marked:
-            is_needed = self.has_caught_up or stored.repeats or self._absent
+            follows_retried_cleanup = not stored.repeats.keys().isdisjoint(self._reached)
+            is_needed = self.has_caught_up or follows_retried_cleanup or self._absent
             return None if is_needed else self._error_of_later_cleanup()
         # A retry has repaired a cleanup, but its failure had already started further cleanups.
         for cleanup in stored.after_failed_cleanup:
@@ -267,7 +268,7 @@ class Replay:
             return Failure(
                 "invalid",
                 f"the step {name!r} was not started, because an earlier attempt may have skipped"
-                " it after the abort request; give a changed handler a new job name",
+                " it after the abort request; check the VM, and discard the job",
             )
         return None
 
@@ -346,6 +347,17 @@ class Replay:
         if self.unfinished and self.unfinished not in failed:
             failed.append(self.unfinished)
         return [name for name in failed if self._reached[name].is_marked]
+
+    def broken_rollback(self, error: BaseException | None) -> str:
+        """Return the marked cleanup after which the handler's own code has failed, if any."""
+        for each in () if error is None else rules.causes(error):
+            is_intended = rules.is_failure(each) or each.__suppress_context__  # raise ... from
+            if is_intended or each.__context__ is None or _is_among(each, self.errors.values()):
+                continue
+            for name, caller in reversed(self._reached.items()):
+                if caller.is_marked and caller.handling is each.__context__:
+                    return name
+        return ""
 
     def prepare_retry(self, failed: list[str]) -> None:
         """Let the next attempt run these cleanups again."""

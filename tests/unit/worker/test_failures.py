@@ -39,7 +39,7 @@ def restored(error):
         TimeoutError(errno.ETIMEDOUT, "timed out"),
         QuotaError(pool="cold"),
         json.JSONDecodeError("no value", "{", 1),
-        subprocess.CalledProcessError(1, ["qemu-img", "resize"]),
+        subprocess.CalledProcessError(1, ["qemu-img", "resize"], stderr=b"\xff is full"),
     ],
     ids=lambda error: type(error).__name__,
 )
@@ -51,9 +51,14 @@ def test_error_keeps_its_class_and_attributes(error):
 
 def test_error_that_needs_unstored_state_becomes_a_failure():
     error = ReplyError()
-    error.reply = b"denied"
+    error.reply = bytearray(b"denied")
     new = restored(error)
     assert (type(new), str(new)) == (JobFailed, "a step has failed -- errors: ReplyError: denied")
+
+
+def test_large_and_opaque_attributes_can_still_be_read():
+    new = restored(subprocess.CalledProcessError(1, "cp", output=object(), stderr="x" * 5000))
+    assert (new.output, new.stderr) == (None, "x" * 1000)
 
 
 def test_group_becomes_a_failure():

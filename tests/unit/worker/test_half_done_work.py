@@ -269,6 +269,36 @@ def test_retry_does_not_finish_work_that_was_rolled_back(case, has_more_work):
     assert (case.retry(handler)[0], case.calls) == ("given up", ["thaw"])
 
 
+def test_error_between_two_cleanups_keeps_the_vm_until_a_retry(case):
+    async def handler(job):
+        try:
+            await case.step(job, "start")
+        except Exception as error:
+            await case.cleanup(job, "undo change")
+            case.fail("lookup")
+            await case.cleanup(job, "undo stop")
+            raise RuntimeError("rolled back") from error
+
+    case.errors = {"start": [OSError, OSError], "lookup": [OSError]}
+    why = "the code after the cleanup 'undo change' has failed"
+    assert case.run(handler) == given_up("lookup", why)
+    assert (case.retry(handler), case.calls) == (("failed", "rolled back"), ["undo stop"])
+
+
+def test_retry_starts_no_other_cleanup_before_the_failed_one(case):
+    async def handler(job):
+        try:
+            case.fail("check")
+        except Exception:
+            await case.cleanup(job, "restore")
+            raise
+        await case.cleanup(job, "delete backup")
+
+    case.errors = {"check": [JobFailed], "restore": [JobFailed]}
+    case.run(handler)
+    assert (case.retry(handler)[0], case.calls) == ("given up", [])
+
+
 def test_caught_failure_of_a_cleanup_does_not_keep_the_vm(case):
     async def handler(job):
         with suppress(JobFailed):
