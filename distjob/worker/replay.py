@@ -83,7 +83,8 @@ class Replay:
     def _missed(self) -> list[str]:
         """Return the steps that this attempt must reach before it can end the job."""
         stored = self.stored
-        required = [*stored.repeats, *stored.after_failed_cleanup, *stored.latest]
+        required = [*stored.failed_cleanups, *stored.repeats, *stored.after_failed_cleanup]
+        required += stored.latest
         return [name for name in dict.fromkeys(required) if name not in self._reached]
 
     # -- what the handler sees (rule 3) --------------------------------------------------------
@@ -152,11 +153,12 @@ class Replay:
     def _compare_error(self, name: str, error: BaseException) -> None:
         """Check that the earlier attempts have reached this step through an error too."""
         stored = self.stored
-        if name in stored.cleanups:
+        is_substitute = _is_among(error, self._substitutes)
+        if name in stored.cleanups or (is_substitute and name in stored.possible_cleanups):
             self._stored_errors.append(error)
             self._substitutes.clear()
             return
-        if _is_among(error, self._substitutes) and not self.has_caught_up:
+        if is_substitute and not self.has_caught_up:
             raise error  # no attempt has done the work of this cleanup's block
         came_without_error = name in stored.ended or name in stored.latest
         is_new_error = not (self.has_caught_up or self.is_stored(error))
@@ -287,9 +289,13 @@ class Replay:
         """Note that a step has ended."""
         stored = self.stored
         stored.ended[name] = result
+        if isinstance(result, str):
+            return
+        if self._reached[name].is_marked:
+            stored.failed_cleanups.append(name)
         # A check that a deploy has added has failed. A retry with the old handler may omit it.
         is_added = self._started == [name] and len(stored.latest) > 1
-        if is_added and isinstance(result, Failure) and not self._reached[name].is_cleanup:
+        if is_added and not self._reached[name].is_cleanup:
             stored.latest = self._missed()
 
     def note_unfinished(self, name: str, error: BaseException) -> None:

@@ -38,6 +38,8 @@ class Results(msgspec.Struct, omit_defaults=True):
     """The most abort checks that the handler has made between two steps."""
     aborted: set[str] = set()
     """The steps whose error was their answer to the abort request."""
+    failed_cleanups: list[str] = []
+    """The marked cleanups that have had a failure as their result. No replay may skip them."""
     repeats: dict[str, int] = {}
     """How often the job was given up because of each marked cleanup."""
     to_repeat: set[str] = set()

@@ -118,7 +118,7 @@ class Steps:
         try:
             cause = None
             if name not in self.replay.stored.ended:
-                await self._admit(name)
+                await self._admit(name, caller)
                 cause = await self._execute(name, call)
             return self.replay.answer(name, cause)
         finally:
@@ -145,7 +145,7 @@ class Steps:
                 " own name, in a loop by adding the item or its number"
             )
 
-    async def _admit(self, name: str) -> None:
+    async def _admit(self, name: str, caller: Caller) -> None:
         """Raise unless a step without a result may start."""
         replay = self.replay
         try:
@@ -158,7 +158,8 @@ class Steps:
             replay.refusal = refusal
             raise
         replay.start(name)
-        self._has_unsaved_results = True
+        if name != self._held.phase and (caller.is_cleanup or not caller.is_handler):
+            self._has_unsaved_results = True  # that a cleanup starts is as important as a result
 
     async def _admit_cleanup(self, name: str, error: BaseException) -> None:
         await self._attempt.work.after_error(error)
@@ -241,12 +242,11 @@ class Steps:
                 )
             except OutcomeUnknown:
                 # An aborted job must end without the replicas, but only they make a cleanup safe.
-                is_cleanup = next_step in steps.cleanups or next_step in steps.possible_cleanups
-                if is_cleanup or self._held.abort is None:
+                if self._held.abort is None or (next_step and self._has_unsaved_results):
                     raise
             else:
                 self._has_unsaved_results = self._has_ended_call = False
 
-        if self._has_unsaved_results:
+        if self._has_unsaved_results or next_step:
             with self._attempt.stop.short_call():
                 await self._attempt.persist(store)

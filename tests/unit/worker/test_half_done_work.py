@@ -299,6 +299,20 @@ def test_retry_starts_no_other_cleanup_before_the_failed_one(case):
     assert (case.retry(handler)[0], case.calls) == ("given up", [])
 
 
+def test_added_step_does_not_hide_a_failed_cleanup(case):
+    async def handler(job):
+        try:
+            if case.calls:
+                await case.step(job, "added")
+            await case.cleanup(job, "thaw")
+        finally:
+            await step(job, "enable", case.park, job, cleanup=True)
+
+    case.errors = {"thaw": [JobFailed]}
+    case.run_until_parked(handler)
+    assert case.run(handler) == given_up("thaw", "the handler has not reached its step 'thaw'")
+
+
 def test_caught_failure_of_a_cleanup_does_not_keep_the_vm(case):
     async def handler(job):
         with suppress(JobFailed):
