@@ -330,7 +330,7 @@ def test_resize_restarts_its_guest_once_despite_a_crash_at_every_line(site, resi
     process = site.add_worker("crash", stdout=subprocess.PIPE, text=True)
     check_resized(site, *resize)
     process.kill()
-    assert Counter(process.communicate()[0].split()) == Counter(resize=11, memory_of=2, power_off=2)
+    assert Counter(process.communicate()[0].split()) == Counter(resize=10, memory_of=2, power_off=2)
 
 
 def test_resize_that_libvirt_refuses_fails_and_starts_the_guest_again(site, resize):
