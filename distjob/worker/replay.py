@@ -83,8 +83,7 @@ class Replay:
     def _missed(self) -> list[str]:
         """Return the steps that this attempt must reach before it can end the job."""
         stored = self.stored
-        required = [*stored.failed_cleanups, *stored.repeats, *stored.after_failed_cleanup]
-        required += stored.latest
+        required = [*stored.failed_cleanups, *stored.after_failed_cleanup, *stored.latest]
         return [name for name in dict.fromkeys(required) if name not in self._reached]
 
     # -- what the handler sees (rule 3) --------------------------------------------------------

@@ -73,7 +73,7 @@ def check_retry(job, verdict):
     if verdict == "failed cleanup":
         assert any(job.errors[name] is None for name in failed), "no cleanup has run again"
     if outcome.state == "given up":
-        assert any(name.startswith("cleanup") for name in job.started), "the retry is in vain"
+        assert any(name.startswith("cleanup") for name in job.started), "the retry has failed"
         job.jobs.discard(job.vm)
     else:
         judge(job, outcome)

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from distjob import JobFailed, worker
-from distjob.worker import stop
+from distjob.worker import replay, results, stop
 from support.workers import TIMEOUT, do, ending, module_for, retry, step
 
 on_asyncio = pytest.mark.parametrize("start", ["asyncio"], indirect=True)
@@ -100,6 +100,17 @@ def test_replay_that_polls_sees_the_abort(jobs, case):
     case.run_until_parked(old)
     jobs.abort("vm")
     assert case.run(new)[0] == "done"
+
+
+def test_replay_hides_the_abort_from_all_checks_of_the_first_run(jobs, case):
+    async def handler(job):
+        if any(job.abort_requested for _ in range(2 * replay.EXTRA_CHECKS)):
+            raise JobFailed
+        await step(job, "copy", case.park, job)
+
+    case.run_until_parked(handler)
+    jobs.abort("vm")
+    assert case.run(handler)[0] == "done"
 
 
 def test_deploy_does_not_start_work_that_an_abort_has_skipped(case):
@@ -211,6 +222,88 @@ def test_invalid_call_of_a_cleanup_keeps_the_vm(case, name, function, cleanup, t
     assert (state, text in reason) == ("given up", True)
 
 
+def test_renamed_step_that_runs_after_its_cleanup_keeps_the_vm(case):
+    async def handler(job):
+        await case.step(job, "halt" if case.calls else "stop")
+        await case.step(job, "change")
+        await case.cleanup(job, "start")
+        await case.park(job)
+
+    case.run_until_parked(handler)
+    assert case.run(handler)[0] == "given up"
+
+
+def test_return_after_a_new_failure_keeps_the_vm(case):
+    async def handler(job):
+        with suppress(JobFailed):
+            if case.calls:
+                await case.step(job, "check")
+            await case.step(job, "stop")
+            await step(job, "change", case.park, job)
+
+    case.errors = {"check": [JobFailed]}
+    case.run_until_parked(handler)
+    assert case.run(handler)[0] == "given up"
+
+
+def test_new_failure_before_a_started_cleanup_keeps_the_vm(case):
+    async def handler(job):
+        try:
+            await case.step(job, "change")
+            if case.errors:
+                await case.step(job, "check")
+        finally:
+            await step(job, "start", case.park, job)
+
+    case.run_until_parked(handler)
+    case.errors = {"check": [JobFailed]}
+    why = "the handler has reached its step 'start' with a new error"
+    assert case.run(handler) == given_up("check", why)
+
+
+def test_failure_before_the_latest_step_is_retried_without_a_rollback(case):
+    async def handler(job):
+        try:
+            case.fail("lookup")
+            await step(job, "change", case.park, job)
+        except Exception:
+            await case.cleanup(job, "undo")
+            raise
+
+    case.run_until_parked(handler)
+    case.errors = {"lookup": [JobFailed]}
+    assert (case.run(handler)[0], case.calls) == ("done", [])
+
+
+def test_replay_skips_the_cleanup_of_work_that_never_started(case):
+    async def handler(job):
+        try:
+            case.fail("lookup")
+            try:
+                await case.step(job, "attach")
+            finally:
+                await case.cleanup(job, "detach")
+        finally:
+            await step(job, "enable", case.park, job, cleanup=True)
+
+    case.errors = {"lookup": [JobFailed]}
+    case.run_until_parked(handler)
+    assert (case.run(handler), case.calls) == (("failed", "lookup"), [])
+
+
+def test_refused_step_does_not_skip_the_cleanup_of_a_renamed_step(case, monkeypatch):
+    async def new(job):
+        await case.step(job, "halt")
+        try:
+            await case.step(job, "a step for which the job has no room")
+        finally:
+            await case.cleanup(job, "start")
+
+    monkeypatch.setattr(results, "MAX_STORED", 20)
+    case.run_until_parked(lambda job: step(job, "stop", case.park, job))
+    assert (case.run(new)[0], case.calls) == ("given up", ["halt", "start"])
+
+
 def test_error_that_does_not_recur_skips_no_marked_cleanup(case):
     async def handler(job):
         try:
@@ -311,6 +404,16 @@ def test_added_step_does_not_hide_a_failed_cleanup(case):
     case.errors = {"thaw": [JobFailed]}
     case.run_until_parked(handler)
     assert case.run(handler) == given_up("thaw", "the handler has not reached its step 'thaw'")
+
+
+def test_unfinished_cleanup_keeps_the_vm_although_its_error_is_lost(case):
+    async def handler(job):
+        with suppress(OSError):
+            await case.cleanup(job, "start")
+        raise JobFailed("full")
+
+    case.errors = {"start": [OSError]}
+    assert case.run(handler) == given_up("start", "the cleanup 'start' has failed")
 
 
 def test_caught_failure_of_a_cleanup_does_not_keep_the_vm(case):
