@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
@@ -98,7 +99,8 @@ class _Group(click.Group):
 @click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="distjob-vm", prog_name="distjob")
 @group_options
-def cli() -> None:
+@click.pass_obj
+def cli(on_imported: Callable[[], None] | None) -> None:
     """Coordinate jobs on virtual machines between several controllers.
 
     A job is the right to work on a VM. Only one modifying job is granted at a time, across all
@@ -160,4 +162,6 @@ def cli() -> None:
     \b
         distjob config path
     """
+    if on_imported is not None:  # click calls this function after it has resolved the subcommand
+        on_imported()
     log_to_stderr(0)
