@@ -13,14 +13,16 @@ nobody. After a rejection, the next groups are smaller.
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from distjob._util.deadline import left, suspended
 from distjob.backend.connection import StoreError
 from distjob_zookeeper.client.requests import MultiFailure, Requester, multi
 from distjob_zookeeper.commit import Commit
 from distjob_zookeeper.request_size import lost_connection
+
+if TYPE_CHECKING:
+    import asyncio
 
 MAX_MEMBERS = 50
 MAX_MEMBER_BYTES = 16_384
@@ -76,6 +78,8 @@ class Groups:
             StoreError: No reply arrived in time. ``applied`` says whether the commit may have been
                 applied.
         """
+        import asyncio  # imported late: blocking programs skip it
+
         if commit.wake or commit.size > MAX_MEMBER_BYTES:  # wake-ups could hide each other
             return None
         group, loop = self._newest, asyncio.get_running_loop()
@@ -106,12 +110,16 @@ class Groups:
 
     async def close(self) -> None:
         """Stop the tasks that send groups. Their members get a `StoreError`."""
+        import asyncio  # imported late: blocking programs skip it
+
         for sender in self._senders:
             sender.cancel()
         if self._senders:
             await asyncio.wait(self._senders)
 
     async def _send_group(self, group: _Group) -> None:
+        import asyncio  # imported late: blocking programs skip it
+
         if not group.members:  # `asyncio.eager_task_factory` starts a task inside `create_task`
             await asyncio.sleep(0)
         if self._newest is group:

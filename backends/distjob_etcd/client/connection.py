@@ -10,7 +10,6 @@ and a signal handler that interrupts a caller can neither corrupt the connection
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import select
@@ -247,6 +246,8 @@ class LoopConnection(Connection):
     """A connection that the running event loop serves. Use it only from that loop."""
 
     def __init__(self, dialer: Dialer) -> None:
+        import asyncio  # imported late: blocking programs skip it
+
         super().__init__(dialer)
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()

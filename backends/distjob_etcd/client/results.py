@@ -5,15 +5,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from typing import TYPE_CHECKING
 
 from distjob.backend.runtime import Runtime
 from distjob_etcd.faults import Failure
+
+if TYPE_CHECKING:
+    import asyncio
 
 
 def results_factory(runtime: Runtime) -> Callable[[], ThreadResults | TaskResults]:
@@ -71,7 +74,7 @@ class TaskResults:
 
     async def get(self, seconds: float | None) -> bytes | Failure | None:
         if not self._results:
-            loop = asyncio.get_running_loop()
+            loop = self._timeouts.running_loop()
             self._waiter = loop.create_future()
             try:
                 if seconds is not None:
@@ -89,6 +92,9 @@ class Timeouts:
     """
 
     def __init__(self) -> None:
+        import asyncio  # imported late: blocking programs skip it
+
+        self.running_loop = asyncio.get_running_loop
         self._deadlines: dict[TaskResults, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
@@ -105,7 +111,7 @@ class Timeouts:
             self._set_timer(inf)
 
     def _expire(self) -> None:
-        now = max(asyncio.get_running_loop().time(), self._timer_at)  # a timer can be early
+        now = max(self.running_loop().time(), self._timer_at)  # a timer can be early
         try:
             for results in [results for results, at in self._deadlines.items() if at <= now]:
                 results.put(None)
@@ -117,4 +123,4 @@ class Timeouts:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = at
-        self._timer = None if at == inf else asyncio.get_running_loop().call_at(at, self._expire)
+        self._timer = None if at == inf else self.running_loop().call_at(at, self._expire)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from distjob.backend.connection import StoreError
 from distjob.backend.interrupts import ThreadEvent, start_thread
@@ -14,6 +13,9 @@ from distjob.backend.runtime import run_sync
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.members import Member, Metadata
 from distjob_etcd.faults import CANCELLED, Code, Failure
+
+if TYPE_CHECKING:
+    import asyncio
 
 ResponseHandler: TypeAlias = Callable[["Stream", rpc.WatchResponse | None], None]
 """Called by the stream's reader with each response, and with None when the stream ends."""
@@ -90,6 +92,8 @@ class TaskStream(Stream):
     """A stream that is read by a task. Use it only from that task's event loop."""
 
     def start(self) -> None:
+        import asyncio  # imported late: blocking programs skip it
+
         self._reader = asyncio.create_task(self._read(), name=_READER_NAME)
         # The callback also runs if the task is cancelled before it starts.
         self._reader.add_done_callback(self._on_reader_done)
