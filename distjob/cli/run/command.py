@@ -15,7 +15,6 @@ from pathlib import Path
 import click
 
 from distjob._validation import check_vm
-from distjob.cli.libvirt import idle_host_of
 from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import (
     EnumChoice,
@@ -201,6 +200,8 @@ def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
 
     They are read after the grant, because the request may have waited behind another migration.
     """
+    from distjob.cli.libvirt import idle_host_of  # slow, and only migrations need it
+
     try:
         labels = {CALL: program}
         if host := idle_host_of(lease.vm):
@@ -225,6 +226,8 @@ def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, permits: 
     elif code in (0, 126, 127):  # the command has succeeded, or has not run
         stays = False
     elif SOURCE_ID in lease.labels:
+        from distjob.cli.libvirt import idle_host_of
+
         stays = (host := idle_host_of(lease.vm)) is None or host[1] != lease.labels[SOURCE_ID]
     else:
         # No sync could end a job without a source, so by default a failure must not leave one.
