@@ -79,65 +79,31 @@ def admit_at_once(state: ClientState) -> Op[None]:
         yield Admit(Priority.IMMEDIATE)
 
 
-def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind of effect
-    state: ClientState, op: Op[T], is_nested: Callable[[], bool] = bool
-) -> Op[T]:
+def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], bool] = bool) -> Op[T]:
     """Run ``op``, and delay each of its requests until the window has a place for it.
 
     ``is_nested`` returns whether the caller has interrupted another operation in its thread, as a
     hook does. Such a call never waits: the interrupted operations may have all the places.
     """
-    window = state.window
+    window, monotonic = state.window, state.clock.monotonic
     reply: Any = None
     error: BaseException | None = None
     previous: type | None = None  # the type of the operation's last effect
     try:
         while True:
-            try:
-                effect = op.send(reply) if error is None else op.throw(error)
-            except StopIteration as stop:
-                result: T = stop.value
-                return result
+            effect = op.send(reply) if error is None else op.throw(error)
             kind, reply, error = type(effect), None, None
             try:
-                if kind not in _REQUESTS and kind is not Admit:
-                    window.leave(op)
-                    if state.window.slow_delay and kind in _SESSION_REQUESTS:
-                        reply = yield from _send_to_slow_store(state, effect)
-                    else:
-                        reply = yield effect
-                    continue
-
-                # Writes that wait for a lost replica must not take the places of other requests.
-                value = getattr(effect, "value", None)
-                replicated = type(value) is Marked and value.replicated
-                needed = state.replica_window if replicated else state.window
-                if needed is not window:
-                    window.leave(op)
-                    window = needed
-
-                if previous is Admit and op in window.places:
-                    pass  # the operation got its place for this request
-                elif (window.waiters or len(window.places) >= window.size) and not is_nested():
-                    yield from _wait_for_place(state, window, op, effect, is_new=previous is None)
-                else:
-                    window.places.add(op)
-                if kind is Admit:
-                    continue
-
-                in_flight, sent_at = len(window.places), state.clock.monotonic()
-                if state.window.slow_delay:
-                    reply = yield from _send_to_slow_store(state, effect)
-                else:
+                window = _select_window(state, window, op, effect)
+                if kind is Commit and not state.window.slow_delay and window.try_enter(op):
+                    # The usual case: a window with room, on a prompt store.
+                    in_flight, sent_at = len(window.places), monotonic()
                     reply = yield effect
-                if kind is KeepAlive and previous is Admit:
-                    # A renewal has overtaken the other requests, so it does not size the window.
-                    now = state.clock.monotonic()
-                    window.note_delay(now - sent_at, now)
-                elif kind in _TIMED:
-                    window.note_reply(kind, in_flight, sent_at, state.clock.monotonic())
+                    window.note_reply(kind, in_flight, sent_at, monotonic())
                 else:
-                    window.answered_at = state.clock.monotonic()
+                    reply = yield from _perform(
+                        state, window, op, effect, previous=previous, is_nested=is_nested
+                    )
             except GeneratorExit:
                 raise
             except BaseException as raised:  # noqa: BLE001  thrown into the operation
@@ -145,8 +111,10 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
                 if isinstance(raised, BackendUnavailable) and op in window.places:
                     window.note_failure(raised)
                 window.leave(op)
-            finally:
-                previous = kind
+            previous = kind
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
     except BaseException:  # this generator was closed, or a signal handler has raised in it
         op.close()
         raise
@@ -157,6 +125,59 @@ def with_flow_control(  # noqa: C901, PLR0912, PLR0915  one branch for each kind
         except BaseException:  # a signal handler interrupted the call
             window.leave(op)
             raise
+
+
+def _select_window(state: ClientState, last: Window, op: Op[Any], effect: Effect[Any]) -> Window:
+    """Return the window for ``effect``. If it is not the ``last`` one, ``op`` leaves that.
+
+    Writes that wait for a lost replica must not take the places of other requests.
+    """
+    value = getattr(effect, "value", None)
+    window = state.replica_window if type(value) is Marked and value.replicated else state.window
+    if window is not last:
+        last.leave(op)
+    return window
+
+
+def _perform(
+    state: ClientState,
+    window: Window,
+    op: Op[Any],
+    effect: Effect[Any],
+    *,
+    previous: type | None,
+    is_nested: Callable[[], bool],
+) -> Op[Any]:
+    """Perform any effect of ``op``. ``previous`` is the type of the effect before it."""
+    kind = type(effect)
+    if kind not in _REQUESTS and kind is not Admit:  # it needs no place, and may take long
+        window.leave(op)
+        if state.window.slow_delay and kind in _SESSION_REQUESTS:
+            return (yield from _send_to_slow_store(state, effect))
+        return (yield effect)
+
+    was_admitted = previous is Admit and op in window.places
+    if was_admitted or window.try_enter(op) or is_nested():
+        window.places.add(op)
+    else:
+        yield from _wait_for_place(state, window, op, effect, is_new=previous is None)
+    if kind is Admit:
+        return None
+
+    in_flight, sent_at = len(window.places), state.clock.monotonic()
+    if state.window.slow_delay:
+        reply = yield from _send_to_slow_store(state, effect)
+    else:
+        reply = yield effect
+    now = state.clock.monotonic()
+    if kind is KeepAlive and previous is Admit:
+        # A renewal has overtaken the other requests, so it does not size the window.
+        window.note_delay(now - sent_at, now)
+    elif kind in _TIMED:
+        window.note_reply(kind, in_flight, sent_at, now)
+    else:
+        window.answered_at = now
+    return reply
 
 
 def _extra_time(state: ClientState, deadline: float) -> float:

@@ -82,6 +82,13 @@ class Window:
         """Return whether an operation without a place would have to wait."""
         return len(self.places) >= self.size
 
+    def try_enter(self, operation: object) -> bool:
+        """Take a place if one is free and no operation waits. `leave` must follow."""
+        if self.waiters or len(self.places) >= self.size:
+            return False
+        self.places.add(operation)
+        return True
+
     def enqueue(self, operation: object, priority: Priority, signal: Signal) -> None:
         """Wait for a place, in exchange for the present one. `leave` must follow.
 
@@ -113,6 +120,8 @@ class Window:
             self._busy_at = now
         elif in_flight <= MIN_SIZE and now > self._busy_at + RESET_AFTER:
             self.size = INITIAL_SIZE
+        if delay == base and not self.waiters:  # the usual case: nothing has queued anywhere
+            return
         # A store that answers after the default timeout runs with a higher one.
         headroom = REQUEST_TIMEOUT - base if base < REQUEST_TIMEOUT else base / 2
         lateness = (delay - base) / (QUEUEING_SHARE * headroom)
