@@ -25,7 +25,8 @@ class CuratorMutex {
     }
 
     /** Takes the lock repeatedly until the deadline. Returns [granted, requested, released] times. */
-    static List<List<Double>> contend(InterProcessMutex mutex, double hold, double deadline) throws Exception {
+    static List<List<Double>> contend(InterProcessMutex mutex, double hold, double pause, double deadline)
+            throws Exception {
         List<List<Double>> grants = new ArrayList<>();
         for (double requested = now(); requested < deadline; requested = now()) {
             mutex.acquire();
@@ -33,6 +34,7 @@ class CuratorMutex {
             TimeUnit.NANOSECONDS.sleep((long) (hold * 1e9));
             grants.add(List.of(granted, requested, now()));
             mutex.release();
+            TimeUnit.NANOSECONDS.sleep((long) (pause * 1e9));
         }
         return grants;
     }
@@ -69,9 +71,10 @@ class CuratorMutex {
                 continue;
             }
             double deadline = now() + Double.parseDouble(fields[2]);
+            double pause = Double.parseDouble(fields[3]);
             List<Callable<List<List<Double>>>> tasks = new ArrayList<>();
             for (InterProcessMutex mutex : mutexes) {
-                tasks.add(() -> contend(mutex, Double.parseDouble(fields[1]), deadline));
+                tasks.add(() -> contend(mutex, Double.parseDouble(fields[1]), pause, deadline));
             }
             List<List<List<Double>>> results = new ArrayList<>();
             for (Future<List<List<Double>>> future : executor.invokeAll(tasks)) {

@@ -56,7 +56,7 @@ func connect(endpoints string, key string, ttl int) *concurrency.Mutex {
 }
 
 // contend takes the lock repeatedly until the deadline. It returns [granted, requested, released] times.
-func contend(mutex *concurrency.Mutex, hold float64, deadline float64) [][3]float64 {
+func contend(mutex *concurrency.Mutex, hold float64, pause float64, deadline float64) [][3]float64 {
 	grants := [][3]float64{}
 	for requested := now(); requested < deadline; requested = now() {
 		check(mutex.Lock(context.Background()))
@@ -64,6 +64,7 @@ func contend(mutex *concurrency.Mutex, hold float64, deadline float64) [][3]floa
 		time.Sleep(time.Duration(hold * 1e9))
 		grants = append(grants, [3]float64{granted, requested, now()})
 		check(mutex.Unlock(context.Background()))
+		time.Sleep(time.Duration(pause * 1e9))
 	}
 	return grants
 }
@@ -100,7 +101,7 @@ func main() {
 			group.Add(1)
 			go func(index int, mutex *concurrency.Mutex) {
 				defer group.Done()
-				results[index] = contend(mutex, parseFloat(fields[1]), deadline)
+				results[index] = contend(mutex, parseFloat(fields[1]), parseFloat(fields[3]), deadline)
 			}(index, mutex)
 		}
 		group.Wait()

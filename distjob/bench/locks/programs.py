@@ -6,9 +6,9 @@ with one line of JSON, until the input ends:
 
 - ``pairs TIMES``: the first contender acquires and releases the lock TIMES times. The reply lists
   the seconds of each pair.
-- ``contend HOLD SECONDS``: all contenders compete for SECONDS, holding the lock for HOLD seconds
-  each time. The reply has a list of ``[granted, requested, released]`` times for each contender, in
-  seconds on one clock.
+- ``contend HOLD SECONDS PAUSE``: all contenders compete for SECONDS. Each holds the lock for HOLD
+  seconds, and requests it again after PAUSE seconds. The reply has a list of
+  ``[granted, requested, released]`` times for each contender, in seconds on one clock.
 """
 
 from __future__ import annotations

@@ -48,6 +48,8 @@ class Workload(NamedTuple):
     """The number of grants after which a contender stops."""
     pause: float = 0.0
     """Seconds between a release and the contender's next request."""
+    count_conflicts: bool = False
+    """Whether to wrap distjob's store, to count the releases that it refuses."""
 
 
 def hold_time(contenders: int) -> float:
@@ -74,7 +76,8 @@ def comparisons(bench: BenchContext) -> list[Comparison]:
 def comparisons_with_pauses(bench: BenchContext) -> list[Comparison]:
     """Return the case in which each process pauses 10 ms between jobs, for the Python locks."""
     contenders = bench.full_or_quick(40, 4)
-    workload = Workload(hold_time(contenders), bench.full_or_quick(2.0, 0.3), pause=0.01)
+    seconds = bench.full_or_quick(2.0, 0.3)
+    workload = Workload(hold_time(contenders), seconds, pause=0.01, count_conflicts=True)
     subjects: dict[str, Sampler] = {
         BASELINE: partial(time_writes, bench.baseline, bench.full_or_quick(200, 10))
     }
@@ -128,7 +131,7 @@ def _python_worker(
     """Run one contender that uses a Python lock, and send its grants to the parent."""
     factory = find_lock(subject, settings).factory
     assert factory is not None
-    if subject == DISTJOB and workload.pause:
+    if subject == DISTJOB and workload.count_conflicts:
         factory = conflict_counting_locks
     settings = msgspec.structs.replace(settings, controller=f"contender-{number}")
     # The client closes before the thread is joined. After Ctrl-C, that ends a blocked acquire.
@@ -210,7 +213,7 @@ def _program_worker(
         process.request(f"pairs {_WARM_UP_PAIRS}")
         pipe.send("ready")
         pipe.recv()
-        logs = process.request(f"contend {workload.hold} {workload.seconds}")
+        logs = process.request(f"contend {workload.hold} {workload.seconds} {workload.pause}")
         pipe.send(
             [
                 Grant(granted_at, requested_at, released_at, number + index)
