@@ -47,6 +47,13 @@ links:  ## check external links in the docs (needs network access)
 bench:  ## benchmark STORE (such as redis://localhost), or the configured store
 	$(BIN)/distjob bench $(if $(STORE),--store '$(STORE)')
 
+latency:  ## compare locks with a round trip and a disk sync of 2 ms on STORE; without STORE, on all three, and draw the plot
+	PYTHONPATH=tests $(BIN)/python -m support.latency.run locks $(if $(STORE),--store $(STORE))
+	$(if $(STORE),,PYTHONPATH=tests $(BIN)/python -m support.latency.run plot)
+
+evacuation:  ## with the same delays, run PLAN (small or large) with migrations of 5 s on STORE; default: all
+	PYTHONPATH=tests $(BIN)/python -m support.latency.run evacuation $(if $(STORE),--store $(STORE)) $(if $(PLAN),--plan $(PLAN))
+
 region:  ## measure HOSTS hosts and ten workers for SECONDS on STORE (redis, etcd or zookeeper); needs the libvirt extra
 	PYTHONPATH=tests $(BIN)/python -m support.region.run $(or $(STORE),redis) --hosts $(HOSTS) --seconds $(SECONDS)
 
@@ -109,4 +116,4 @@ package:  ## build dist/ and run the demo from the wheel; TAG=v1.2.3 also checks
 	$(PYTHON) -m venv build/user && build/user/bin/pip -q install "$$(ls dist/*.whl)[cli]"
 	cd build && user/bin/distjob demo
 
-.PHONY: help venv lint types fast test test-all paused docs links bench region worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest resume-cost stale-call-campaign programs matrix newest package
+.PHONY: help venv lint types fast test test-all paused docs links bench latency evacuation region worlds limits-worlds explore campaign limits-campaign leader-campaign libvirt-campaign libvirt-newest resume-cost stale-call-campaign programs matrix newest package
