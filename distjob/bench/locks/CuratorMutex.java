@@ -34,7 +34,7 @@ class CuratorMutex {
             TimeUnit.NANOSECONDS.sleep((long) (hold * 1e9));
             grants.add(List.of(granted, requested, now()));
             mutex.release();
-            TimeUnit.NANOSECONDS.sleep((long) (pause * 1e9));
+            TimeUnit.NANOSECONDS.sleep((long) (pause * (0.5 + Math.random()) * 1e9));
         }
         return grants;
     }
@@ -71,7 +71,7 @@ class CuratorMutex {
                 continue;
             }
             double deadline = now() + Double.parseDouble(fields[2]);
-            double pause = Double.parseDouble(fields[3]);
+            double pause = fields.length > 3 ? Double.parseDouble(fields[3]) : 0;
             List<Callable<List<List<Double>>>> tasks = new ArrayList<>();
             for (InterProcessMutex mutex : mutexes) {
                 tasks.add(() -> contend(mutex, Double.parseDouble(fields[1]), pause, deadline));

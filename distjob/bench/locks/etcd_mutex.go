@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"log"
+	"math/rand"
 	"os"
 	"strconv"
 	"strings"
@@ -64,7 +65,7 @@ func contend(mutex *concurrency.Mutex, hold float64, pause float64, deadline flo
 		time.Sleep(time.Duration(hold * 1e9))
 		grants = append(grants, [3]float64{granted, requested, now()})
 		check(mutex.Unlock(context.Background()))
-		time.Sleep(time.Duration(pause * 1e9))
+		time.Sleep(time.Duration(pause * (0.5 + rand.Float64()) * 1e9))
 	}
 	return grants
 }
@@ -82,6 +83,7 @@ func timePairs(mutex *concurrency.Mutex, times int) []float64 {
 }
 
 func main() {
+	rand.Seed(time.Now().UnixNano())
 	mutexes := make([]*concurrency.Mutex, int(parseFloat(os.Args[3])))
 	for index := range mutexes {
 		mutexes[index] = connect(os.Args[1], os.Args[2], int(parseFloat(os.Args[4])))
@@ -95,13 +97,17 @@ func main() {
 			continue
 		}
 		deadline := now() + parseFloat(fields[2])
+		pause := 0.0
+		if len(fields) > 3 {
+			pause = parseFloat(fields[3])
+		}
 		results := make([][][3]float64, len(mutexes))
 		var group sync.WaitGroup
 		for index, mutex := range mutexes {
 			group.Add(1)
 			go func(index int, mutex *concurrency.Mutex) {
 				defer group.Done()
-				results[index] = contend(mutex, parseFloat(fields[1]), parseFloat(fields[3]), deadline)
+				results[index] = contend(mutex, parseFloat(fields[1]), pause, deadline)
 			}(index, mutex)
 		}
 		group.Wait()

@@ -6,8 +6,8 @@ with one line of JSON, until the input ends:
 
 - ``pairs TIMES``: the first contender acquires and releases the lock TIMES times. The reply lists
   the seconds of each pair.
-- ``contend HOLD SECONDS PAUSE``: all contenders compete for SECONDS. Each holds the lock for HOLD
-  seconds, and requests it again after PAUSE seconds. The reply has a list of
+- ``contend HOLD SECONDS [PAUSE]``: all contenders compete for SECONDS. Each holds the lock for HOLD
+  seconds, and requests it again after 0.5 to 1.5 times PAUSE. The reply has a list of
   ``[granted, requested, released]`` times for each contender, in seconds on one clock.
 """
 

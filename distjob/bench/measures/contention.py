@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import random
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -47,7 +48,7 @@ class Workload(NamedTuple):
     max_grants: int = 1_000_000
     """The number of grants after which a contender stops."""
     pause: float = 0.0
-    """Seconds between a release and the contender's next request."""
+    """The mean seconds between a release and the next request. Each pause is 50% to 150% of it."""
     count_conflicts: bool = False
     """Whether to wrap distjob's store, to count the releases that it refuses."""
 
@@ -74,7 +75,7 @@ def comparisons(bench: BenchContext) -> list[Comparison]:
 
 
 def comparisons_with_pauses(bench: BenchContext) -> list[Comparison]:
-    """Return the case in which each process pauses 10 ms between jobs, for the Python locks."""
+    """Return the case in which each process pauses about 10 ms between jobs, for Python locks."""
     contenders = bench.full_or_quick(40, 4)
     seconds = bench.full_or_quick(2.0, 0.3)
     workload = Workload(hold_time(contenders), seconds, pause=0.01, count_conflicts=True)
@@ -190,7 +191,7 @@ class _Contender:
             if isinstance(conflicts, Conflicts):
                 self.grants[-1] = self.grants[-1]._replace(conflicts=conflicts.total)
             if workload.pause:
-                pause.wait(workload.pause)
+                pause.wait(workload.pause * random.uniform(0.5, 1.5))
 
     def pending_request(self) -> Grant:
         """Return the log entry for the current request, which was never granted."""

@@ -23,8 +23,8 @@ PAIR_PEERS = {"redis": "redis-py Lock", "etcd": GO_MUTEX, "zookeeper": "kazoo Lo
 HAND_OVER_PEERS = PAIR_PEERS | {"redis": "python-redis-lock"}  # redis-py's waiters poll.
 CLIENTS = 5
 JOB_SECONDS = 0.05
-PAUSE_SECONDS = 0.08
-"""Longer than a job, so that the queue has changed when a client returns, as for a new waiter.
+PAUSE_SECONDS = 0.1
+"""The mean of random pauses. The queue has changed when a client returns, as for a new waiter.
 
 A client that returns at once still has the current record, which is distjob's best case.
 """
@@ -90,7 +90,7 @@ def _samplers(
 
 
 def _hand_over_sampler(bench: BenchContext, name: str, pause: float) -> Sampler:
-    workload = contention.Workload(JOB_SECONDS, bench.full_or_quick(3.0, 1.0), pause=pause)
+    workload = contention.Workload(JOB_SECONDS, bench.full_or_quick(4.0, 1.0), pause=pause)
     margin = bench.full_or_quick(CLIENTS, 0)
 
     def in_new_processes() -> dict[str, float]:
