@@ -26,6 +26,10 @@ from msgspec.structs import replace
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder, Left, Ticket, Verdict
 
+SHORT_QUEUE = 128
+"""Up to this queue length, waking the holders for each new waiter is cheaper than letting their
+end fail once with a version conflict.
+"""
 MAX_QUEUE_LENGTH = 10_000
 """The hard limit of waiters per record, because each begin and end reads the whole record."""
 
@@ -111,9 +115,18 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return this committed record with the ``queue`` that results from its log entries."""
         return replace(self, queue=queue)
 
-    def holders_to_wake(self, new: Self, author: str) -> Iterable[str]:  # noqa: ARG002
-        """Return the sessions of holders that stay in ``new``, but must learn of the change."""
+    def holders_to_wake(self, new: Self) -> Iterable[str]:  # noqa: ARG002
+        """Return the sessions of holders that stay in ``new``, but must act on the change."""
         return ()
+
+    def holders_to_inform(self, author: str) -> set[str]:
+        """Return the sessions of the holders to which ``author`` reports new waiters.
+
+        These holders then know the current record, so their end succeeds at the first attempt.
+        """
+        if len(self.queue) > SHORT_QUEUE:
+            return set()
+        return {holder.ticket.session for holder in self.owners()} - {author}
 
     # -- queries -------------------------------------------------------------------------------
 

@@ -25,11 +25,6 @@ from distjob.rules.ownerless import complete_acceptance, is_manual_hold, was_man
 from distjob.rules.queue import Record, TicketFilter
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 
-SHORT_QUEUE = 128
-"""Up to this queue length, waking the holders for each new waiter is cheaper than letting their
-end fail once with a version conflict.
-"""
-
 
 class JobRecord(
     Record,
@@ -131,18 +126,12 @@ class JobRecord(
         # Adoption replaces the ticket and the token, but keeps the start time.
         return self.async_ is not None and self.async_.since == holder.since
 
-    def holders_to_wake(self, new: Self, author: str) -> list[str]:
-        """Return the owner of a job that is asked to abort, and the holders of a new waiter's VM.
-
-        These holders then know the current record, so their end succeeds at the first attempt.
-        """
-        sessions = []
-        if len(self.queue) < len(new.queue) <= SHORT_QUEUE:
-            sessions = [h.ticket.session for h in new.owners() if h.ticket.session != author]
+    def holders_to_wake(self, new: Self) -> list[str]:
+        """Return the owner of a job that is asked to abort."""
         before, after = self.async_, new.async_
         if before and after and after.abort and not before.abort and not after.owner_gone:
-            sessions.append(after.ticket.session)
-        return sessions
+            return [after.ticket.session]
+        return []
 
     # -- changes -------------------------------------------------------------------------------
 

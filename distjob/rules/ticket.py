@@ -69,7 +69,7 @@ class Ticket(
     """The id of the requester's session with the store, which expires unless it is renewed."""
     owner: Owner
     asked: float
-    """The requester's wall-clock time of the request, in seconds since 1970. For display only."""
+    """The requester's wall-clock time of the request, in seconds since 1970. No grant uses it."""
 
     @property
     def lets_in(self) -> Mask:

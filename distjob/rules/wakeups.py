@@ -9,7 +9,8 @@ A commit wakes:
 - the sessions from which it removes a ticket by force;
 - every session with an unread eviction notice. If that session has expired, the store refuses the
   commit, and the retry removes the notice. No waiter watches such a session;
-- the holders that the record names in `Record.holders_to_wake`.
+- the holders that the record names in `Record.holders_to_wake`, and after a waiter has joined,
+  those in `Record.holders_to_inform`.
 """
 
 from __future__ import annotations
@@ -63,7 +64,9 @@ def woken(old: Record, new: Record, author: str) -> frozenset[str]:
     if not old.queue and new.idle:  # an uncontended end, or the removal of other holders
         return frozenset([holder.ticket.session for holder in old.owners()]) - {author}
     sessions = displaced_sessions(old, new, author)
-    sessions.update(old.holders_to_wake(new, author))
+    sessions.update(old.holders_to_wake(new))
+    if len(new.queue) > len(old.queue):
+        sessions |= new.holders_to_inform(author)
     if new.evicted:
         # The author's own waiter may be blocked in a receive, which only a message ends.
         known = [notice for notice in old.evicted if notice.session == author]

@@ -13,6 +13,7 @@ import math
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from distjob.backend.appending import appended
 from distjob.errors import BackendUnavailable, OutcomeUnknown, RecordError
@@ -24,6 +25,7 @@ from distjob.protocol.state import ClientState, Session, Snapshot
 from distjob.protocol.update import UpdateResult, update_record
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
+from distjob.rules.queue import SHORT_QUEUE
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Verdict
@@ -98,7 +100,7 @@ class ContendedStore:
         return update
 
 
-def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Clock) -> None:
+def test_first_waiter_of_a_burst_appends_after_two_conflicts(state: ClientState, clock: Clock) -> None:
     store = ContendedStore(state, clock)
     store.effect = store.op.send(Stale(store.version, store.value))  # nobody waits yet
     store.conflict()
@@ -117,7 +119,7 @@ def test_request_is_appended_after_two_conflicts(state: ClientState, clock: Cloc
         (1, PACK_INTERVAL, Append),
     ],
 )
-def test_queue_with_a_waiter_is_joined_by_append_after_one_conflict_unless_it_is_time_to_pack(
+def test_waiter_of_a_burst_appends_after_one_conflict_unless_it_is_time_to_pack(
     state: ClientState, clock: Clock, waiters: int, entries: int, expected_effect: type
 ) -> None:
     store = ContendedStore(state, clock)
@@ -129,6 +131,33 @@ def test_queue_with_a_waiter_is_joined_by_append_after_one_conflict_unless_it_is
         entry = log_entry_for(record, record.request(ticket, wall=0.0)[1], "others")
         value = appended(value, store.version, entry)
     assert isinstance(store.op.send(Stale(store.version + entries, value)), expected_effect)
+
+
+@pytest.mark.parametrize(
+    ("ages", "conflicts"),
+    [
+        pytest.param([60, 50, 40], 3, id="one by one"),
+        pytest.param([60, 50, 1], 2, id="one coincidence"),
+        pytest.param([60, 1, -1], 1, id="burst on a held VM"),
+        pytest.param([2, 1], 1, id="burst on an idle VM"),
+        pytest.param([4, 3], 3, id="beyond the margin of a short queue"),
+        pytest.param([60, 50, 40, 4, 3], 1, id="within the margin of a long queue"),
+        pytest.param([-60, -60, -60], 3, id="other clocks are ahead"),
+        pytest.param([1000] * SHORT_QUEUE, 3, id="the holder is still told"),
+        pytest.param([1000] * (SHORT_QUEUE + 1), 1, id="the holder is not told anyway"),
+    ],
+)
+def test_waiter_appends_sooner_beside_simultaneous_requests(state, clock, ages, conflicts):
+    """``ages`` are those of the holder's and the waiters' requests, in round trips."""
+    store, record = ContendedStore(state, clock), JobRecord()
+    for age in ages:
+        ticket = new_ticket(state, store.other_session, JobRequest("x", job=Job.MODIFY))
+        record = record.request(replace(ticket, asked=-age), wall=0.0)[1]
+    effects = []
+    for version in range(1, conflicts + 1):
+        clock.wall_time += 1
+        effects.append(type(store.op.send(Stale(version, encode(record)))))
+    assert effects == [Commit] * (conflicts - 1) + [Append]
 
 
 def test_request_is_never_appended_if_max_queued_is_set(state: ClientState, clock: Clock) -> None:
@@ -171,7 +200,7 @@ def test_a_leave_by_append_sends_one_commit_that_wakes_the_next_waiter(
 ) -> None:
     op, stored = leave_by_append(state, clock, last=False)
     commit: Any = op.send(stored)
-    assert (commit.expected, commit.wake) == (stored.version, {"behind"})
+    assert (commit.expected, commit.wake) == (stored.version, {"behind", "holder"})
     with pytest.raises(StopIteration):
         op.send(Stale(99, stored.value) if stale else Committed(99))
 
@@ -182,7 +211,7 @@ def test_a_leave_by_append_wakes_the_next_waiter_after_a_lost_reply(
     op, stored = leave_by_append(state, clock, last=False)
     assert isinstance(op.throw(BackendUnavailable("no reply", unanswered=True)), Settle)
     assert isinstance(op.send(None), Read)
-    assert op.send(stored).wake == {"behind"}
+    assert op.send(stored).wake == {"behind", "holder"}
 
 
 def test_the_last_waiter_leaves_by_append_without_a_commit(

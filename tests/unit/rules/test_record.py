@@ -19,8 +19,8 @@ from distjob.rules.async_job import amend
 from distjob.rules.codec import decode, encode
 from distjob.rules.jobs import DEFAULT_MASK, PLAIN_JOBS, AgentJob, AsyncJob, Job, Slot, mask_of
 from distjob.rules.messages import full_text
-from distjob.rules.queue import MAX_QUEUE_LENGTH
-from distjob.rules.record import SHORT_QUEUE, JobRecord
+from distjob.rules.queue import MAX_QUEUE_LENGTH, SHORT_QUEUE
+from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
 from distjob.rules.wakeups import affected_waiters, watched, woken
 from distjob.testing.engine.model import ModelRecord
