@@ -94,7 +94,14 @@ def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], boo
             effect = op.send(reply) if error is None else op.throw(error)
             kind, reply, error = type(effect), None, None
             try:
-                window = _select_window(state, window, op, effect)
+                # Writes that wait for a lost replica must not take the places of other requests.
+                value = getattr(effect, "value", None)
+                replicated = type(value) is Marked and value.replicated
+                needed = state.replica_window if replicated else state.window
+                if needed is not window:
+                    window.leave(op)
+                    window = needed
+
                 if kind is Commit and not state.window.slow_delay and window.try_enter(op):
                     # The usual case: a window with room, on a prompt store.
                     in_flight, sent_at = len(window.places), monotonic()
@@ -125,18 +132,6 @@ def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], boo
         except BaseException:  # a signal handler interrupted the call
             window.leave(op)
             raise
-
-
-def _select_window(state: ClientState, last: Window, op: Op[Any], effect: Effect[Any]) -> Window:
-    """Return the window for ``effect``. If it is not the ``last`` one, ``op`` leaves that.
-
-    Writes that wait for a lost replica must not take the places of other requests.
-    """
-    value = getattr(effect, "value", None)
-    window = state.replica_window if type(value) is Marked and value.replicated else state.window
-    if window is not last:
-        last.leave(op)
-    return window
 
 
 def _perform(
