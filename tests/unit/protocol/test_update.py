@@ -100,7 +100,9 @@ class ContendedStore:
         return update
 
 
-def test_first_waiter_of_a_burst_appends_after_two_conflicts(state: ClientState, clock: Clock) -> None:
+def test_first_waiter_of_a_burst_appends_after_two_conflicts(
+    state: ClientState, clock: Clock
+) -> None:
     store = ContendedStore(state, clock)
     store.effect = store.op.send(Stale(store.version, store.value))  # nobody waits yet
     store.conflict()
@@ -138,6 +140,7 @@ def test_waiter_of_a_burst_appends_after_one_conflict_unless_it_is_time_to_pack(
     [
         pytest.param([60, 50, 40], 3, id="one by one"),
         pytest.param([60, 50, 1], 2, id="one coincidence"),
+        pytest.param([60, 0.2], 1, id="overtaken"),
         pytest.param([60, 1, -1], 1, id="burst on a held VM"),
         pytest.param([2, 1], 1, id="burst on an idle VM"),
         pytest.param([4, 3], 3, id="beyond the margin of a short queue"),
