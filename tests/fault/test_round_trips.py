@@ -1,4 +1,4 @@
-"""Count the requests of begin, end and hand-over with the servers' own counters."""
+"""Count the requests of begin, end, hand-over and limits with the servers' own counters."""
 
 from __future__ import annotations
 
@@ -6,18 +6,26 @@ import re
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
 
 from distjob import Client, Job
+from distjob._util import clock
 from distjob.config import Settings, load, open_backend
+from distjob.limits.kind import RESOURCE
+from distjob.protocol.state import Waiter
 from distjob.rules.codec import decode, encode
+from distjob.rules.keys import Key
 from distjob.rules.ticket import Owner, Ticket
 from distjob.store import Committed
 from support.backends.request_counts import counter
 from support.fixtures.stores import REAL, settings_of
+from support.state import KEY
+from support.store_requests import intercepted
+from support.wait import until
 
 RequestCounter = Callable[[], Mapping[str, int]]
 NETWORK_STORES = [kind for kind in REAL if kind != "sqlite"]
@@ -32,8 +40,17 @@ EXPECTED_REQUESTS = {
     "zookeeper": ({"packets_received": 1}, {"packets_received": 1}),
 }
 """The requests of a begin and of an end, by backend. Each takes one round trip."""
+HAND_OVER = {
+    "redis": {**_SCRIPT_COMMANDS, "get": 5, "set": 2, "publish": 1},
+    "etcd": {"Txn": 1},
+    "zookeeper": {"packets_received": 2},
+}
+"""The requests of all clients from the start of an end to the next grant."""
+WRITE = {"redis": "evalsha", "etcd": "Txn", "zookeeper": "packets_received"}
+"""The counter that includes the commits."""
 BACKGROUND_REQUESTS = {"pexpire", "ping", "LeaseKeepAlive"}
 """The requests of the background thread, which are not counted."""
+on_single_servers = pytest.mark.parametrize("settings", WRITE, indirect=True)
 
 
 @pytest.fixture(params=NETWORK_STORES)
@@ -114,6 +131,70 @@ def test_begin_on_a_new_vm_is_one_round_trip(
             begins.append(counts)
             lease.end()
     assert EXPECTED_REQUESTS[settings.backend][0] in begins, begins
+
+
+def requests_of(jobs: Client, call: Callable[[], Any]) -> tuple[Any, list[str]]:
+    """Return the result of ``call``, and the store's methods that it has waited for."""
+    names = []
+
+    def note(send: Callable[[], Any], name: str, *_: Any) -> Any:
+        names.append(name)
+        return send()
+
+    with intercepted(jobs, note):
+        return call(), names
+
+
+@on_single_servers
+@pytest.mark.parametrize(("job", "at_begin"), [("modify", 3), ("migration out", 6)])
+def test_job_with_two_limits_writes_each_record_once_or_twice(
+    settings: Settings, count_requests: RequestCounter, job: str, at_begin: int
+) -> None:
+    """A migration outlives its owner, so it also confirms its job, and binds each permit to it.
+
+    At the end, the background cleanup may read a record too. The caller does not wait for that.
+    """
+    begins, ends = [], []
+    with Client(open_backend(settings)) as jobs:
+        begin = partial(jobs.begin_many, {"vm": job}, limits={"a": 1, "b": 1})
+        for _ in range(10):
+            (leases, names), counts = measure(count_requests, partial(requests_of, jobs, begin))
+            begins.append((names, counts[WRITE[settings.backend]]))
+            ends.append(requests_of(jobs, leases.end)[1])
+    assert (["commit"] * at_begin, at_begin) in begins
+    assert ["commit"] * 3 in ends
+
+
+@on_single_servers
+@pytest.mark.parametrize("subject", ["job", "permit"])
+def test_hand_over_is_one_write_after_waiters_have_joined_one_by_one(
+    pool, settings: Settings, count_requests: RequestCounter, monkeypatch, subject: str
+) -> None:
+    """On ZooKeeper, the next holder also reads its wake-up, because a watch has no data."""
+    key = KEY if subject == "job" else Key(RESOURCE, "vm")
+    now = clock.wall()
+
+    def request(jobs: Client) -> Any:
+        return jobs.begin("vm", Job.MODIFY) if subject == "job" else jobs.acquire("vm")
+
+    def hand_over(holder: Client, *waiters: Client) -> dict[str, int]:
+        nonlocal now
+        lease, calls = request(holder), []
+        for waiter in waiters:
+            now += 1  # The clock stands still otherwise, so no load can make this a burst.
+            calls.append(pool.submit(request, waiter))
+            until(lambda: len(holder._state.cache.last(key).record.queue) == len(calls))
+        until(lambda: all(isinstance(w._state.waiting.receiver, Waiter) for w in waiters))
+        _, counts = measure(count_requests, lambda: (lease.end(), calls[0].result()))
+        for call in calls:
+            call.result().end()
+        return counts
+
+    with ExitStack() as stack:
+        clients = [stack.enter_context(Client(open_backend(settings))) for _ in range(4)]
+        monkeypatch.setattr(clock, "wall", lambda: now)
+        attempts = [hand_over(*clients) for _ in range(6)]
+    assert HAND_OVER[settings.backend] in attempts
 
 
 def count_wakeups(settings: Settings, count_requests: RequestCounter) -> int:
