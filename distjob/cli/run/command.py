@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 
 import click
@@ -139,6 +140,8 @@ def run(
             raise click.UsageError(f"{option} works with one VM only")
     migrates = kind == AsyncJob.MIGRATION_OUT and len(vms) == 1
     orphans = on_owner_loss == OnOwnerLoss.ORPHAN or (migrates and on_owner_loss is None)
+    if migrates:  # Only migrations need this slow import. It must not delay a job that is held.
+        import_module("distjob.cli.libvirt")
     require_linux()
     descriptors = inherited_descriptors()
     settings = load(source)
@@ -200,9 +203,9 @@ def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
 
     They are read after the grant, because the request may have waited behind another migration.
     """
-    from distjob.cli.libvirt import idle_host_of  # slow, and only migrations need it
-
     try:
+        from distjob.cli.libvirt import idle_host_of
+
         labels = {CALL: program}
         if host := idle_host_of(lease.vm):
             labels[SOURCE], labels[SOURCE_ID] = host
