@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import gc
 from importlib import import_module
 from typing import Any
 
@@ -42,6 +42,9 @@ _COMMANDS = {
         ("demo", "demo.command", "Show what happens when controllers compete or die."),
     )
 }
+
+COLLECTION_PAUSED = object()
+"""The context object with which `main` says that it has paused the garbage collection."""
 
 
 class _Group(click.Group):
@@ -100,7 +103,7 @@ class _Group(click.Group):
 @click.version_option(package_name="distjob-vm", prog_name="distjob")
 @group_options
 @click.pass_obj
-def cli(on_imported: Callable[[], None] | None) -> None:
+def cli(obj: object) -> None:
     """Coordinate jobs on virtual machines between several controllers.
 
     A job is the right to work on a VM. Only one modifying job is granted at a time, across all
@@ -162,6 +165,9 @@ def cli(on_imported: Callable[[], None] | None) -> None:
     \b
         distjob config path
     """
-    if on_imported is not None:  # click calls this function after it has resolved the subcommand
-        on_imported()
+    if obj is COLLECTION_PAUSED:  # click has imported the subcommand now, and runs it next
+        # The modules so far stay until the exit, so no collection needs to visit their objects.
+        # They must therefore clean up with `atexit`, not with the finalizer of a global variable.
+        gc.freeze()
+        gc.enable()
     log_to_stderr(0)

@@ -55,6 +55,14 @@ def test_subcommand_runs_with_normal_collection() -> None:
     assert output_of(body) == "True True\n"
 
 
+def test_program_that_embeds_the_commands_keeps_its_own_setting() -> None:
+    result = python(
+        "import gc; from distjob.cli.app import cli; gc.disable();"
+        "cli(['schema', '--help'], obj={}, standalone_mode=False); assert not gc.isenabled()"
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 def test_exit_runs_the_handlers_and_finalizers_of_the_subcommand() -> None:
     output = output_of("atexit.register(print, 'handled'); Cycle()")
     assert sorted(output.split()) == ["finalized", "handled"]
