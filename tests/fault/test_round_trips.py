@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
@@ -147,7 +148,7 @@ def requests_of(jobs: Client, call: Callable[[], Any]) -> tuple[Any, list[str]]:
 
 @on_single_servers
 @pytest.mark.parametrize(("job", "at_begin"), [("modify", 3), ("migration out", 6)])
-def test_job_with_two_limits_writes_each_record_once_or_twice(
+def test_job_with_two_limits_waits_for_one_or_two_writes_of_each_record(
     settings: Settings, count_requests: RequestCounter, job: str, at_begin: int
 ) -> None:
     """A migration outlives its owner, so it also confirms its job, and binds each permit to it.
@@ -177,7 +178,11 @@ def test_hand_over_is_one_write_after_waiters_have_joined_one_by_one(
     def request(jobs: Client) -> Any:
         return jobs.begin("vm", Job.MODIFY) if subject == "job" else jobs.acquire("vm")
 
-    def hand_over(holder: Client, *waiters: Client) -> dict[str, int]:
+    def pass_on(lease: Any, next_call: Future[Any]) -> Any:
+        lease.end()
+        return next_call.result()
+
+    def hand_overs(holder: Client, *waiters: Client) -> list[dict[str, int]]:
         nonlocal now
         lease, calls = request(holder), []
         for waiter in waiters:
@@ -185,16 +190,19 @@ def test_hand_over_is_one_write_after_waiters_have_joined_one_by_one(
             calls.append(pool.submit(request, waiter))
             until(lambda: len(holder._state.cache.last(key).record.queue) == len(calls))
         until(lambda: all(isinstance(w._state.waiting.receiver, Waiter) for w in waiters))
-        _, counts = measure(count_requests, lambda: (lease.end(), calls[0].result()))
+        counts = []
         for call in calls:
-            call.result().end()
+            lease, sent = measure(count_requests, partial(pass_on, lease, call))
+            counts.append(sent)
+        lease.end()
         return counts
 
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(open_backend(settings))) for _ in range(4)]
         monkeypatch.setattr(clock, "wall", lambda: now)
-        attempts = [hand_over(*clients) for _ in range(6)]
-    assert HAND_OVER[settings.backend] in attempts
+        attempts = [hand_overs(*clients) for _ in range(6)]
+    for counts in zip(*attempts, strict=True):  # with three waiters, two and one
+        assert HAND_OVER[settings.backend] in counts
 
 
 def count_wakeups(settings: Settings, count_requests: RequestCounter) -> int:
