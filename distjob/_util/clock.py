@@ -1,4 +1,4 @@
-"""The monotonic clock for deadlines and the wall clock for display.
+"""The monotonic clock for deadlines and the wall clock for display and heuristics.
 
 All other modules read the time through this one. Deadlines use CLOCK_BOOTTIME on Linux.
 Unlike CLOCK_MONOTONIC it advances while the host is suspended, so a holder sees that its lease has
@@ -19,7 +19,7 @@ _DEADLINE_CLOCK = _CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MON
 monotonic: Callable[[], float] = partial(time.clock_gettime, _DEADLINE_CLOCK)
 """Return the seconds since the host booted. All processes on the host share this clock."""
 wall: Callable[[], float] = time.time  # noqa: TID251  the only allowed use
-"""Return the seconds since the Unix epoch. For display only: safety never depends on it."""
+"""Return the seconds since the Unix epoch. Safety never depends on it."""
 
 
 def boot_id() -> str:

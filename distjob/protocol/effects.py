@@ -34,7 +34,7 @@ class Signal(Protocol):
 
 
 class Clock(Protocol):
-    """``monotonic`` time for deadlines and ``wall`` time for display, read without an effect."""
+    """The clocks, which are read without an effect. Deadlines use only ``monotonic``."""
 
     def monotonic(self) -> float: ...
 

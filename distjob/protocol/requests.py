@@ -51,7 +51,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     """Hands the job to its lease as soon as it is held, with no yield in between."""
     supervisor: Supervisor = NO_SUPERVISOR
     asked: float | None = None
-    """The wall-clock time of the call, if it has waited for something else first. For display."""
+    """The wall-clock time of the call, if it has waited for something else first."""
     abort_check: AbortCheck | None = None
     """Is shared by all requests of one call for one job; see `with_abort_check`."""
 

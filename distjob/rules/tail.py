@@ -2,8 +2,8 @@
 
 Joining or leaving the queue frees no slot and is valid on any version of the record. Such a change
 is therefore appended as a log entry, without a compare-and-set. When many clients arrive at once,
-each is queued by its third request at the latest; with compare-and-set most of their attempts would
-conflict. The next commit writes the record with the entries applied.
+each is queued by its fourth request at the latest; with compare-and-set most of their attempts
+would conflict. The next commit writes the record with the entries applied, and tells the holders.
 
 An append wakes no client. So if a ticket (a waiter's entry) leaves this way, the waiter behind it
 still watches that ticket's session for expiry. The next commit wakes these waiters (`unnotified`).

@@ -9,8 +9,8 @@ A commit wakes:
 - the sessions from which it removes a ticket by force;
 - every session with an unread eviction notice. If that session has expired, the store refuses the
   commit, and the retry removes the notice. No waiter watches such a session;
-- the holders that the record names in `Record.holders_to_wake`, and after a waiter has joined,
-  those in `Record.holders_to_inform`.
+- the holders that the record names in `Record.holders_to_wake`;
+- those in `Record.holders_to_inform`, if the commit adds a waiter or merges log entries.
 """
 
 from __future__ import annotations
