@@ -75,7 +75,11 @@ class CommitChecker(BaseChecker):
         old, new = self._store_record(vm, author, value)
         if not old.is_valid_append(new, author):
             self.fail("grant order", f"{vm}: an append by {author} changed {old} to {new}")
+        self.stats["left by append"] += len(new.queue) < len(old.queue)
         for ticket in new.queue[len(old.queue) :]:
+            if old.queue_full(ticket, self.cluster.session_hosts[author].state.max_queued):
+                self.fail("grant order", f"{vm}: {ticket['id']} exceeds max_queued")
+            self.stats["appended to a free slot"] += old.may_start(ticket)
             self._record_arrival(ticket)
             self.history.evicted_at.pop(ticket["id"], None)
         self.observe(vm, calls)

@@ -109,6 +109,8 @@ class LivenessChecker(BaseChecker):
             return _Stall("liveness", f"the waiter missed its grant, {vm}: {record}", delay)
         if not granted and cleaned.is_granted(ticket["id"]):
             return _Stall("liveness", f"only expired sessions block it, {vm}: {record}", delay)
+        if not granted and cleaned.may_start(ticket):  # An append grants nothing.
+            return _Stall("liveness", f"the waiter's slots are free, {vm}: {record}", delay)
         return None
 
     def _stalled_updates(self, lease: Lease) -> Iterator[tuple[str, _Stall]]:
