@@ -46,6 +46,12 @@ def test_invariants_hold(profile):
 def test_invariants_hold_and_every_situation_occurs():
     stats = sum((run(seed, profile).stats for profile in PROFILES for seed in range(15)), Counter())
     assert not {name: stats[name] for name in SITUATIONS if stats[name] < 5}
+    assert stats["appended"] >= 1_000
+    assert stats["append: lost reply"] + stats["append: late write"] >= 15
+
+
+def test_clients_append_in_a_sample_of_runs():
+    assert sum(run(seed, "late").stats["appended"] for seed in range(8)) >= 50
 
 
 @pytest.mark.third_tier

@@ -15,7 +15,7 @@ from distjob.rules.record import JobRecord
 from support.failover_simulation import FailoverSimulation
 from support.mutants.mutation import find_violation
 
-SEEDS_PER_PART = 25
+SEEDS_PER_PART = 32
 MAX_SEEDS = 2000
 pytestmark = pytest.mark.timeout(900)
 
@@ -35,6 +35,7 @@ def test_no_two_leases_are_valid_together(part):
     # "due": a waiter was ready for its grant. "survived": a lease stayed valid through a failover.
     for event in ("lost writes", "paused", "due", "survived", "not replicated"):
         assert event_counts[event] > 0, event
+    assert event_counts["appended"] >= 200
 
 
 def test_leases_overlap_without_the_pause():

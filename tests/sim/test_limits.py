@@ -40,6 +40,9 @@ MIN_COUNTS = {
     "orphan adopted": 5,
     "permit seen without owner": 100,
     "history entries": 400,
+    "appended": 2_500,
+    "append: lost reply": 5,
+    "append: late write": 5,
     **{f"{what}: done": 10 for what in ("adopt", "discard", "evict", "evict_resource")},
     **{
         f"{how}: {result}": 20
@@ -66,6 +69,10 @@ def test_invariants_hold_and_every_situation_occurs() -> None:
         for seed in range(14):
             stats += run(seed, profile).stats
     assert not {name: stats[name] for name, least in MIN_COUNTS.items() if stats[name] < least}
+
+
+def test_clients_append_in_a_sample_of_runs() -> None:
+    assert sum(run(seed, "late").stats["appended"] for seed in range(8)) >= 150
 
 
 def test_same_seed_gives_the_same_run() -> None:

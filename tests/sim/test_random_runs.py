@@ -80,6 +80,16 @@ MIN_EVENT_COUNTS = {
         for how in ("detached", "orphaned", "released")
         for phase in ("none", *PHASES)
     },
+    # Appends, and the faults that hit them
+    "appended": 6_500,
+    "left by append": 1_000,
+    "appended to a free slot": 40,
+    "append: no record": 30,
+    "append: session ended": 10,
+    "append: session settled": 60,
+    "append: lost request": 5,
+    "append: lost reply": 80,
+    "append: late write": 80,
     # Injected faults
     "refused request": 500,
     "lost request": 500,
@@ -113,6 +123,14 @@ def test_invariants_hold_in_a_sample_of_runs(profile: str, seeds: range) -> None
     """The slow ``third_tier`` tests run many more seeds, and check that every fault occurs."""
     for seed in seeds:
         run(seed, profile)
+
+
+@pytest.mark.second_tier
+def test_clients_append_under_faults_in_a_sample_of_runs() -> None:
+    stats = sum((run(seed, "crowded").stats for seed in range(30)), Counter[str]())
+    assert stats["appended"] >= 230
+    assert stats["left by append"] >= 30
+    assert stats["append: lost reply"] + stats["append: late write"] >= 5
 
 
 @same_worker
@@ -154,6 +172,7 @@ def test_invariants_hold_when_close_takes_the_path_for_many_records(
 
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.second_tier
-def test_same_seed_gives_the_same_run(profile: str) -> None:
-    first, second = run(7, profile), run(7, profile)
+@pytest.mark.parametrize("seed", [6, 7], ids=["forced appends", "normal"])
+def test_same_seed_gives_the_same_run(profile: str, seed: int) -> None:
+    first, second = run(seed, profile), run(seed, profile)
     assert (first.stats, first.steps, first.now) == (second.stats, second.steps, second.now)

@@ -30,6 +30,7 @@ class AbortSimulation(Simulation):
     """Controllers compete for two VMs and two resources, while operators abort and evict."""
 
     max_steps = 600_000
+    _forces_appends = True
 
     def __init__(self, seed, profile, **options):
         super().__init__(seed, profile, **options)

@@ -29,7 +29,6 @@ from distjob.protocol import lease as lease_ops
 from distjob.protocol.async_job import detach_job
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import (
-    Append,
     Commit,
     Effect,
     KeepAlive,
@@ -112,7 +111,7 @@ class FailoverNetwork(Network):
 
     def __init__(self, sim: Simulation, *, pauses: bool) -> None:
         super().__init__(sim, sim.checker)
-        self.reports_expiry = False
+        self.reports_expiry = self.checks_writes = False
         self.primary = self.server
         self.stalled_replica: ReplicatedServer | None = None
         """The replica, while replication is stalled."""
@@ -195,14 +194,12 @@ class FailoverNetwork(Network):
                 return BackendUnavailable("simulated: no replica confirmed", unanswered=True)
         return reply
 
-    def _append(self, effect: Append, settle_count: int) -> Any:
-        return self.server.execute(effect, settle_count)
-
 
 class FailoverSimulation(Simulation):
     """A run with one to three failovers. ``pauses=False`` turns off the pause after each one."""
 
     network: FailoverNetwork
+    _forces_appends = True
 
     def __init__(self, seed: int, *, pauses: bool = True, full_trace: bool = False) -> None:
         super().__init__(seed, PROFILE, full_trace=full_trace)

@@ -55,6 +55,7 @@ class LimitsSimulation(Simulation):
     """A run in which random users compete for resources."""
 
     max_steps = 600_000
+    _forces_appends = True
 
     def __init__(self, seed: int, profile: Profile, *, full_trace: bool = False) -> None:
         super().__init__(seed, profile, full_trace=full_trace)

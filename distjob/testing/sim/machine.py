@@ -40,7 +40,7 @@ class SimClock:
         return self._origin + self._rate * self._scheduler.now
 
     def wall(self) -> float:
-        """Return the Unix time, which is used for display only."""
+        """Return the Unix time, on which no grant or deadline depends."""
         return WALL_CLOCK_START + self._scheduler.now + self.wall_offset
 
     def to_virtual(self, seconds: float) -> float:

@@ -22,7 +22,7 @@ from distjob.protocol.effects import (
     Remaining,
     Settle,
 )
-from distjob.store import Committed, Event, Missed, Settled, Versioned
+from distjob.store import Committed, Event, Gone, Missed, Settled
 from distjob.testing.engine.host import Receiver
 from distjob.testing.engine.store import WRITES
 from distjob.testing.sim.checkers.invariants import Checker
@@ -116,6 +116,8 @@ class Network:
             roll -= probability
             if roll < 0:
                 self.cluster.stats[fault] += 1
+                if isinstance(effect, Append):
+                    self.cluster.stats[f"append: {fault}"] += 1
                 return fault
         return None
 
@@ -161,7 +163,12 @@ class Network:
         reply = self.server.execute(effect, settle_count)
         if isinstance(reply, Settled):
             self.cluster.stats["rejected after settle"] += 1
-        elif isinstance(reply, Versioned) and reply.value is not None:
+            self.cluster.stats["append: session settled"] += 1
+        elif isinstance(reply, Gone):
+            self.cluster.stats["append: session ended"] += 1
+        elif reply.value is None:
+            self.cluster.stats["append: no record"] += 1
+        else:
             self.cluster.stats["appended"] += 1
             if self.checks_writes:
                 self.checker.commits.appended(effect.key.stored, effect.author, reply.value)

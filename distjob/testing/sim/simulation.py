@@ -9,9 +9,12 @@ An effect is a request to the driver, such as "commit this record" or "wait one 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import nullcontext
 from typing import Any, Self
+from unittest import mock
 
 from distjob._util.keys import is_reserved
+from distjob.protocol.commit import CommitBuilder
 from distjob.protocol.effects import (
     Call,
     Commit,
@@ -35,10 +38,18 @@ from distjob.testing.sim.profiles import Profile
 class Simulation(Cluster, ABC):
     """One simulation run, fully determined by its seed and profile."""
 
+    _forces_appends = False
+    """Whether half of the seeds treat every conflict as contention, so that clients append.
+
+    A few controllers rarely form a burst. A scenario that measures the protocol leaves this off.
+    """
+
     def __init__(self, seed: int, profile: Profile, *, full_trace: bool = False) -> None:
         super().__init__(seed, profile, full_trace=full_trace)
         if profile.crowded:
             self.vms, self.max_queued = self.vms[:1], 0
+        # This half has odd and even seeds, because a scenario may vary another setting by parity.
+        self._always_contended = self._forces_appends and seed % 4 in (1, 2)
         self.checker = Checker(self)
         self.network = Network(self, self.checker)
 
@@ -59,8 +70,10 @@ class Simulation(Cluster, ABC):
                 error. The message includes the trace and the replay command.
         """
         InvalidLeaseChecker(self).check_periodically()
+        contention = mock.patch.object(CommitBuilder, "is_contended", return_value=True)
         try:
-            self.run_scenario()
+            with contention if self._always_contended else nullcontext():
+                self.run_scenario()
         except InvariantViolation as violation:
             message = f"{violation}\n{self.format_trace()}"
             raise InvariantViolation(violation.invariant, message) from violation
@@ -115,9 +128,10 @@ class Simulation(Cluster, ABC):
 
     def format_trace(self) -> str:
         """Return the run's settings, the recorded steps and the replay command as text."""
+        appends = ", forced appends" if self._always_contended else ""
         return "\n".join(
             [
-                f"seed {self.seed}, profile {self.profile.name}, TTL {self.ttl:g}",
+                f"seed {self.seed}, profile {self.profile.name}, TTL {self.ttl:g}{appends}",
                 f"max_queued {self.max_queued}, checks_leases {self.checks_leases}; last steps:",
                 *(_format_entry(*entry) for entry in self.trace),
                 f"replay: {self.replay_command}",

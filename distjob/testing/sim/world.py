@@ -24,6 +24,8 @@ from distjob.testing.sim.simulation import Simulation
 class RandomSimulation(Simulation):
     """A run in which random workers use the whole client API under the faults of a profile."""
 
+    _forces_appends = True
+
     @property
     def replay_command(self) -> str:
         options = f"--seed {self.seed} --profile {self.profile.name} --trace"
