@@ -16,10 +16,12 @@ from distjob.protocol.state import ClientState, Session
 from distjob.protocol.state.locks import LockToken, RecordLocks
 from distjob.rules.wakeups import woken
 from distjob.testing.engine.errors import Cancelled
+from distjob.testing.explore.checkers import Checker
 from distjob.testing.explore.deviations import Deviation, Plan, format_plan, parse_plan
 from distjob.testing.explore.schedule import Schedule
 from distjob.testing.explore.scripts import BY_NAME, SCRIPTS
 from distjob.testing.explore.search import Explorer
+from support.mutants.appends import appends_keep_the_version
 from support.mutants.jobs import (
     cancelled_begins_not_withdrawn,
     deadline_too_late,
@@ -33,17 +35,28 @@ from support.mutants.mutation import Mutant, Mutation
 Patch = pytest.MonkeyPatch
 # Lower bounds on the number of schedules per script, which guard against a search that stops early.
 MIN_RUNS = {"handover": 250, "long": 330, "impatient": 280, "heir": 240}
+# Lower bounds on the appends that the store applies in all schedules of a script.
+MIN_APPENDS = {"burst": 180, "told burst": 180, "polled burst": 160, "impatient burst": 1_300}
+IN_GATE = ("handover", "burst")
 
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[pytest.mark.third_tier] * (name != "handover")) for name in BY_NAME],
+    [
+        pytest.param(name, marks=[pytest.mark.third_tier] * (name not in IN_GATE))
+        for name in BY_NAME
+    ],
 )
-def test_invariants_hold_in_every_schedule_with_one_deviation(name: str) -> None:
+def test_invariants_hold_in_every_schedule_with_one_deviation(
+    name: str, monkeypatch: Patch
+) -> None:
+    check_append, appends = Checker.appended, []
+    monkeypatch.setattr(Checker, "appended", lambda *args: appends.append(check_append(*args)))
     explorer = Explorer(BY_NAME[name], 1)
     explorer.explore()
     assert not explorer.violations, explorer.violations[:1]
     assert explorer.runs >= MIN_RUNS.get(name, 80)
+    assert len(appends) >= MIN_APPENDS.get(name, 0)
     assert explorer.pruned > 0  # some runs stopped at a state that was already explored
 
 
@@ -161,6 +174,7 @@ def lost_session_stays_valid(patch: Mutation) -> None:
 MUTANTS: list[tuple[Mutant, str, str]] = [
     (deadline_too_late, "handover", "mutual exclusion"),
     (stale_commits_applied, "collision", "session expiry"),
+    (appends_keep_the_version, "burst", "session expiry"),
     (mask_ignored, "long", "masks"),
     (queue_served_newest_first, "handover", "grant order"),
     (tokens_repeat, "handover", "token order"),

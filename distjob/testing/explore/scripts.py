@@ -172,6 +172,8 @@ _HOLDER_AND_TWO_WAITERS = (
     ("b", _sync_job(start=0.1, hold=0.3)),
     ("c", _sync_job(start=0.2, hold=0.1, job=Job.QUERY)),
 )
+# The requests are simultaneous, so the last waiter joins by an append.
+_BURST = tuple((name, _short_job) for name in "abc")
 
 SCRIPTS = (
     Script("handover", _HOLDER_AND_TWO_WAITERS, main=True),
@@ -188,6 +190,13 @@ SCRIPTS = (
     Script("heir", (("a", _backup_and_detach), ("b", _adopt_backup), ("c", _short_job)), main=True),
     Script("told", _HOLDER_AND_TWO_WAITERS, reports_expiry=True),
     Script("polled", _HOLDER_AND_TWO_WAITERS, pushed=False),
+    Script("burst", _BURST),
+    Script("told burst", _BURST, reports_expiry=True),
+    Script("polled burst", _BURST, pushed=False),
+    Script(
+        "impatient burst",  # The timeouts are simultaneous too, so a waiter leaves by an append.
+        (("a", _sync_job(start=0.0, hold=2.0)), *((n, _job_with_short_timeout) for n in "bcd")),
+    ),
     Script("collision", (("a", _two_jobs_back_to_back), ("b", _two_jobs_back_to_back))),
     Script("agent", (("a", _agent_job), ("b", _sync_and_agent_job))),
     Script(

@@ -144,7 +144,7 @@ class Controller(BaseHost):
         return self._scheduler.now
 
     def wall(self) -> float:
-        """Return the Unix time, which is used for display only."""
+        """Return the Unix time, on which no grant or deadline depends."""
         return WALL_CLOCK_START + self._scheduler.now
 
     @property
