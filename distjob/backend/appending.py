@@ -16,7 +16,7 @@ def appended(value: bytes, version: int, *lines: bytes) -> bytes:
         value: The committed value, followed by any earlier entries.
         version: The version that the last commit gave the value. Ignored if ``value`` already has
             entries, because they contain that version.
-        *lines: The new entries. Each is preceded by a line subscription, that version and a space.
+        *lines: The new entries. Each is preceded by a line feed, that version and a space.
     """
     _, newline, entries = value.partition(b"\n")
     committed = entries.partition(b" ")[0] if newline else b"%d" % version
