@@ -133,11 +133,7 @@ def run(
     if it was not found.
     """
     _check_job_options(vms, job, agent, kind, has_permits=bool(limit or shared or exclusive))
-    for option, value in (("--mask", mask), ("--on-owner-loss", on_owner_loss)):
-        if value and not kind:
-            raise click.UsageError(f"{option} needs --async")
-        if value and len(vms) > 1:
-            raise click.UsageError(f"{option} works with one VM only")
+    _check_async_options(vms, kind, {"--mask": mask, "--on-owner-loss": on_owner_loss})
     migrates = kind == AsyncJob.MIGRATION_OUT and len(vms) == 1
     orphans = on_owner_loss == OnOwnerLoss.ORPHAN or (migrates and on_owner_loss is None)
     if migrates:  # Only migrations need this slow import. It must not delay a job that is held.
@@ -192,6 +188,17 @@ def run(
             vms=vms,
         )
         sys.exit(code)
+
+
+def _check_async_options(
+    vms: tuple[str, ...], kind: str | None, options: dict[str, object]
+) -> None:
+    """Raise `click.UsageError` if any of ``options`` is set without an async job on one VM."""
+    for option, value in options.items():
+        if value and not kind:
+            raise click.UsageError(f"{option} needs --async")
+        if value and len(vms) > 1:
+            raise click.UsageError(f"{option} works with one VM only")
 
 
 def _program_name(command: tuple[str, ...]) -> str:
