@@ -7,11 +7,15 @@ So the session has expired once its deadline has stayed unchanged for a whole TT
 
 from __future__ import annotations
 
+import logging
+import os
 import sqlite3
+from functools import cache
 from pathlib import Path
 
 from distjob._util import clock
 
+log = logging.getLogger("distjob")
 _OFFSETS = Path("/proc/self/timens_offsets")
 
 
@@ -19,17 +23,27 @@ def clock_name() -> str:
     """Return an id of `clock.monotonic`. Processes with the same id read the same time.
 
     The id is the boot id, plus the offset of the time namespace if there is one.
-
-    Raises:
-        OSError: The system has no boot id.
     """
-    boot = clock.boot_id()
+    try:
+        boot = clock.boot_id()
+    except OSError:
+        return _process_clock_name()
     try:
         lines = [line.split() for line in _OFFSETS.read_text(encoding="ascii").splitlines()]
     except OSError:
         return boot  # a kernel without time namespaces
     offset = next((fields[1:] for fields in lines if fields[0] == "boottime"), ["0", "0"])
     return boot if offset == ["0", "0"] else f"{boot}+{'.'.join(offset)}"
+
+
+@cache
+def _process_clock_name() -> str:
+    """Return an id for this process and its forks, so that no other trusts their deadlines."""
+    log.warning(
+        "the boot id cannot be read, as on macOS, so use this SQLite store only for tests: a dead"
+        " controller's jobs end only when one process has observed them for a whole TTL"
+    )
+    return os.urandom(16).hex()
 
 
 class ForeignSessions:

@@ -15,7 +15,6 @@ from pathlib import Path
 from distjob._util.locks import signal_safe
 from distjob.backend.identity import Identity
 from distjob.backend.runtime import Runtime
-from distjob.errors import ConfigError
 from distjob_sqlite.clocks import clock_name
 from distjob_sqlite.database import Database
 from distjob_sqlite.paths import create_default_directory, resolve_path
@@ -45,11 +44,7 @@ async def open_connection(
     It opens two connections, one for requests and one for the subscription. ``ttl`` limits how long
     they wait for other writers.
     """
-    try:
-        local_clock = clock_name()
-    except OSError as error:
-        msg = "the SQLite backend needs Linux: the boot id of this host cannot be read"
-        raise ConfigError(msg) from error
+    local_clock = clock_name()
     identity = identity or Identity(namespace, ttl)
     path, timeout = resolve_path(settings.path), min(settings.busy_timeout, ttl)
     databases: list[Database] = []

@@ -15,7 +15,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from distjob._util import clock
 from distjob._util.sqlitefile.filesystems import filesystems
 from distjob.config import backends, load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
@@ -165,17 +164,6 @@ def test_hard_link_or_bind_mount_of_the_file_is_rejected(
     connect()
     with alias_path(path, link_kind) as other, pytest.raises(ConfigError, match=advice):
         connect(path=other)
-
-
-def test_host_without_a_boot_id_is_rejected(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def boot_id() -> str:
-        raise FileNotFoundError
-
-    monkeypatch.setattr(clock, "boot_id", boot_id)
-    with pytest.raises(ConfigError, match="needs Linux"):
-        connect()
 
 
 @pytest.mark.parametrize(

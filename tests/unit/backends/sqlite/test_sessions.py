@@ -17,6 +17,7 @@ import pytest
 from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Gone, Store
+from distjob_sqlite import clocks
 
 Connect = Callable[..., Store]
 
@@ -149,3 +150,22 @@ def test_ended_sessions_and_received_wakeups_leave_no_rows(
         assert conn.execute("SELECT id FROM session").fetchall() == [(own_session,)]
         # The table `mail` has the wake-ups that were not received yet.
         assert conn.execute("SELECT count(*) FROM mail").fetchall() == [(0,)]
+
+
+def test_processes_without_a_boot_id_do_not_compare_their_deadlines(connect, monkeypatch, caplog):
+    def boot_id():
+        raise FileNotFoundError
+
+    def connect_as_a_new_process():
+        clocks._process_clock_name.cache_clear()
+        return connect()
+
+    monkeypatch.setattr(clock, "boot_id", boot_id)
+    now = 5.0
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
+    session = connect_as_a_new_process().open_session(10.0, "me")
+    assert "only for tests" in caplog.text
+    now = 1000.0
+    assert connect_as_a_new_process().remaining([session]) == {session: 10.0}
+    now += 10
+    assert connect().remaining([session]) == {session: 0.0}
