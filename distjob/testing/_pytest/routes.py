@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from distjob._util import clock
-from distjob.testing.tcp_proxy import Proxy
+from distjob.testing.tcp_proxy import _RESET, Proxy
 
 _NOTICE_TIMEOUT = 2.0
 """Seconds for clients to notice the start or end of an outage. A frozen client never does."""
@@ -66,23 +66,23 @@ class ServerRoute(Proxy):
     """A proxy to a server on a loopback port."""
 
     def __init__(self, backend: str, port: int) -> None:
+        self._is_down = False
         super().__init__(("127.0.0.1", port))
         self.settings = server_settings(backend, self.port)
 
     @contextmanager
     def outage(self) -> Iterator[None]:
-        """Close all connections, and refuse new ones."""
+        """Close all connections, and reset new ones.
+
+        The listener stays open. A forked child has a copy of it, which only Linux could shut down,
+        and the kernel could give a free port to another test.
+        """
         self.stall()  # the proxy's thread now leaves the sockets alone
         with ExitStack() as stack:
             clients = [stack.enter_context(client.dup()) for client in self._clients]
-            listener = stack.enter_context(self._listener.dup())
-            self.refuse()
-            listener.shutdown(socket.SHUT_RDWR)  # a forked child's copy would keep listening
-            # Keep the port, or the kernel could give it to another test during the outage.
-            reservation = stack.enter_context(socket.socket())
-            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reservation.bind(("127.0.0.1", self.port))
-            stack.callback(self.accept)
+            self._is_down = True
+            stack.callback(setattr, self, "_is_down", False)
+            self.cut()
             self.flow()
             _wait_for_close(clients)
             yield
@@ -90,6 +90,13 @@ class ServerRoute(Proxy):
             deadline = clock.monotonic() + _NOTICE_TIMEOUT
             while len(self._clients) < len(clients) and clock.monotonic() < deadline:
                 time.sleep(0.01)
+
+    def _accept_client(self) -> None:
+        if not self._is_down:
+            super()._accept_client()
+            return
+        with suppress(OSError), self._listener.accept()[0] as client:  # the client may have left
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
 
     def _cut(self, sock: socket.socket) -> None:
         for end in (sock, self._peers[sock]):
