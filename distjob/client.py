@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Literal, Never, Self, cast
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, cast
 from weakref import WeakSet
 
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
@@ -58,10 +58,13 @@ from distjob.rules.status import JobStatus, VMStatus
 from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
 
+if TYPE_CHECKING:
+    from distjob.testing._pytest.clients import Redirection
+
 _connected: WeakSet[Client] = WeakSet()
 """The clients from `connect`, which the pytest plugin points at the store of each test."""
-_redirections: list[Callable[[Settings], Settings]] = []
-"""While the pytest plugin runs a test, the function that selects the store of that test."""
+_redirections: list[Redirection] = []
+"""While the pytest plugin runs a test, the object that selects the store of that test."""
 
 
 class Client(BaseClient):
@@ -975,7 +978,7 @@ def connect(
         refuse_keywords(unknown)
     with naming_limits():
         try:
-            loaded = load(source)
+            loaded = _loader()(source)
             settings = _settings_to_use(loaded, client, asyncio=False)
         finally:
             del source, client  # error trackers record variables, and these may have a password
@@ -997,10 +1000,15 @@ def connect(
         return jobs
 
 
+def _loader() -> Callable[[Any], Settings]:
+    """Return `load`, or the pytest plugin's variant, which does not need the store's secrets."""
+    return _redirections[-1].load if _redirections else load
+
+
 def _settings_to_use(settings: Settings, client: object, *, asyncio: bool) -> Settings:
     """Apply the argument ``client`` of `connect`, or else the pytest plugin's redirection."""
     if _redirections:  # the program's client leads to its real store
-        return _redirections[-1](settings)
+        return _redirections[-1].apply(settings)
     if client is None:
         return settings
     from distjob.config._own_client import with_client

@@ -21,7 +21,7 @@ from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wai
 from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
-from distjob.config import Settings, identities_of, load, open_backend_async
+from distjob.config import Settings, identities_of, open_backend_async
 from distjob.config.hints import refuse_keywords
 from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncConnection, AsyncRunner, run_plan
@@ -519,7 +519,8 @@ async def connect(
         refuse_keywords(unknown)
     with naming_limits():
         try:
-            settings = blocking._settings_to_use(load(source), client, asyncio=True)
+            loaded = blocking._loader()(source)
+            settings = blocking._settings_to_use(loaded, client, asyncio=True)
         finally:
             del source, client  # error trackers record variables, and these may have a password
         options = blocking.client_options(settings, hooks)

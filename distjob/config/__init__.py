@@ -13,7 +13,7 @@ import os
 import re
 import socket
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -249,11 +249,12 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
 
 
 def load_and_check(
-    source: object, variables: Mapping[str, str] | None = None
+    source: object, variables: Mapping[str, str] | None = None, ignored: Collection[str] = ()
 ) -> tuple[Settings, Unnamed | None]:
     """Load settings like `load`, but leave it to the caller to warn of a default or refuse it.
 
-    In ``${NAME}``, ``variables`` take precedence over the environment.
+    In ``${NAME}``, ``variables`` take precedence over the environment. The top-level keys in
+    ``ignored`` count as absent.
     """
     if isinstance(source, Settings):
         return source, None
@@ -261,13 +262,17 @@ def load_and_check(
         source = Path(file)  # never a URL, because the command takes the variable as a path
     try:
         with parsing_secrets():
-            return _load(source, variables)
+            return _load(source, variables, ignored)
     finally:
         del source, variables  # error trackers record variables, and these may have a password
 
 
-def _load(source: object, variables: Mapping[str, str] | None) -> tuple[Settings, Unnamed | None]:
+def _load(
+    source: object, variables: Mapping[str, str] | None, ignored: Collection[str]
+) -> tuple[Settings, Unnamed | None]:
     origin, root = _read(source)
+    if ignored and isinstance(root.value, dict):
+        root.value = {key: node for key, node in root.value.items() if key not in ignored}
     builder = Builder(origin, variables)
     root = builder.expand_variables(root)
     if root.value is None:

@@ -30,7 +30,7 @@ from weakref import WeakSet
 from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob._util.locks import signal_safe
 from distjob.backend.runtime import run_sync
-from distjob.client import Client, connect
+from distjob.client import Client, _redirections, connect
 from distjob.config import Settings, load_and_check
 from distjob.drivers.blocking import blocks_anyway
 from distjob.errors import (
@@ -152,6 +152,8 @@ class _Installation:
             return source
         if not source:
             raise ConfigError(_NO_STORE)
+        if _redirections:  # the pytest plugin names the store
+            return connect(source)
         settings, unnamed = load_and_check(source)
         if unnamed:
             if unnamed.missing == "backend":

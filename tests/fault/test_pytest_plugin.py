@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,44 +14,15 @@ import pytest
 import yaml
 
 from distjob.testing._pytest.containers import COMPOSE_FILE, PORTS
+from support import user_project
+from support.servers import require_libvirt
 from support.servers.machine import output
 from support.servers.plan import KINDS, compose_command, prepared, skip_missing
+from support.user_project import EXAMPLE, ONE_TEST, PYTEST, ROOT, SUITE, blocks, run, run_tests
 from support.wait import until
 
-ROOT = Path(__file__).parents[2]
-EXAMPLE = ROOT / "docs/examples/flask"
-SUITE = (ROOT / "tests/scripts/plugin_suite.py").read_text()
-ONE_TEST = "def test(distjob_store): pass\n"
-PYTEST = (sys.executable, "-m", "pytest", "-p", "distjob", "-W", "error", "--basetemp=tmp")
 pytestmark = pytest.mark.timeout(900)
-
-
-@pytest.fixture(autouse=True)
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Work in an empty folder, without this run's pytest settings and plugins."""
-    monkeypatch.chdir(tmp_path)
-    Path("pytest.ini").touch()
-    Path("real.yaml").write_text("sqlite: {path: real.db}")
-    for name in list(os.environ):
-        if name.startswith(("PYTEST_XDIST", "PYTEST_ADDOPTS", "PYTHONPATH")):
-            monkeypatch.delenv(name)
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.setenv("DISTJOB_CONFIG", str(tmp_path / "real.yaml"))
-
-
-def run(*command: str | Path, status: int = 0) -> str:
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert result.returncode == status, result.stdout + result.stderr
-    return result.stdout + result.stderr
-
-
-def run_tests(source: str, *options: str, status: int = 0) -> str:
-    Path("test_user.py").write_text(source)
-    return run(*PYTEST, *options, status=status)
-
-
-def blocks(page: Path, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+project, wheel = user_project.project, user_project.wheel
 
 
 def test_fixture_works_on_sqlite_and_leaves_the_configured_store_alone():
@@ -63,7 +33,15 @@ def test_fixture_works_on_sqlite_and_leaves_the_configured_store_alone():
 def test_examples_of_the_guide_pass():
     Path("service.py").write_text("import distjob\njobs = distjob.connect()\n")
     examples = blocks(ROOT / "docs/howto/testing.md", "python")
-    assert "5 passed" in run_tests("".join(text for text in examples if "distjob_store" in text))
+    assert "9 passed" in run_tests("".join(examples))
+
+
+@pytest.mark.third_tier
+def test_revoke_in_the_handler_of_the_guide_aborts_the_job_without_its_cleanup():
+    source = "".join(blocks(ROOT / "docs/howto/testing.md", "python"))
+    source = source.replace("crash(doomed)", "distjob_store.revoke('vm-1')")
+    source = source.replace('"done"', '"aborted"').partition("calls.remove")[0]
+    assert "3 passed" in run_tests(source + "assert calls[-1] == step", "-k", "interrupted")
 
 
 def test_option_takes_commas_and_repeats_and_refuses_other_names():
@@ -162,6 +140,107 @@ from distjob import Client, config
 jobs = Client(config.open_backend(config.load("real.yaml")))
 {ONE_TEST}"""
     assert "was opened before distjob_store" in run_tests(source, status=1)
+
+
+def test_advice_for_an_application_of_module_scope_works():
+    source = """
+import asyncio, distjob.aio, pytest
+@pytest.fixture(scope="module")
+def app():
+    async def start(): return await distjob.aio.connect("real.yaml")
+    with asyncio.Runner() as runner:
+        yield (jobs := runner.run(start()))
+        runner.run(jobs.close())
+def test(app, distjob_store): pass
+"""
+    advice = re.search(r'ConfigError: .*(scope="\w+")', run_tests(source, status=1))[1]
+    Path("real.db").unlink()
+    assert "1 passed" in run_tests(source.replace('scope="module"', advice))
+    assert not Path("real.db").exists()
+
+
+def test_connect_needs_no_secret_of_the_real_store_but_checks_the_other_settings():
+    source = """
+import asyncio, pathlib, distjob, pytest
+@pytest.mark.parametrize("store", [
+    "redis: {password_file: missing}",
+    "redis: {url: '${NOT_SET}'}",
+    "etcd: {user: me, password: '${NOT_SET}'}",
+    "zookeeper: {tls: true, ca_file: missing}",
+    "store_id_file: missing",
+    "namespace: ${NOT_SET}",
+])
+def test(distjob_store, store):
+    async def holders():
+        async with distjob.aio.connect(file) as other:
+            return (await other.status("vm")).holders
+    (file := pathlib.Path("prod.yaml")).write_text(store + "\\nlimits: {pool: 7}")
+    with distjob.connect(file) as jobs, jobs.acquire("pool", shared=True) as permit:
+        assert permit.limit == 7
+    with distjob.connect() as jobs, jobs.begin("vm", "modify"):
+        assert asyncio.run(holders())
+    file.write_text(store + "\\njob: {wait: long}")
+    with pytest.raises(distjob.ConfigError, match="prod.yaml:2: job.wait"):
+        distjob.connect(file)
+"""
+    assert "6 passed" in run_tests(source)
+
+
+def test_installed_libvirt_wrapper_needs_no_secret_of_the_real_store():
+    require_libvirt()
+    source = """
+import distjob.libvirt, libvirt, pytest
+def test(distjob_store):
+    distjob.libvirt.install({"redis": {"password_file": "missing"}, "job": {"wait": 0}})
+    domain = libvirt.open("test:///default").lookupByName("test")
+    with distjob.connect() as jobs, jobs.begin_async(domain.UUIDString(), "save"):
+        with pytest.raises(libvirt.libvirtError, match="state change lock"):
+            domain.reboot()
+"""
+    assert "1 passed" in run_tests(source)
+
+
+CHILDREN = """
+import multiprocessing, os, distjob, pytest, tasks
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("vm", ["first", "second"])
+def test(distjob_store, vm):
+    with distjob.connect() as jobs, jobs.begin(vm, "modify"):
+        assert tasks.in_child(tasks.view, vm) == ([1, 1, 1], str(distjob_store.path))
+        if vm == "second":
+            assert tasks.in_child(tasks.in_child, tasks.view, vm)[0] == [1, 1, 1]
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_without_the_store():
+    assert tasks.in_child(os.getenv, "DISTJOB_CONFIG").endswith("real.yaml")
+"""
+TASKS = """
+import concurrent.futures, multiprocessing, os, distjob
+multiprocessing.set_forkserver_preload({preload})
+
+def in_child(*call):
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context({method!r})) as pool:
+        return pool.submit(*call).result()
+
+def view(vm):
+    import service
+    with distjob.connect() as default, distjob.connect("real.yaml") as named:
+        holders = [len(jobs.status(vm).holders) for jobs in (service.jobs, default, named)]
+    return holders, os.environ["DISTJOB_CONFIG"]
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "preload"),
+    [("fork", []), ("spawn", []), ("forkserver", []), ("forkserver", ["service"])],
+    ids=str,
+)
+def test_child_of_multiprocessing_uses_the_store_of_its_own_test(method, preload):
+    Path("service.py").write_text(SERVICE)
+    Path("tasks.py").write_text(TASKS.format(method=method, preload=preload))
+    assert "3 passed" in run_tests(CHILDREN)
+    assert not Path("real.db").exists()
 
 
 def test_server_without_docker_is_an_error(monkeypatch, tmp_path):
@@ -275,6 +354,24 @@ def test_failed_start_is_reported_and_not_repeated(projects):
 
 
 @pytest.mark.third_tier
+def test_container_that_stops_is_reported_as_a_failed_start(projects):
+    projects.after_up('"$0" $(echo "$*" | sed "s/ up -d / kill /")')
+    assert "the server did not start" in run_tests(ONE_TEST, "--distjob-store=redis", status=1)
+
+
+@pytest.mark.third_tier
+@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+def test_pytest_in_another_network_than_docker_is_told_to_pass_a_url(projects):
+    """With an endless start timeout, only the check of the port can end the wait."""
+    patch = "from distjob.testing._pytest import containers\ncontainers._START_TIMEOUT = 1e9\n"
+    Path("test_user.py").write_text(patch + ONE_TEST)
+    isolated = "unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$0" "$@"'
+    report = run(*isolated, *PYTEST, "--distjob-store=redis", status=1)
+    assert "pass the URL of a running server" in report
+    assert "did not start" not in report
+
+
+@pytest.mark.third_tier
 @pytest.mark.parametrize("moment", ["start", "test"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["ctrl-c", "kill"])
 def test_interrupted_run_leaves_no_container(projects, start, moment, number):
@@ -294,15 +391,6 @@ def test_interrupted_run_leaves_no_container(projects, start, moment, number):
 
 
 # -- the wheel ------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Build the wheel, and let pytest find plugins as it does for a user."""
-    monkeypatch.delenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD")
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path / "dist"]
-    subprocess.run(build, cwd=ROOT, check=True)
-    return next((tmp_path / "dist").glob("*.whl"))
 
 
 @pytest.mark.third_tier

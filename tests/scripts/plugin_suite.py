@@ -31,7 +31,7 @@ def distjob_store_settings():
         "store_id": "${NOT_SET}",
         "backend": "memory",
         "memory": {"name": "real"},
-        "session": {"ttl": 60},
+        "session": {"ttl": 40},
         "limits": {"*/out": 2},
         "history": True,
     }

@@ -3,7 +3,11 @@
     _distjob_pytest.py  the option and the fixtures; the wheel installs it as a top-level module
     store.py            `StoreFixture`, the value of the fixture ``distjob_store``
     clients.py          points a program's global clients at the test's store
+    children.py         does the same in the children of multiprocessing
     routes.py           one test's route to its store, which an outage cuts
+    session.py          prepares each server once for each pytest process
+    servers.py          a server's URL, and the namespaces that the tests use on it
+    cleanup.py          deletes those namespaces
     containers.py       starts the servers of compose.yaml with pytest-docker
 
 docs/howto/testing.md is the guide.

@@ -8,7 +8,9 @@ An editable installation has a copy of this file. Run ``make venv`` after you ch
 
 from __future__ import annotations
 
+import re
 from argparse import ArgumentTypeError
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
@@ -17,18 +19,41 @@ import pytest
 
 if TYPE_CHECKING:
     from distjob.testing import StoreFixture
-    from distjob.testing._pytest.containers import Containers
+    from distjob.testing._pytest.session import Servers
 
 _STORES = ("sqlite", "redis", "etcd", "zookeeper")
-_CHOICES = f"{', '.join(_STORES)} or all"
+_SCHEMES = ("redis://", "etcd://", "zookeeper://")
+_CHOICES = f"{', '.join(_STORES)}, all, or a server's URL such as redis://host"
+_NEXT_STORE = re.compile(rf",(?=\s*(?:[\w+]+://|(?:{'|'.join(_STORES)}|all)\s*(?:,|$)))")
+"""Matches a comma between two stores. A password in a URL can contain one too."""
 
 
 def _parse_stores(text: str) -> list[str]:
-    names = [name.strip() for name in text.split(",")]
-    for name in names:
-        if name not in (*_STORES, "all"):
-            raise ArgumentTypeError(f"unknown store {name!r}; choose {_CHOICES}")
-    return list(_STORES) if "all" in names else names
+    stores: list[str] = []
+    for store in map(str.strip, _NEXT_STORE.split(text)):
+        if store == "all":
+            stores += _STORES
+        elif store in _STORES or store.startswith(_SCHEMES):
+            stores.append(store)
+        elif ":" in store:  # not quoted, because it may have a password
+            raise ArgumentTypeError(
+                f"a URL must start with one of {', '.join(_SCHEMES)}; the tests' proxy supports"
+                " neither TLS nor Unix sockets"
+            )
+        else:
+            raise ArgumentTypeError(f"unknown store {store!r}; choose {_CHOICES}")
+    return stores
+
+
+def _chosen_stores(config: pytest.Config) -> dict[str, str]:
+    """Return each store by the id of its tests, such as redis or redis-2. No id shows a URL."""
+    chosen: dict[str, str] = {}
+    counts: Counter[str] = Counter()
+    for store in dict.fromkeys(config.getoption("distjob_store") or ["sqlite"]):
+        backend = store.partition("://")[0]
+        counts[backend] += 1
+        chosen[backend if counts[backend] == 1 else f"{backend}-{counts[backend]}"] = store
+    return chosen
 
 
 def pytest_addhooks(pluginmanager: Any) -> None:
@@ -55,14 +80,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     # The private name leaves the tests alone if a project has its own fixture distjob_store.
     if "_distjob_backend" in metafunc.fixturenames:
-        stores = metafunc.config.getoption("distjob_store") or ["sqlite"]
-        metafunc.parametrize("_distjob_backend", list(dict.fromkeys(stores)))
+        metafunc.parametrize("_distjob_backend", list(_chosen_stores(metafunc.config)))
 
 
 @pytest.fixture
 def _distjob_backend(pytestconfig: pytest.Config) -> str:
     """Return the store of a test that pytest cannot parametrize, such as a unittest method."""
-    stores: set[str] = set(pytestconfig.getoption("distjob_store") or ["sqlite"])
+    stores = list(_chosen_stores(pytestconfig))
     if len(stores) > 1:
         pytest.fail(
             "pytest cannot repeat this test on several stores; make distjob_store an argument of"
@@ -73,11 +97,21 @@ def _distjob_backend(pytestconfig: pytest.Config) -> str:
 
 
 @pytest.fixture(scope="session")
-def _distjob_containers() -> Iterator[Containers]:
-    from distjob.testing._pytest.containers import Containers
+def _distjob_servers(pytestconfig: pytest.Config) -> Iterator[Servers]:
+    from distjob.testing._pytest.session import Servers
 
-    with closing(Containers()) as containers:
-        yield containers
+    with closing(Servers(_chosen_stores(pytestconfig))) as servers:
+        yield servers
+
+
+@pytest.fixture(scope="session")
+def _distjob_children() -> Iterator[None]:
+    """Last for the session, or a later test without a store would get the fork server's."""
+    from distjob.testing._pytest.children import preparation_data
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("multiprocessing.spawn.get_preparation_data", preparation_data)
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -96,13 +130,14 @@ def distjob_store_settings() -> Mapping[str, Any]:
 @pytest.fixture
 def distjob_store(
     _distjob_backend: str,
-    _distjob_containers: Containers,
+    _distjob_servers: Servers,
+    _distjob_children: None,
     distjob_store_settings: Mapping[str, Any],
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[StoreFixture]:
     """Provide a store with a new namespace, and point DISTJOB_CONFIG and open clients at it."""
-    from distjob.testing._pytest.clients import redirected_clients
+    from distjob.testing._pytest.clients import Redirection, redirected_clients
     from distjob.testing._pytest.routes import FileRoute, ServerRoute
     from distjob.testing._pytest.store import StoreFixture
 
@@ -111,9 +146,9 @@ def distjob_store(
     if _distjob_backend == "sqlite":
         route = FileRoute(folder)
     else:
-        route = ServerRoute(_distjob_backend, _distjob_containers.port_of(_distjob_backend))
+        route = ServerRoute(_distjob_servers.get(_distjob_backend))
     with closing(route):
         store = StoreFixture(route, folder, distjob_store_settings)
         monkeypatch.setenv("DISTJOB_CONFIG", str(store.path))
-        with redirected_clients(store.settings, distjob_store_settings):
+        with redirected_clients(Redirection(store.settings, distjob_store_settings)):
             yield store

@@ -12,23 +12,26 @@ with ``connect("distjob.yaml")`` only at the first request.
 from __future__ import annotations
 
 import gc
+import re
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from msgspec.structs import asdict, replace
 
 from distjob.client import Client, _connected, _redirections, connect
-from distjob.config import Settings
+from distjob.config import Settings, backends, load, load_and_check
 from distjob.drivers.common import _open_clients
 from distjob.errors import ConfigError
 
 if TYPE_CHECKING:
     from distjob.protocol.state import ClientState
 
-_STORE_KEYS = ("backend", "section", "namespace", "store_id", "templates")
-_test_namespaces: set[str] = set()
+_STORE_FIELDS = ("backend", "section", "namespace", "store_id", "templates")
+_TEST_NAMESPACE = re.compile(r"test-[0-9a-f]{16}\b")
+_replaced: list[object] = []
+"""Keeps the garbage collector from closing the connections in `redirect_until_exit`."""
 _left_open: WeakSet[Client] = WeakSet()
 """The clients that tests have left open, for example by importing a module, as Django does."""
 
@@ -39,11 +42,56 @@ def open_connections() -> dict[ClientState, Callable[[], None] | None]:
     return {state: close for state, close in clients if not (state.closing or state.dropped)}
 
 
-@contextmanager
-def redirected_clients(settings: Settings, own_keys: Collection[str]) -> Iterator[None]:
-    """Make all clients use the store of ``settings``, and close the new ones afterwards.
+def store_keys() -> set[str]:
+    """Return the keys of a settings file that select a store or a namespace."""
+    keys = {"backend", "namespace", "store_id", *backends.installed()}
+    return keys | {f"{key}_file" for key in keys}
 
-    A client keeps its hooks, and its settings except for the store and ``own_keys``.
+
+class Redirection:
+    """Replaces the store and ``own_keys`` in a program's settings with those of one test."""
+
+    def __init__(self, settings: Settings, own_keys: Collection[str]) -> None:
+        self._settings = settings
+        self._own_keys = set(own_keys)
+
+    def load(self, source: Any) -> Settings:
+        """Load a program's settings. Only the keys that the test keeps have to be valid."""
+        try:
+            with suppress(ConfigError):  # the real store's secrets may be missing
+                return load(source)
+            return load_and_check(source, ignored=store_keys() | self._own_keys)[0]
+        finally:
+            del source  # pytest prints a function's arguments, and this one may have a password
+
+    def apply(self, named: Settings) -> Settings:
+        """Return the settings to use in place of those that a program has named."""
+        if named.section == self._settings.section:  # the test may have varied its settings
+            return named
+        keys = {*_STORE_FIELDS, *self._own_keys}
+        changes = {key: value for key, value in asdict(self._settings).items() if key in keys}
+        return replace(named, **changes)
+
+    def connect_substitute(self, client: Client) -> Client:
+        """Connect to the test's store with the hooks and the settings of an older client."""
+        # The settings of an earlier test must not affect this one.
+        is_from_test = _TEST_NAMESPACE.match(client._settings.namespace)
+        named = self._settings if is_from_test else client._settings
+        return connect(named, hooks=client._router.first.runner.hooks)
+
+
+def redirect_until_exit(redirection: Redirection) -> None:
+    """Make all clients of a new child use the test's store."""
+    _redirections.append(redirection)
+    for client in _open_blocking_clients():  # from the modules that the fork server has preloaded
+        substitute = redirection.connect_substitute(client)
+        _replaced.append((client._routers, substitute))
+        client._routers, client._limits = substitute._routers, substitute._limits
+
+
+@contextmanager
+def redirected_clients(redirection: Redirection) -> Iterator[None]:
+    """Make all clients use the test's store, and close the new ones afterwards.
 
     Raises:
         ConfigError: An older client cannot be redirected.
@@ -53,25 +101,13 @@ def redirected_clients(settings: Settings, own_keys: Collection[str]) -> Iterato
     if _has_other_clients():
         raise ConfigError(
             "an asyncio client or a Client(store) was opened before distjob_store, and uses another"
-            " store; open it in a fixture that requests distjob_store"
+            ' store; open and close it in a fixture with scope="function"'
         )
-    keys = {*_STORE_KEYS, *own_keys}
-    changes = {key: value for key, value in asdict(settings).items() if key in keys}
-    _test_namespaces.add(settings.namespace)
-
-    def redirect(named: Settings) -> Settings:
-        if named.section == settings.section:  # the test may have varied its settings
-            return named
-        return replace(named, **changes)
-
     with ExitStack() as stack:
-        _redirections.append(redirect)
-        stack.callback(_redirections.remove, redirect)
+        _redirections.append(redirection)
+        stack.callback(_redirections.remove, redirection)
         for client in {*_open_blocking_clients(), *_left_open}:
-            # The settings of an earlier test must not affect this one.
-            is_from_test = client._settings.namespace in _test_namespaces
-            named = settings if is_from_test else client._settings
-            stack.enter_context(_redirected(client, named))
+            stack.enter_context(_redirected(client, redirection))
         older = _open_blocking_clients()
         try:
             yield
@@ -92,9 +128,9 @@ def _has_other_clients() -> bool:
 
 
 @contextmanager
-def _redirected(client: Client, settings: Settings) -> Iterator[None]:
+def _redirected(client: Client, redirection: Redirection) -> Iterator[None]:
     own = client._routers, client._limits
-    with connect(settings, hooks=client._router.first.runner.hooks) as substitute:
+    with redirection.connect_substitute(client) as substitute:
         client._routers, client._limits = substitute._routers, substitute._limits
         try:
             yield

@@ -8,55 +8,34 @@ from __future__ import annotations
 
 import secrets
 import shutil
+import socket
 import subprocess
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
-from distjob._util import clock
 from distjob._util.extras import missing_extra
-from distjob.client import connect
-from distjob.errors import ConfigError, DistjobError
-from distjob.testing._pytest.routes import server_settings
+from distjob.errors import BackendUnavailable, ConfigError
+from distjob.testing._pytest.servers import PORTS, Server
 
 COMPOSE_FILE = Path(__file__).with_name("compose.yaml")
-PORTS = {"redis": 6379, "etcd": 2379, "zookeeper": 2181}
 _LIBRARIES = {"redis": ["redis"], "etcd": ["hpack", "google.protobuf"], "zookeeper": ["kazoo"]}
 _START_TIMEOUT = 90.0
 """Seconds for a running container to accept a client."""
+_PUBLISH_TIMEOUT = 10.0
+"""Seconds for its port to appear on this host. An engine in a virtual machine needs a few."""
+_USE_A_URL = "pass the URL of a running server to --distjob-store"
+_UNREACHABLE = (
+    "the container runs, but pytest cannot connect to it. If pytest is in a container, or Docker"
+    f" is on another host, {_USE_A_URL}"
+)
 _REMOVER = 'read -r state; [ "$state" = started ] || { "$@"; sleep 3; }; "$@"'
 """Waits for a line or the end of its input, and runs its arguments. After an interrupted start it
 runs them twice, because Docker may still be creating the container.
 """
-
-
-class Containers:
-    """The servers of one pytest process. Each starts when a test first needs it."""
-
-    def __init__(self) -> None:
-        self._stack = ExitStack()
-        self._ports: dict[str, int] = {}
-        self._failures: dict[str, str] = {}
-
-    def port_of(self, backend: str) -> int:
-        """Return the server's loopback port, or fail the test. A failed start is not repeated."""
-        if backend not in self._ports and backend not in self._failures:
-            try:
-                _check_libraries(backend)
-                self._ports[backend] = self._stack.enter_context(_server(backend))
-            except Exception as error:  # noqa: BLE001  pytest-docker raises plain Exception
-                self._failures[backend] = str(error)
-        if backend in self._failures:
-            pytest.fail(f"--distjob-store={backend}: {self._failures[backend]}", pytrace=False)
-        return self._ports[backend]
-
-    def close(self) -> None:
-        """Remove the containers and their volumes."""
-        self._stack.close()
 
 
 def _check_libraries(backend: str) -> None:
@@ -70,21 +49,22 @@ def _check_libraries(backend: str) -> None:
 def _compose_command() -> str:
     """Return the command of Docker Compose. Raise ConfigError if Docker cannot be used."""
     if not (docker := shutil.which("docker")):
-        raise ConfigError("docker is not on the PATH; install Docker, or test on sqlite")
+        raise ConfigError(f"docker is not on the PATH; install Docker, or {_USE_A_URL}")
     engine = subprocess.run([docker, "version"], capture_output=True, text=True, check=False)
     if engine.returncode:
-        raise ConfigError(f"Docker is unreachable; start it, or test on sqlite\n{engine.stderr}")
+        raise ConfigError(f"Docker is unreachable; start it, or {_USE_A_URL}\n{engine.stderr}")
     plugin = subprocess.run([docker, "compose", "version"], capture_output=True, check=False)
     if plugin.returncode == 0:
         return "docker compose"
     if shutil.which("docker-compose"):
         return "docker-compose"
-    raise ConfigError("Docker has no compose command; install Docker Compose, or test on sqlite")
+    raise ConfigError(f"Docker has no compose command; install Docker Compose, or {_USE_A_URL}")
 
 
 @contextmanager
-def _server(backend: str) -> Iterator[int]:
-    """Run a server, and yield its port when it accepts clients."""
+def container(backend: str) -> Iterator[Server]:
+    """Run a server, and yield it when it accepts clients."""
+    _check_libraries(backend)
     from pytest_docker.plugin import DockerComposeExecutor, Services
 
     command, project = _compose_command(), f"distjob-pytest-{secrets.token_hex(6)}"
@@ -105,24 +85,38 @@ def _server(backend: str) -> Iterator[int]:
         state = b"started\n"
         try:
             port = Services(compose).port_for(backend, PORTS[backend])
-            _wait_for_server(backend, port)
+            server = Server(f"{backend}://127.0.0.1:{port}")
+            _wait_for_server(server)
         except Exception as error:
             log = compose.execute("logs --no-color --tail 20").decode(errors="replace")
-            raise ConfigError(f"the server did not start: {error}\n{log}") from error
-        yield port
+            cause = _UNREACHABLE if _is_running(project) else "the server did not start"
+            raise ConfigError(f"{cause}\n{error}\n{log}") from error
+        yield server
     finally:
         remover.communicate(state)
     if remover.returncode:
         pytest.fail(f"cannot remove the {backend} container; run {' '.join(down)}", pytrace=False)
 
 
-def _wait_for_server(backend: str, port: int) -> None:
-    deadline = clock.monotonic() + _START_TIMEOUT
-    while True:
+def _wait_for_server(server: Server) -> None:
+    try:
+        server.wait(_PUBLISH_TIMEOUT)
+    except BackendUnavailable:
+        if _is_free(server.address):  # the container has stopped, or its port is on another host
+            raise
+        server.wait(_START_TIMEOUT - _PUBLISH_TIMEOUT)
+
+
+def _is_free(address: tuple[str, int]) -> bool:
+    """Return whether nothing holds a port. Docker holds it even before the server listens."""
+    with socket.socket() as probe:
         try:
-            connect(server_settings(backend, port)).close()
-            return
-        except DistjobError:  # Docker accepts and closes connections until the server listens
-            if clock.monotonic() > deadline:
-                raise
-        time.sleep(0.1)
+            probe.bind(address)
+        except OSError:
+            return False
+    return True
+
+
+def _is_running(project: str) -> bool:
+    command = ["docker", "ps", "-qf", f"label=com.docker.compose.project={project}"]
+    return bool(subprocess.run(command, capture_output=True, check=False).stdout)

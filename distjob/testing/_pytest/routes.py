@@ -2,30 +2,21 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
 import sqlite3
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 from distjob._util import clock
-from distjob.testing.tcp_proxy import _RESET, Proxy
+from distjob.testing._pytest.servers import Server
+from distjob.testing.tcp_proxy import Proxy
 
 _NOTICE_TIMEOUT = 2.0
 """Seconds for clients to notice the start or end of an outage. A frozen client never does."""
-
-
-def server_settings(backend: str, port: int) -> dict[str, Any]:
-    """Return the settings for a server on a loopback port."""
-    address = f"127.0.0.1:{port}"
-    sections = {
-        "redis": {"url": f"redis://{address}"},
-        "etcd": {"endpoints": [address]},
-        "zookeeper": {"hosts": address},
-    }
-    return {"backend": backend, backend: sections[backend]}
 
 
 class FileRoute:
@@ -35,7 +26,11 @@ class FileRoute:
         self._link, self._file = folder / "jobs.db", folder / "store.db"
         self._file.touch()
         self._point_at(self._file)
-        self.settings = {"backend": "sqlite", "sqlite": {"path": str(self._link)}}
+        self.settings = {
+            "backend": "sqlite",
+            "sqlite": {"path": str(self._link)},
+            "namespace": f"test-{secrets.token_hex(8)}",
+        }
 
     @contextmanager
     def outage(self) -> Iterator[None]:
@@ -63,16 +58,16 @@ class FileRoute:
 
 
 class ServerRoute(Proxy):
-    """A proxy to a server on a loopback port."""
+    """A proxy to a new namespace on a server."""
 
-    def __init__(self, backend: str, port: int) -> None:
-        self._is_down = False
-        super().__init__(("127.0.0.1", port))
-        self.settings = server_settings(backend, self.port)
+    def __init__(self, server: Server) -> None:
+        self._down = threading.Event()
+        super().__init__(server.address)
+        self.settings = server.settings_for_test(self.address)
 
     @contextmanager
     def outage(self) -> Iterator[None]:
-        """Close all connections, and reset new ones.
+        """Close all connections, and each new one when its handshake begins.
 
         The listener stays open. A forked child has a copy of it, which only Linux could shut down,
         and the kernel could give a free port to another test.
@@ -80,8 +75,8 @@ class ServerRoute(Proxy):
         self.stall()  # the proxy's thread now leaves the sockets alone
         with ExitStack() as stack:
             clients = [stack.enter_context(client.dup()) for client in self._clients]
-            self._is_down = True
-            stack.callback(setattr, self, "_is_down", False)
+            self._down.set()
+            stack.callback(self._down.clear)
             self.cut()
             self.flow()
             _wait_for_close(clients)
@@ -91,12 +86,8 @@ class ServerRoute(Proxy):
             while len(self._clients) < len(clients) and clock.monotonic() < deadline:
                 time.sleep(0.01)
 
-    def _accept_client(self) -> None:
-        if not self._is_down:
-            super()._accept_client()
-            return
-        with suppress(OSError), self._listener.accept()[0] as client:  # the client may have left
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    def _should_drop(self, sock: socket.socket, data: bytes) -> bool:
+        return self._down.is_set() or super()._should_drop(sock, data)
 
     def _cut(self, sock: socket.socket) -> None:
         for end in (sock, self._peers[sock]):

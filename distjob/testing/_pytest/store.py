@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -16,11 +15,11 @@ import msgspec
 
 import distjob
 from distjob._util import clock
-from distjob.config import Settings, backends, load
+from distjob.config import Settings, load
 from distjob.errors import BadRequest, ConfigError
 from distjob.rules.keys import Key
 from distjob.rules.vm import VM
-from distjob.testing._pytest.clients import open_connections
+from distjob.testing._pytest.clients import open_connections, store_keys
 
 if TYPE_CHECKING:
     from distjob.protocol.state import ClientState
@@ -44,8 +43,7 @@ class StoreFixture:
     ) -> None:
         self._route = route
         self._is_down = False
-        namespace = f"test-{secrets.token_hex(8)}"
-        settings = {**_without_store(own_settings), "namespace": namespace, **route.settings}
+        settings = {**_without_store(own_settings), **route.settings}
         self.path = folder / "distjob.yaml"
         self.path.write_bytes(msgspec.yaml.encode(settings))
         self.settings = load(self.path)
@@ -212,6 +210,5 @@ def _without_store(settings: object) -> dict[str, Any]:
     """Return the user's settings without the keys that select a store or a namespace."""
     if not isinstance(settings, Mapping):
         raise ConfigError(f"distjob_store_settings must be a dict, got {type(settings).__name__}")
-    replaced = {"backend", "namespace", "store_id", *backends.installed()}
-    replaced |= {f"{key}_file" for key in replaced}
+    replaced = store_keys()
     return {key: value for key, value in settings.items() if key not in replaced}
