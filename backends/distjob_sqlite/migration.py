@@ -83,5 +83,10 @@ async def pending(
 
 
 def _old_owners(conn: sqlite3.Connection) -> tuple[str, ...]:
-    rows = conn.execute(_OLD_OWNERS, (clock.boot_id(), clock.monotonic())).fetchall()
+    try:
+        boot = clock.boot_id()
+    except OSError as error:  # controllers of 0.1.0 could be running
+        problem = "the SQLite file is from distjob 0.1.0, and this host's boot id cannot be read"
+        raise StoreError(problem, "run distjob migrate on Linux", permanent=True) from error
+    rows = conn.execute(_OLD_OWNERS, (boot, clock.monotonic())).fetchall()
     return tuple(owner for (owner,) in rows)

@@ -107,6 +107,17 @@ def test_overtaken_migration_does_not_restore_ended_jobs(store, old_namespace):
                 assert client.list() == []
 
 
+@pytest.mark.parametrize("store", ["sqlite"])
+def test_host_without_a_boot_id_does_not_migrate(old_namespace, monkeypatch):
+    def boot_id():
+        raise FileNotFoundError
+
+    namespace = old_namespace()
+    monkeypatch.setattr("distjob._util.clock.boot_id", boot_id)
+    with pytest.raises(distjob.ConfigError, match="run distjob migrate on Linux"):
+        distjob.connect(namespace.settings)
+
+
 def test_concurrent_migrations_all_succeed(old_namespace):
     namespace, barrier = old_namespace(), threading.Barrier(4)
 
