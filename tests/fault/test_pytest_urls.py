@@ -140,6 +140,7 @@ def test_ci_job_passes_in_a_container_without_docker(wheel):
         *(sys.executable, "-m", "pip", "download", "--dest", folder / "index"),
         *("--only-binary=:all:", f"--python-version={version}"),
         *(f"{wheel}[redis,etcd-slim,zookeeper]", "flask", "gunicorn", "pytest-xdist"),
+        "async-timeout",  # for redis-py on Python 3.11.2: markers ignore --python-version
     )
     with ExitStack() as stack:
         run("docker", "network", "create", "--internal", network)
