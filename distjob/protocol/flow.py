@@ -43,12 +43,14 @@ QUIET_PERIOD = 60.0
 
 _TIMED = {Commit, CommitRange, KeepAlive, effects.Append, effects.Read, effects.ReadRange}
 """The requests of a constant cost, whose delay shows the load of the store."""
-_REQUESTS = _TIMED | {
-    effects.ListRange,
+_LISTINGS = {effects.ListRange, effects.Scan}
+"""The requests that can take many round trips, and so seconds on a healthy store."""
+_REQUESTS = {
+    *_TIMED,
+    *_LISTINGS,
     effects.ReadMany,
     effects.ReadStage,
     effects.Remaining,
-    effects.Scan,
     effects.Settle,
 }
 """The effects that need a place."""
@@ -94,10 +96,11 @@ def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], boo
             effect = op.send(reply) if error is None else op.throw(error)
             kind, reply, error = type(effect), None, None
             try:
-                # Writes that wait for a lost replica must not take the places of other requests.
+                # Requests that can take seconds must not take the places of the others.
                 value = getattr(effect, "value", None)
-                replicated = type(value) is Marked and value.replicated
-                needed = state.replica_window if replicated else state.window
+                needed = state.listing_window if kind in _LISTINGS else state.window
+                if type(value) is Marked and value.replicated:  # it may wait for a lost replica
+                    needed = state.replica_window
                 if needed is not window:
                     window.leave(op)
                     window = needed

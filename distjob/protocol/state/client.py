@@ -17,7 +17,7 @@ from distjob.protocol.state.locks import RecordLocks, SharedRuns
 from distjob.protocol.state.outbox import Outbox
 from distjob.protocol.state.session import Session, Sessions
 from distjob.protocol.state.waiters import Waiter, Waiters
-from distjob.protocol.state.window import Window
+from distjob.protocol.state.window import INITIAL_SIZE, Window
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.ticket import Owner
@@ -108,6 +108,8 @@ class ClientState:
         self.window = Window()
         self.replica_window = Window()
         """The window for the writes that wait for the store's replicas."""
+        self.listing_window = Window(min_size=INITIAL_SIZE)
+        """The window for listings. Its size is fixed, because their delay does not show load."""
         self.coalesced = SharedRuns(signal)
         self.extensions = self.outbox.extensions = tuple(create(self) for create in extensions)
         self._kinds = (VM, *(kind for each in self.extensions for kind in each.kinds))

@@ -56,7 +56,8 @@ class Priority(IntEnum):
 class Window:
     """A semaphore with priorities and an adaptive size. Any object identifies an operation."""
 
-    def __init__(self) -> None:
+    def __init__(self, min_size: int = MIN_SIZE) -> None:
+        self._min_size = min_size
         self.size = float(INITIAL_SIZE)
         self.places: set[object] = set()
         """The operations that have a request in flight, or may send one."""
@@ -145,7 +146,7 @@ class Window:
         self._shrink(0.5)
 
     def _shrink(self, places: float) -> None:
-        self.size = max(MIN_SIZE, min(self.size, len(self.places)) - places)
+        self.size = max(self._min_size, min(self.size, len(self.places)) - places)
 
     def _fill(self) -> None:
         """Give the free places to the next waiters. If interrupted, the next call continues."""

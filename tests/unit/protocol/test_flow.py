@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -21,9 +22,10 @@ from distjob.protocol.effects import Commit, KeepAlive, Remaining, Spawn, Wait
 from distjob.protocol.flow import with_flow_control
 from distjob.protocol.housekeeping import housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
+from distjob.protocol.ranges import list_range
 from distjob.protocol.rewrite import commit_value, replicated
 from distjob.protocol.state.window import INITIAL_SIZE, RESET_AFTER, Window
-from distjob.protocol.status import status
+from distjob.protocol.status import status, statuses
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.interrupts import interrupt
 from support.state import vm_key
@@ -95,6 +97,19 @@ def test_writes_that_wait_for_a_replica_delay_only_each_other(a):
     writes = [start(a, write, number) for number in range(INITIAL_SIZE + 1)]
     assert waits(writes[-1])
     assert isinstance(start(a, begin, "vm", MODIFY, WAIT).effect, Commit)
+
+
+@pytest.mark.parametrize(
+    "listing", [statuses, lambda _: list_range("history", print)], ids=["records", "range"]
+)
+def test_listings_after_a_timeout_delay_no_job_and_keep_their_own_limit(a, listing):
+    for call in start(a, status, "vm"), start(a, listing):
+        with suppress(BackendUnavailable):
+            call.answer(BackendUnavailable("no reply")).close()
+    *sent, last = (start(a, listing) for _ in range(INITIAL_SIZE + 1))
+    assert isinstance(start(a, begin, "vm", MODIFY, WAIT).effect, Commit)
+    assert not any(map(waits, sent))
+    assert waits(last)
 
 
 @pytest.mark.parametrize("admitted", [False, True])
