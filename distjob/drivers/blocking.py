@@ -464,17 +464,22 @@ class Connection:
                 state.close()
             self.runner.run(run_callbacks(state))
             raise
-        if state.dropped and not state.closing:  # the client was garbage-collected
-            with self.runner.lock:
-                state.close()
+        if state.dropped and self._start_closing():  # the client was garbage-collected
             try:
                 self._shut_down()
             except DistjobError as error:
                 log.warning("distjob: closing a garbage-collected client failed: %s", error)
 
+    def _start_closing(self) -> bool:
+        """Refuse further calls. Return False if another thread has already done so."""
+        with self.runner.lock:
+            if self.state.closing:
+                return False
+            self.state.close()
+            return True
+
     def _shut_down(self) -> None:
         """Stop the threads, end the session and its jobs, and close the store."""
-        unregister_for_exit(self.state)
         try:
             self._interrupt_receive()
             for thread in self.threads:
@@ -482,6 +487,7 @@ class Connection:
                     thread.join()
             self.runner.run(shutdown.close(self.state))
         finally:
+            unregister_for_exit(self.state)
             self.runner.run(run_callbacks(self.state))
             self.state.store_closed = True
             self.store.close()
@@ -489,10 +495,14 @@ class Connection:
             self.runner.join()
 
     def _close_at_exit(self) -> None:
-        """End the session at interpreter exit. Waits briefly for the store, but for no thread."""
-        with self.runner.lock:
-            self.state.close()
-        self.runner.run(shutdown.close(self.state))
+        """End the session at interpreter exit. A callback that hangs cannot prevent the exit."""
+        if self._start_closing():
+            self.runner.run(shutdown.close(self.state))
+            return
+        # A background thread is closing a garbage-collected client, and would die with the process.
+        until = clock.monotonic() + self.state.ttl
+        for thread in self.threads:
+            thread.join(max(0.0, until - clock.monotonic()))
 
     def _interrupt_receive(self) -> None:
         """Wake the thread that is waiting for notifications from the store."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from distjob._util import deadline
+from distjob.drivers._children import call_at_child_exit
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn
@@ -115,10 +116,11 @@ def register_for_exit(state: ClientState, close: Callable[[], None] | None) -> N
     cancels its tasks.
     """
     _open_clients[state] = close
+    call_at_child_exit(_close_open_clients)
 
 
 def unregister_for_exit(state: ClientState) -> None:
-    """Undo `register_for_exit` for a client that is being closed."""
+    """Undo `register_for_exit` for a client that needs nothing at exit."""
     _open_clients.pop(state, None)
 
 
@@ -126,7 +128,11 @@ def unregister_for_exit(state: ClientState) -> None:
 def _close_open_clients() -> None:
     messages = []
     for state, close in list(_open_clients.items()):
-        if state.session is None or state.closing or state.owner.pid != os.getpid():
+        if state.owner.pid != os.getpid():  # the session belongs to a parent
+            continue
+        if state.dropped and state.closing and close is not None:
+            close()  # waits for the close that the garbage collector has started
+        if state.session is None or state.closing:
             continue
         if close is not None:
             outcome = "it is closed now"

@@ -1,0 +1,62 @@
+"""A child of multiprocessing that ends normally closes its own clients, after its last thread."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.fixtures.stores import settings_of
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "multiprocessing_controller.py"
+LAUNCHERS = ("process", "pool", "recycling_pool", "executor")
+CLIENTS = ("global", "initialized", "kept", "dropped", "asyncio")
+METHODS = ("fork", "forkserver", "spawn")
+
+
+@pytest.fixture
+def check(request, tmp_path, fresh_namespace):
+    """Provide a function that runs cases, and expects one entry in the history for each."""
+
+    def check(kind, method, cases, outcome="ended"):
+        settings = settings_of(kind, request, tmp_path, fresh_namespace)
+        settings |= {"history": True, "session": {"ttl": 40}}
+        command = [sys.executable, SCRIPT, json.dumps(settings), method, *cases]
+        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
+        assert result.returncode == 0, result.stderr
+        assert "Traceback" not in result.stderr, result.stderr
+        assert json.loads(result.stdout) == {case: [outcome] for case in cases}
+
+    return check
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize(
+    "method", ["fork", *(pytest.param(name, marks=pytest.mark.third_tier) for name in METHODS[1:])]
+)
+def test_child_writes_its_history(check, method, client):
+    check("sqlite", method, [f"{launcher}:{client}_client" for launcher in LAUNCHERS])
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+@pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
+def test_child_writes_to_a_server_and_leaves_the_session_of_its_parent(check, kind, method):
+    check(kind, method, ["executor:global_client", "process:dropped_client"])
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_client_stays_open_while_the_child_can_use_it(check, method):
+    tasks = "thread_with_job", "thread_that_connects", "idle_executor", "exit_handler", "grandchild"
+    cases = [f"process:{task}" for task in tasks]
+    check("sqlite", method, [*cases, "recycling_pool:thread_with_job"])
+
+
+def test_finalizer_can_open_the_first_client(check):
+    check("sqlite", "fork", ["process:finalizer_that_connects"])
+
+
+def test_exit_of_a_child_ends_its_open_job(check):
+    check("sqlite", "fork", ["process:held_job"], "lost")
