@@ -163,7 +163,10 @@ def _session_message(event: Event) -> tuple[Any, ...]:
             outcome = "outcome unknown" if event.unanswered else "not applied"
             return "store operation %s failed (%s): %s", event.verb, outcome, shown(event.error)
         case StoreSlow():
-            text = "the store is slow or overloaded: a call waited %.1f s, and %d are waiting"
+            text = (
+                "the store is slow or overloaded, or this process is busy:"
+                " a call waited %.1f s, and %d are waiting"
+            )
             return text, event.waited, event.waiting
         case HistoryDropped():
             return "history entries were dropped: %s", shown(event.why)

@@ -13,6 +13,9 @@ it has no ticket to clean up, and no local lock that the end of another job woul
 
 The deadlines that operations set are meant for a store that hangs. While the store answers slowly,
 they are extended in proportion to its delay.
+
+A retry that gets no place, or too little time, says nothing about the store. It therefore fails
+with the cause of the failure before it.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ REPORTED_WAIT = 1.0
 """Seconds from which a wait for a place is reported to the hooks."""
 QUIET_PERIOD = 60.0
 """Seconds without such a wait, after which the next one is logged as a warning again."""
+TIMER_SLACK = 0.02
+"""Seconds by which a backend's timeout may precede the deadline that has caused it."""
 
 _TIMED = {Commit, CommitRange, KeepAlive, effects.Append, effects.Read, effects.ReadRange}
 """The requests of a constant cost, whose delay shows the load of the store."""
@@ -91,17 +96,14 @@ def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], boo
     reply: Any = None
     error: BaseException | None = None
     previous: type | None = None  # the type of the operation's last effect
+    failure: BackendUnavailable | None = None  # the failure that the operation is retrying
     try:
         while True:
             effect = op.send(reply) if error is None else op.throw(error)
             kind, reply, error = type(effect), None, None
+            is_late_retry = failure is not None and state.time_left() < GRACE
             try:
-                # Requests that can take seconds must not take the places of the others.
-                value = getattr(effect, "value", None)
-                needed = state.listing_window if kind in _LISTINGS else state.window
-                if type(value) is Marked and value.replicated:  # it may wait for a lost replica
-                    needed = state.replica_window
-                if needed is not window:
+                if (needed := _window_for(state, effect)) is not window:
                     window.leave(op)
                     window = needed
 
@@ -114,12 +116,16 @@ def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], boo
                     reply = yield from _perform(
                         state, window, op, effect, previous=previous, is_nested=is_nested
                     )
+                if failure is not None and not _prepares_retry(kind, previous):
+                    failure = None
             except GeneratorExit:
                 raise
             except BaseException as raised:  # noqa: BLE001  thrown into the operation
                 error = raised
-                if isinstance(raised, BackendUnavailable) and op in window.places:
-                    window.note_failure(raised)
+                if isinstance(raised, BackendUnavailable):
+                    error = failure = _note_failure(
+                        state, window, op, raised, earlier=failure, is_late_retry=is_late_retry
+                    )
                 window.leave(op)
             previous = kind
     except StopIteration as stop:
@@ -129,12 +135,22 @@ def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], boo
         op.close()
         raise
     finally:
-        error = None  # break the reference cycle between the exception and this frame
+        error = failure = None  # break the reference cycle between the exception and this frame
         try:
             window.leave(op)
         except BaseException:  # a signal handler interrupted the call
             window.leave(op)
             raise
+
+
+def _window_for(state: ClientState, effect: Effect[Any]) -> Window:
+    """Return the window of a request. One that can take seconds must not delay the others."""
+    if type(effect) in _LISTINGS:
+        return state.listing_window
+    value = getattr(effect, "value", None)
+    if type(value) is Marked and value.replicated:  # it may wait for a lost replica
+        return state.replica_window
+    return state.window
 
 
 def _perform(
@@ -176,6 +192,45 @@ def _perform(
     else:
         window.answered_at = now
     return reply
+
+
+def _prepares_retry(kind: type, previous: type | None) -> bool:
+    """Return whether an effect of this type can come between a failure and its retry."""
+    if previous is effects.Settle:  # the read shows what became of a commit without a reply
+        return kind in (effects.Read, effects.ReadRange)
+    return kind in (Admit, Wait, effects.Interrupt, effects.Settle)
+
+
+def _note_failure(
+    state: ClientState,
+    window: Window,
+    op: Op[Any],
+    error: BackendUnavailable,
+    *,
+    earlier: BackendUnavailable | None,
+    is_late_retry: bool,
+) -> BackendUnavailable:
+    """Record the failure of a request, and return the error for ``op``."""
+    got_no_place = op in window.waiters
+    ran_out_of_time = is_late_retry and state.time_left() < TIMER_SLACK
+    if earlier is not None and (got_no_place or ran_out_of_time):
+        error = _with_cause_of(earlier, error)
+    if op in window.places:
+        window.note_failure(error)
+    return error
+
+
+def _with_cause_of(earlier: BackendUnavailable, error: BackendUnavailable) -> BackendUnavailable:
+    """Return the ``error`` of a retry with the ``earlier`` cause, unless it has a better one."""
+    if error.refused:  # the store has answered
+        return error
+    if error.unanswered and not earlier.unanswered:  # the earlier text may deny any change
+        return error
+    kept = BackendUnavailable(
+        str(earlier), unanswered=error.unanswered, full=earlier.full, refused=earlier.refused
+    )
+    kept.__cause__ = earlier.__cause__
+    return kept
 
 
 def _extra_time(state: ClientState, deadline: float) -> float:
@@ -246,7 +301,8 @@ def _wait_for_place(
     if op not in window.places:
         text = (
             f"the request was not sent: it waited {waited:.1f} s behind other calls of this client,"
-            f" because the store is slow or overloaded{window.error_suffix}. Try again later"
+            " because the store is slow or overloaded, or this process is busy"
+            f"{window.error_suffix}. Try again later"
         )
         state.outbox.emit(StoreFailed(verb="wait", error=text, unanswered=False))
         raise BackendUnavailable(text)

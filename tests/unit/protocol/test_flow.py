@@ -13,14 +13,15 @@ from distjob import Client
 from distjob.aio import AsyncClient
 from distjob.backend.interrupts import ThreadEvent
 from distjob.drivers.common import deliver_events
-from distjob.errors import BackendUnavailable, ClientClosed
+from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown
 from distjob.hooks import StoreSlow, Waiting
 from distjob.hooks.metrics import Metrics
 from distjob.protocol import lease, shutdown
 from distjob.protocol.begin import begin, begin_now
-from distjob.protocol.effects import Commit, KeepAlive, Remaining, Spawn, Wait
+from distjob.protocol.effects import Commit, KeepAlive, Read, Remaining, Settle, Spawn, Wait
 from distjob.protocol.flow import with_flow_control
 from distjob.protocol.housekeeping import housekeeping_loop
+from distjob.protocol.idle import wait_idle
 from distjob.protocol.keepalive import keepalive_loop
 from distjob.protocol.ranges import list_range
 from distjob.protocol.rewrite import commit_value, replicated
@@ -127,8 +128,51 @@ def test_cancelled_begin_has_nothing_to_clean_up_and_passes_its_turn_on(a, admit
 
 def test_timeout_names_the_last_error_of_the_store(a):
     fill(a)[0].answer(BackendUnavailable("no route to host"))
-    error = start(a, status, "vm").raises(BackendUnavailable, "not sent.*no route to host")
+    error = start(a, status, "vm").raises(BackendUnavailable, "not sent.*is busy: no route to host")
     assert not error.unanswered
+
+
+@pytest.mark.parametrize("arguments", [(status, "vm"), (wait_idle, "vm", 1)])
+def test_retry_without_a_place_keeps_the_first_cause(a, arguments):
+    call = start(a, *arguments).answer(BackendUnavailable("bad password", refused=True))
+    fill(a)
+    assert call.raises(BackendUnavailable, "^bad password$").refused
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [(Settle, OutcomeUnknown), (Read, OutcomeUnknown), (Commit, BackendUnavailable)],
+)
+def test_retry_without_time_keeps_the_cause_of_an_unanswered_commit(a, store, step, error):
+    call = start(a, begin_now, "vm", MODIFY)
+    a.state.time_left = lambda: 0.0
+    call.lose_reply().before(step)
+    store.now += 2
+    with pytest.raises(error, match="no reply"):
+        call.answer(BackendUnavailable("too late")).finish()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "fields"),
+    [(2, 0, {}), (0.5, 0.4, {}), (0.5, 0, {"full": True}), (0.5, 0, {"unanswered": True})],
+    ids=["had time", "failed early", "refused", "may be applied"],
+)
+def test_retry_with_a_cause_of_its_own_reports_it(a, store, before, after, fields):
+    call = start(a, begin_now, "vm", MODIFY)
+    a.state.time_left = lambda: before
+    call.answer(BackendUnavailable("first"))
+    a.state.time_left = lambda: after
+    store.now += 2
+    with pytest.raises((BackendUnavailable, OutcomeUnknown), match="second"):
+        call.answer(BackendUnavailable("second", **fields)).finish()
+
+
+def test_cause_is_forgotten_after_a_successful_retry(a, b):
+    b.begin()
+    call = start(a, wait_idle, "vm", WAIT).answer(BackendUnavailable("first"))
+    call.before(Read).before(Wait)
+    fill(a)
+    call.raises(BackendUnavailable, "not sent")
 
 
 def test_begin_that_waits_at_close_sends_nothing(a, store):
@@ -240,7 +284,9 @@ def test_long_waits_are_counted_and_logged_once(a, caplog):
         deliver_events([Metrics(registry)], a.events(StoreSlow))
     assert registry.get_sample_value("distjob_store_delayed_total") == 3
     [line] = caplog.messages
-    assert line.startswith("the store is slow or overloaded: a call waited 5.0 s")
+    assert line.startswith(
+        "the store is slow or overloaded, or this process is busy: a call waited 5.0 s"
+    )
 
 
 def test_signal_at_any_point_loses_no_place_and_no_waiter(a):
