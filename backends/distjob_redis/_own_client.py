@@ -1,7 +1,10 @@
 """Apply the arguments of the application's redis-py client to distjob's own connections.
 
-The address and the database always come from the settings. A client does not remember which of its
-arguments were given, so a value that equals redis-py's default counts as not given.
+The client supplies the login, TLS and the handshake. The address, the database and the timeouts
+come from the settings. Only a `functools.partial`, which is written for distjob, tunes the sockets.
+
+A client does not remember which of its arguments were given, so a value that equals redis-py's
+default counts as not given.
 """
 
 from __future__ import annotations
@@ -32,8 +35,9 @@ _COPIED = (
     *("username", "password", "credential_provider", "redis_connect_func", "protocol"),
     *("client_name", "lib_name", "lib_version", "driver_info"),
 )
-_COPIED_PREFIXES = ("socket_", "ssl_")
-"""With `_COPIED`: the arguments that describe a connection, not the application's commands."""
+"""With ``ssl_*``: the arguments that describe the way to the server."""
+_RARE_TLS = frozenset({"ssl_ca_data", "ssl_ciphers", "ssl_min_version"})
+"""A client's constructor fills in all of these. ``from_url``, ``master_for`` and pools do not."""
 _DEFAULT_ADDRESS = ("localhost", 6379)
 
 
@@ -58,8 +62,6 @@ def section_for(section: RedisSettings, own: OwnClient) -> RedisRecipe:
             sentinel_arguments = _arguments(module, _options_of(first), own)
         else:
             _check_server(section, options, own)
-    if str(options.get("db") or 0) not in ("0", str(connection_of(section).db)):
-        raise own.mismatch("db", "the database in the settings")
     arguments = _arguments(module, options, own, named=own.keywords)
     is_streaming = isinstance(arguments.get("credential_provider"), StreamingCredentialProvider)
     relay = token_relay_of(pool) if is_streaming and pool is not None else None
@@ -120,8 +122,7 @@ def _cluster_options(own: OwnClient) -> dict[str, Any]:
     """Return a node's options without the cluster's callback, whose parser hides redirections."""
     client = own.client
     if own.asyncio:
-        # Before redis-py 8, this class alone has False as the default of socket_keepalive.
-        return {**client.connection_kwargs, "redis_connect_func": None, "socket_keepalive": None}
+        return {**client.connection_kwargs, "redis_connect_func": None}
     node = client.get_redis_connection(client.get_nodes()[0])
     return _options_of(node) | {"redis_connect_func": client.user_on_connect_func}
 
@@ -134,9 +135,12 @@ def _arguments(
     if not connection_class.__module__.startswith("redis."):  # it could lead to any server
         raise ConfigError("client: distjob must control connection_class; remove that argument")
     parameters = inspect.signature(module.Redis.__init__).parameters
+    if not _RARE_TLS.issubset(options):
+        # The user has written a False here, although it is the default before redis-py 6.
+        named = {*named, "ssl_check_hostname"}
     arguments: dict[str, Any] = {}
     for name, value in options.items():
-        if name not in _COPIED and not name.startswith(_COPIED_PREFIXES):
+        if not _applies(name, named):
             continue
         if value is None and name != "ssl_cert_reqs":  # where None means "none"
             continue
@@ -154,15 +158,20 @@ def _arguments(
 
     ttl = own.settings.session.ttl
     for name in ("socket_timeout", "socket_connect_timeout"):
-        if 0 < arguments.get(name, ttl) <= ttl:
-            continue
-        if name in named:
+        if not 0 < arguments.get(name, ttl) <= ttl:
             raise ConfigError(
                 f"client: {name}={arguments[name]:g} must be above 0 and at most session.ttl"
                 f" ({ttl:g} s), or one lost reply could expire the session"
             )
-        del arguments[name]  # in an existing client, it serves the application's commands
     return arguments
+
+
+def _applies(name: str, named: Collection[str]) -> bool:
+    """Return whether the client's argument ``name`` is also for distjob's connections."""
+    if name.startswith("socket_"):
+        # An existing client's timeouts and keep-alives suit its commands, and not the session TTL.
+        return name in named
+    return name in _COPIED or name.startswith("ssl_")
 
 
 def _new_client(module: Any, from_settings: dict[str, Any], arguments: dict[str, Any]) -> Any:

@@ -32,11 +32,9 @@ def section_for(section: ZookeeperSettings, own: OwnClient) -> ZookeeperRecipe:
     client = own.client
     if not isinstance(client, KazooClient):
         raise ConfigError(f"client: must be a KazooClient, got a {type(client).__name__}")
-    hosts, chroot = parse_hosts(section.hosts)
+    hosts, _ = parse_hosts(section.hosts)
     if client.hosts != _DEFAULT_HOSTS:
         own.check_addresses("hosts", client.hosts, "zookeeper.hosts", hosts)
-    if client.chroot.rstrip("/") not in ("", chroot):
-        raise own.mismatch("the chroot in hosts", "zookeeper.hosts")
 
     keys = asdict(section)
     arguments = {"randomize_hosts": client.randomize_hosts, **_session_timeout(own)}

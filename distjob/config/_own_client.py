@@ -1,7 +1,9 @@
 """Combine the settings with the application's own client, for ``connect(source, client=...)``.
 
 The settings say where the jobs are, and the client says only how to get there. So a controller with
-its own client always shares its jobs with a controller that has only the settings.
+its own client always shares its jobs with a controller that has only the settings. An existing
+client's database, chroot, timeouts and retries serve the application: they are neither copied nor
+compared with the settings.
 
 Each backend that accepts a client has a module ``_own_client`` with two names: ``CONTROLLED``, the
 arguments that distjob sets itself, and ``section_for``, which returns the new section.

@@ -11,12 +11,12 @@ import inspect
 import json
 import re
 import socket
+import ssl
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import grpc
-import pyetcd
 import pytest
 import redis
 import redis.asyncio
@@ -133,15 +133,19 @@ def test_redis_examples_use_the_arguments_and_share_jobs(api, admin, redis_serve
 APPLIED = [
     {"username": "app", "password": SECRET},
     {"credential_provider": UsernamePasswordCredentialProvider("app", SECRET)},
-    {"socket_timeout": 17},
-    {"socket_connect_timeout": 18},
     {"socket_keepalive": True},
-    {"socket_keepalive_options": {socket.TCP_KEEPIDLE: 77}},
     {"client_name": "api"},
     {"protocol": 3},
     {"db": 3},
 ]
+ONLY_IN_A_PARTIAL = [
+    {"socket_timeout": 17},
+    {"socket_connect_timeout": 18},
+    {"socket_keepalive": False},
+    {"socket_keepalive_options": {socket.TCP_KEEPIDLE: 77}},
+]
 ACCEPTED = [
+    {"db": 1},
     {"db": 0},
     {"password": None},
     {"socket_timeout": None},
@@ -157,7 +161,7 @@ ACCEPTED = [
 
 
 @pytest.mark.usefixtures("admin")
-@pytest.mark.parametrize("arguments", APPLIED + ACCEPTED, ids="+".join)
+@pytest.mark.parametrize("arguments", APPLIED + ONLY_IN_A_PARTIAL + ACCEPTED, ids="+".join)
 @pytest.mark.parametrize("form", ["client", "factory"])
 def test_ordinary_redis_argument_works(api, redis_server, arguments, form):
     connections = []
@@ -177,6 +181,45 @@ def test_ordinary_redis_argument_works(api, redis_server, arguments, form):
     api.check_excluded(api.connect(client))
     if arguments in APPLIED:
         assert {name: getattr(connections[0], name) for name in arguments} == arguments
+    if arguments in ONLY_IN_A_PARTIAL:
+        [(name, value)] = arguments.items()
+        assert (getattr(connections[0], name) == value) == (form == "factory")
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize("database", ["", "/2"])
+def test_job_stays_held_when_the_clients_database_is_cleared(api, write, tmp_path, database):
+    with closing(OwnServer(tmp_path)) as own:
+        own.start()
+        write("redis", url=f"redis://{own.server.address}{database}")
+        cache = api.redis.Redis.from_url(f"redis://{own.server.address}/1")
+        jobs = api.connect(cache)
+        lease = api.call(jobs.begin, "vm", "modify")
+        api.call(cache.flushdb)
+        with distjob.connect("distjob.yaml") as other:
+            assert other.try_begin("vm", "modify") is None
+        api.call(lease.end)
+        api.close(jobs)
+        api.close(cache)
+
+
+@pytest.mark.second_tier
+def test_reply_may_take_longer_than_the_timeout_of_the_client(api, write, tmp_path):
+    def slow_handshake(connection):
+        connection.on_connect()
+        connection.send_command("BLPOP", "empty", 0.05)
+        connection.read_response()
+
+    async def slow_handshake_async(connection):
+        await connection.on_connect()
+        await connection.send_command("BLPOP", "empty", 0.05)
+        await connection.read_response()
+
+    with closing(OwnServer(tmp_path)) as server:
+        write("redis", url=(url := server.start()))
+        handshake = slow_handshake if api.redis is redis else slow_handshake_async
+        client = api.redis.from_url(url, socket_timeout=0.01, redis_connect_func=handshake)
+        api.check_excluded(api.connect(client))
 
 
 @pytest.mark.usefixtures("admin")
@@ -217,6 +260,25 @@ def test_tls_comes_from_the_settings_or_the_redis_client(api, write, settings, t
             api.check_excluded(api.connect(client, settings("redis", url=url)))
 
 
+@pytest.mark.second_tier
+def test_usual_tls_arguments_decide_what_is_verified(api, settings, tmp_path):
+    """The part ``versions`` repeats this with the oldest redis-py, which has other defaults."""
+    with closing(OwnServer(tmp_path)) as server:
+        tls = server.start_with_tls("another.example")
+        source = settings("redis", **tls)
+        construct = partial(api.redis.Redis, ssl=True)
+        from_url = partial(api.redis.from_url, tls["url"])
+        for make in construct, from_url:
+            for mode in None, "none", ssl.CERT_NONE:
+                api.close(api.connect(make(ssl_cert_reqs=mode), source))
+            api.close(api.connect(partial(make, ssl_check_hostname=False), source))
+            for strict in make(), make(ssl_cert_reqs=ssl.CERT_REQUIRED):
+                with pytest.raises(DistjobError, match="certificate"):
+                    api.connect(strict, source)
+        for mode in "required", ssl.CERT_REQUIRED:
+            api.close(api.connect(from_url(ssl_cert_reqs=mode, ssl_check_hostname=False), source))
+
+
 def test_client_of_a_unix_socket_shares_jobs(api, write, redis_socket):
     write("redis", url=redis_socket.url)
     for client in api.redis.Redis.from_url(redis_socket.url), api.redis.Redis:
@@ -227,7 +289,7 @@ def test_master_for_shares_jobs(api, write, redis_sentinel):
     hosts = [f"{host}:{port}" for host, port in redis_sentinel.sentinels]
     write("redis", sentinel={"hosts": hosts, "name": redis_sentinel.name})
     sentinel = api.redis.Sentinel(redis_sentinel.sentinels)
-    jobs = api.connect(sentinel.master_for(redis_sentinel.name, client_name="api"))
+    jobs = api.connect(sentinel.master_for(redis_sentinel.name, client_name="api", db=1))
     with redis.Redis.from_url(f"redis://{redis_sentinel.primary().address}") as primary:
         assert "api" in seen(primary, "name")
     api.check_excluded(jobs)
@@ -246,7 +308,7 @@ def test_failed_connect_has_no_password_in_its_frames(api):
     absent = f"127.0.0.1:{free_port()}"
     for source, client in (
         (f"redis://{absent}", partial(api.redis.Redis, password=SECRET)),
-        (f"redis://{absent}", partial(api.redis.Redis, password=SECRET, db=1)),
+        (f"redis://{absent}", partial(api.redis.Redis, password=SECRET, socket_timeout=99)),
         (f"redis://{absent}", partial(api.redis.Redis, password=SECRET, unknown=1)),
         (f"zookeeper://{absent}", partial(KazooClient, auth_data=[("digest", f"a:{SECRET}")])),
     ):
@@ -268,6 +330,12 @@ def hosts(zookeeper_server, fresh_namespace, write):
 
 def test_kazoo_example_keeps_the_login_of_the_settings(api, hosts):
     api.check_excluded(api.example("with_kazoo", hosts, "another:login"))
+
+
+@pytest.mark.second_tier
+@pytest.mark.usefixtures("hosts")
+def test_kazoo_client_supplies_neither_its_chroot_nor_its_timeout(api, zookeeper_server):
+    api.check_excluded(api.connect(KazooClient(f"{zookeeper_server.address}/app", timeout=0.001)))
 
 
 def test_kazoo_client_supplies_the_login_and_the_acl(api, hosts, settings):
@@ -304,6 +372,8 @@ def channel(api, etcd_server):
 
 @pytest.fixture
 def etcd3(etcd_server):
+    import pyetcd  # the run with the oldest libraries lacks it
+
     with pyetcd.client(host=etcd_server.host, port=etcd_server.port) as client:
         yield client
 
@@ -322,6 +392,13 @@ def test_etcd3_client_works_only_in_the_blocking_api(api, write, etcd_server, et
         with pytest.raises(ConfigError, match=r"needs a grpc\.aio channel"):
             api.connect(etcd3)
     assert etcd3.get("missing") == (None, None)
+
+
+@pytest.mark.parametrize("api", ["threads"], indirect=True)
+def test_etcd3_client_does_not_supply_its_timeout(api, write, etcd_server, etcd3):
+    write("etcd", endpoints=[etcd_server.address])
+    etcd3.timeout = 1e-9
+    api.check_excluded(api.connect(etcd3))
 
 
 @pytest.mark.second_tier

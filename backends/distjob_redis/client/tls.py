@@ -71,14 +71,21 @@ class AsyncTls(redis.asyncio.SSLConnection):
 def _context_of(connection: Any, all_options: Mapping[str, Any]) -> ssl.SSLContext:
     """Return the context for a connection; a new one if a file has changed. Raises `OSError`."""
     options = {name: value for name, value in all_options.items() if name.startswith("ssl_")}
-    # redis-py has parsed these two, and their defaults depend on its version.
-    options.update(ssl_cert_reqs=connection.cert_reqs, ssl_check_hostname=connection.check_hostname)
+    options["ssl_cert_reqs"] = mode = _verify_mode(connection, options)
+    # The default depends on redis-py's version. 5.3 leaves it on with CERT_NONE, which ssl refuses.
+    options["ssl_check_hostname"] = connection.check_hostname and mode != ssl.CERT_NONE
     inputs = options, type(options.get("ssl_ca_certs")), _stat_files(options)
     for known, context in _contexts.copy():
         if known == inputs:
             return context
     _contexts.append((inputs, context := _create_context(options)))
     return context
+
+
+def _verify_mode(connection: Any, options: Mapping[str, Any]) -> ssl.VerifyMode:
+    given = options.get("ssl_cert_reqs")
+    # redis-py parses the names of the modes, but redis.asyncio 5.3 drops a constant of `ssl`.
+    return ssl.VerifyMode(given if isinstance(given, int) else connection.cert_reqs)
 
 
 def _create_context(options: Mapping[str, Any]) -> ssl.SSLContext:

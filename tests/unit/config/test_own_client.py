@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from functools import partial
 
 import pytest
@@ -56,7 +57,6 @@ def redis_options(source, client, **from_settings):
         (Settings(backend="redis", section=RedisRecipe(make=print)), redis.Redis, "only one"),
         (REDIS, partial(redis.Redis, "b", 1, password=SECRET), "host or port"),
         (REDIS, partial(redis.Redis, "a", 2), "host or port"),
-        (REDIS, partial(redis.Redis, db=1), "db does not match"),
         (REDIS, partial(redis.Redis, unix_socket_path="/a"), "unix_socket_path"),
         (REDIS, partial(redis.Redis, socket_timeout=11), "socket_timeout=11"),
         (REDIS, partial(redis.Redis, socket_connect_timeout=11), "socket_connect_timeout=11"),
@@ -66,12 +66,10 @@ def redis_options(source, client, **from_settings):
         (REDIS, lambda: sentinel().master_for("main"), "without redis.sentinel"),
         (SENTINEL, partial(redis.Redis, "a", 1), "a single host"),
         (SENTINEL, lambda: sentinel().master_for("other"), "service_name"),
-        (SENTINEL, lambda: sentinel().master_for("main", db=1), "db does not match"),
         (SENTINEL, lambda: sentinel().slave_for("main"), "use master_for"),
         (SENTINEL, lambda: sentinel("b").master_for("main"), "redis.sentinel.hosts"),
         (ZOOKEEPER, object, "must be a KazooClient"),
         (ZOOKEEPER, partial(KazooClient, "b:1/vms"), "client: hosts"),
-        (ZOOKEEPER, partial(KazooClient, "a:1/other"), "chroot"),
         (ZOOKEEPER, partial(KazooClient, timeout=5), "timeout=5"),
         (ZOOKEEPER, partial(KazooClient, read_only=True), "control read_only"),
         (ZOOKEEPER, partial(KazooClient, client_id=(1, b"")), "control client_id"),
@@ -148,9 +146,31 @@ def test_only_an_etcd_recipe_with_grpcio_uses_a_supplied_connection():
     assert not EtcdRecipe()._uses_supplied_connection
 
 
-def test_long_timeout_of_an_existing_client_leaves_the_setting_in_force():
-    options = redis_options(REDIS, redis.Redis(socket_timeout=30), db=2, socket_timeout=2)
-    assert options["socket_timeout"] == 2
+def tuning(seconds, *, keepalive):
+    return {
+        "socket_timeout": seconds,
+        "socket_connect_timeout": seconds,
+        "socket_keepalive": keepalive,
+        "socket_keepalive_options": {socket.TCP_KEEPINTVL: int(seconds) + 1},
+    }
+
+
+@pytest.mark.parametrize("module", [redis, redis.asyncio])
+@pytest.mark.parametrize("seconds", [0.1, 10, 30])
+def test_existing_client_supplies_neither_timeouts_nor_the_database(module, seconds):
+    theirs, ours = tuning(seconds, keepalive=False), tuning(2, keepalive=True)
+    primary = module.Sentinel([("a", 1)], **theirs).master_for("main", db=1)
+    cases = [
+        (REDIS, module.Redis(db=1, **theirs), ours | {"db": 2}),
+        (REDIS, lambda: module.from_url("redis://a:1/1", **theirs), ours | {"db": 2}),
+        (SENTINEL, primary, ours | {"db": 0}),
+        (SENTINEL, primary, ours),  # the connection to a sentinel
+    ]
+    if module is redis.asyncio:  # the blocking class would connect
+        cases.append((CLUSTER, module.RedisCluster("a", 1, **theirs), ours | {"db": 0}))
+    for source, client, expected in cases:
+        made = section(source, client, asyncio=module is redis.asyncio).make(module, expected)
+        assert {name: made.connection_pool.connection_kwargs[name] for name in expected} == expected
 
 
 @pytest.mark.second_tier
