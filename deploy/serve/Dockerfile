@@ -1,9 +1,6 @@
 # An image of the `distjob` command with all backends. It runs `distjob serve` by default, on all
-# addresses of the container, so publish the port only on loopback:
-#
-#   docker build -f deploy/serve/Dockerfile -t distjob-serve .
-#   docker run --rm -p 127.0.0.1:8642:8642 -v ./distjob.yaml:/etc/distjob/distjob.yaml:ro distjob-serve
-#   docker run --rm -v ./distjob.yaml:/etc/distjob/distjob.yaml:ro distjob-serve ls
+# addresses of the container, so publish the port only on loopback. Its user needs the group that may
+# read the settings and their secrets. docs/howto/services.md has the commands.
 #
 # Without access to a registry, run "deploy/build-images.sh python" and build with
 # --build-arg BASE=distjob-python:debian.
