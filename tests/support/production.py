@@ -19,6 +19,7 @@ from support.servers import debian
 from support.servers.machine import output
 from support.servers.plan import NEWER_ETCD, compose_command, official, prepared, run, skip_missing
 from support.servers.reaper import name_of_this_run
+from support.wait import until
 
 ROOT = Path(__file__).parents[2]
 GUIDE = "howto/production.md"
@@ -115,6 +116,21 @@ class Site:
                 results += [self.on_server(server, block) for server in SERVERS[place]]
         return "".join(done.stdout for done in results)
 
+    def damage(self, server, path):
+        """Overwrite a file in the container of a server, and start that server again."""
+        self.on_server(
+            server,
+            f"""docker compose stop -t 0 {self.store}
+            head -c 40000 /dev/zero >zeros
+            docker cp zeros "$(docker compose ps -aq {self.store}):{path}"
+            docker compose start {self.store}""",
+        )
+
+    def await_log(self, server, text):
+        until(
+            lambda: text in self.on_server(server, f"docker compose logs {self.store}").stdout, 120
+        )
+
     def copy_backup(self):
         """Copy the backup from the first server to the others."""
         [backup] = self.servers[0].glob("backup.*")
@@ -172,6 +188,7 @@ def deployed(store, folder, pinned=None):
             site.pin(pinned)
         stack.callback(site.on_each_server, "docker compose down -v -t 0 --remove-orphans")
         try:
+            site.follow("Start the servers", GUIDE)
             site.follow("Start the servers")
             yield site
         except BaseException:

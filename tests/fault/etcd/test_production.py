@@ -32,6 +32,9 @@ def test_data_survives_a_damaged_backup_and_a_replaced_server(tmp_path):
         site.on_server(2, "docker compose down -v -t 0")
         site.on_server(0, blocks_of(PAGE, "Replace a server")[0])  # the step can be repeated
         site.follow("Replace a server")
+        site.damage(2, "/var/lib/etcd/data/member/snap/db")
+        site.await_log(2, "invalid database")
+        site.follow("Replace a server")
         site.on_server(0, "docker compose kill")
 
         listing = site.on_controller("until distjob ls --config distjob.yaml; do sleep 1; done")

@@ -5,11 +5,12 @@ import secrets
 import pytest
 import redis
 
-from support.production import deployed
+from support.production import blocks_of, deployed
 from support.production_redis import SENTINEL, SERVER, ask, leader, login
 from support.wait import until
 
 REDISCTL = "docker compose run --rm -T redisctl"
+LOG = "/data/appendonlydir/appendonly.aof.1.incr.aof"
 
 pytestmark = [pytest.mark.third_tier, pytest.mark.timeout(900)]
 
@@ -31,10 +32,6 @@ def refusal(site, server, script):
     return done.stderr
 
 
-def await_log(site, server, text):
-    until(lambda: text in site.on_server(server, "docker compose logs redis").stdout, 120)
-
-
 def test_primary_that_lost_its_disk_does_not_empty_the_others(site):
     assert leader(site) == 0
     assert "has data already" in refusal(site, 0, f"{REDISCTL} init")
@@ -49,15 +46,35 @@ def test_primary_that_lost_its_disk_does_not_empty_the_others(site):
             assert [entry for entry in denied if b"distjob" not in entry] == []
 
 
+def test_primary_with_a_damaged_file_returns_as_a_replica(site):
+    assert leader(site) == 0
+    site.damage(0, LOG)
+    site.await_log(0, "Bad file format")
+    site.follow("Replace a server")
+    assert leader(site) != 0
+    assert_has_hold(site)
+
+
+def test_replacement_deletes_nothing_without_another_primary(site):
+    assert leader(site) == 0
+    for server in (2, 1):
+        site.on_server(server, "docker compose down -v -t 0")
+    script = site.servers[0] / "redisctl"
+    script.write_text(script.read_text().replace("+ 120", "+ 1"))  # no primary can appear
+    replace, _ = blocks_of("reference/stores/redis.md", "Replace a server")
+    assert "no running primary" in site.on_server(0, replace).stderr
+    assert "has data already" in refusal(site, 0, f"{REDISCTL} init")
+
+
 def test_servers_wait_for_the_operator_if_a_power_cut_destroys_the_primary(site):
     assert leader(site) == 0
     for server in (2, 1):
         site.on_server(server, "docker compose down -t 0")
     site.on_server(0, "docker compose down -v -t 0")
     site.on_each_server("docker compose up -d")
-    await_log(site, 0, "this primary has no data")
+    site.await_log(0, "this primary has no data")
     for server in (1, 2):
-        await_log(site, server, "see redisctl promote")
+        site.await_log(server, "see redisctl promote")
     assert "has no data" in refusal(site, 0, "docker compose exec -T redis redisctl promote")
     assert "held" in site.follow("Start without the last primary")
     assert leader(site) == 1

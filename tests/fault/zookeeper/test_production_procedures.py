@@ -43,6 +43,15 @@ def test_start_can_be_repeated(site):
     assert next_token(site)
 
 
+def test_server_with_a_damaged_file_is_replaced(site):
+    before = next_token(site)
+    site.damage(0, "/data/version-2/currentEpoch")
+    site.await_log(0, "Unable to load database")
+    site.follow("Replace a server")
+    assert "format" in site.on_server(0, f"{ADMIN} cli ls {NAMESPACE}").stdout
+    assert next_token(site) > before
+
+
 def test_truncated_backup_deletes_nothing(site):
     site.follow("Back up")
     files = "docker compose exec -T zookeeper ls /data/version-2 /datalog/version-2"
