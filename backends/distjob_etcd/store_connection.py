@@ -195,6 +195,7 @@ class EtcdStoreConnection:
         if self._was_revoked(session):
             self._forget(session)
             return False
+        self.cluster.refresh_token()
         keep_alive = rpc.LeaseKeepAliveRequest(ID=lease)
         for _ in range(_RENEW_ATTEMPTS):
             renewed = await self.cluster.request(

@@ -16,6 +16,7 @@ from __future__ import annotations
 import importlib.util
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -32,6 +33,7 @@ from distjob.backend.sections import host_and_port
 from distjob.backend.transport import stays_here, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
+from distjob_etcd.client.attempt import Attempt, AttemptResults
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import (
     AUTHENTICATE,
@@ -57,6 +59,8 @@ _REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
 """With this metadata, a member that has no leader rejects requests at once and ends its streams."""
 _SPARE_TIMEOUTS = 5
 """Timeouts after the last race for which the connections to the other members are reused."""
+_REFRESH_INTERVAL = 10.0
+"""Seconds between two uses of the auth token on the other members. etcd does not report its TTL."""
 
 
 class Cluster:
@@ -85,6 +89,8 @@ class Cluster:
         self._user_metadata: Callable[[], Metadata] = tuple
         self._token = ""
         self._login_lock = runtime.lock()
+        self._refreshes: dict[Member, Attempt] = {}
+        self._refreshed_at = clock.monotonic()
 
     @classmethod
     def from_settings(cls, settings: EtcdSettings, runtime: Runtime) -> Cluster:
@@ -166,8 +172,7 @@ class Cluster:
         async with self._login_lock:
             if self._token != old_token:  # another caller has already replaced it
                 return
-            user, password = (Secret(current(text)) for text in self._credentials)
-            request = rpc.AuthenticateRequest(name=user, password=password)
+            request = self._login_request()
             try:
                 response = await self.request(
                     AUTHENTICATE, request, deadline=deadline, with_token=False
@@ -178,6 +183,36 @@ class Cluster:
                 log.warning("etcd at %s has authentication off; etcd.user is ignored", self.name)
                 return
             self._token = Secret(response.token)
+
+    def refresh_token(self) -> None:
+        """Keep the auth token valid on the other members. Call this regularly; it never waits.
+
+        Each member expires a token that it has not seen for ``--auth-token-ttl``. Its refusal would
+        win a race on a slow disk, where a login, which is a write, takes too long.
+        """
+        if not self._token:
+            return
+        if is_due := clock.monotonic() - self._refreshed_at >= _REFRESH_INTERVAL:
+            self._refreshed_at = clock.monotonic()
+        for member in self.members:
+            attempt = self._refreshes.pop(member, None)  # so that no other thread resumes it
+            if attempt is not None and attempt.poll() is None:
+                self._refreshes[member] = attempt
+            elif is_due and member is not self.member:
+                attempt = Attempt(self._refresh_on(member))
+                if attempt.poll() is None:
+                    self._refreshes[member] = attempt
+
+    async def _refresh_on(self, member: Member) -> Any:
+        """Use the auth token on ``member``, and replace it if refused, as after a restart."""
+        call = partial(member.channel.call, new_results=partial(AttemptResults, lambda: None))
+        token, read = self._token, rpc.RangeRequest(key=self.prefix.encode(), count_only=True)
+        result = await call(RANGE, read, self.timeout, self._request_metadata())
+        if isinstance(result, Failure) and result.stale_token and self._token == token:
+            result = await call(AUTHENTICATE, self._login_request(), self.timeout, _REQUIRE_LEADER)
+            if not isinstance(result, Failure) and self._token == token:
+                self._token = Secret(result.token)
+        return result
 
     async def request(
         self,
@@ -380,6 +415,8 @@ class Cluster:
     async def close(self) -> None:
         """Close the channels that distjob created, which cancels their calls in flight."""
         for member in self.members:
+            if attempt := self._refreshes.pop(member, None):
+                attempt.cancel()
             await member.channel.close()
 
     def _check_revision(self, known: int, revision: int) -> None:
@@ -413,6 +450,10 @@ class Cluster:
         if isinstance(response, Failure):
             return response if response.try_next_member else True
         return True if response.leader else NO_LEADER
+
+    def _login_request(self) -> rpc.AuthenticateRequest:
+        user, password = (Secret(current(text)) for text in self._credentials or ("", ""))
+        return rpc.AuthenticateRequest(name=user, password=password)
 
     def _request_metadata(self) -> Metadata:
         """Return the metadata of a normal request: the leader requirement and the auth token."""

@@ -24,6 +24,7 @@ from distjob.testing.sync_adapter import LoopThread
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import AUTHENTICATE, KEEP_ALIVE, RANGE, STATUS, TXN
+from distjob_etcd.faults import Failure
 from distjob_etcd.layout import lease_of
 from support.backends.etcd import connection_of, open_etcd
 from support.network import Network, Relay
@@ -286,13 +287,18 @@ def test_answer_from_before_a_revocation_renews_nothing(
         assert store.keep_alive(session) is False
 
 
-def test_late_refusal_of_an_expired_token_leads_to_a_login(
-    open_store: Any, spawn_etcd: Callable[..., EtcdNode], calls: Calls
-) -> None:
+@pytest.fixture
+def password_node(spawn_etcd: Callable[..., EtcdNode]) -> EtcdNode:
     node = spawn_etcd("--bcrypt-cost=4")
     for command in ("user add root:x", "role add root", "user grant-role root root", "auth enable"):
         node.cli(*command.split())
-    with links_to([node] * 3) as links:
+    return node
+
+
+def test_late_refusal_of_an_expired_token_leads_to_a_login(
+    open_store: Any, password_node: EtcdNode, calls: Calls
+) -> None:
+    with links_to([password_node] * 3) as links:
         store = open_store(settings_for(links, user="root", password="x"), "ns", TTL)
         with contextlib.closing(store):
             connection_of(store).cluster._token = "expired.1"
@@ -302,6 +308,64 @@ def test_late_refusal_of_an_expired_token_leads_to_a_login(
             calls.before(AUTHENTICATE, 1, links[0].hold)
             calls.before(AUTHENTICATE, 2, links[0].release)
             assert store.read("vm").value is None
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize(
+    "make", [None, lambda grpc, name: grpc.insecure_channel(name)], ids=["own", "supplied"]
+)
+def test_renewals_keep_the_token_valid_on_a_spare_member_while_another_is_frozen(
+    open_store: Any, password_node: EtcdNode, monkeypatch: pytest.MonkeyPatch, make: Any
+) -> None:
+    accepted: list[str] = []
+    forgotten: list[str] = []
+
+    async def spare_call(
+        method: str, request: Any, timeout: float, metadata: Any, **keys: Any
+    ) -> Any:
+        if (token := dict(metadata).get("token")) in forgotten:
+            metadata = (("token", "expired.1"),)
+        result = await call(method, request, timeout, metadata, **keys)
+        if token and not isinstance(result, Failure):
+            accepted.append(token)
+        return result
+
+    monkeypatch.setattr("distjob_etcd.client.cluster._REFRESH_INTERVAL", 0.0)
+    with links_to([password_node] * 3) as links:
+        section = settings_for(links, 3 * WAIT, user="root", password="x", make=make)
+        with contextlib.closing(open_store(section, "ns", TTL)) as store:
+            session, cluster = store.open_session(TTL, "me"), connection_of(store).cluster
+            token, call = cluster._token, cluster.members[2].channel.call
+            monkeypatch.setattr(cluster.members[2].channel, "call", spare_call)
+            links[1].hold()
+            until(lambda: store.keep_alive(session) and len(accepted) >= 2)
+            assert set(accepted) == {token}
+
+            forgotten.append(token)  # as after a restart of that member
+            until(lambda: store.keep_alive(session) and accepted[-1] != token)
+            assert (cluster.name, cluster._token) == (links[0].name, accepted[-1])
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize("has_login", [False, True])
+def test_spare_members_are_asked_only_with_a_token_and_once_per_interval(
+    open_store: Any,
+    password_node: EtcdNode,
+    calls: Calls,
+    monkeypatch: pytest.MonkeyPatch,
+    has_login: bool,
+) -> None:
+    monkeypatch.setattr("distjob_etcd.client.cluster._REFRESH_INTERVAL", TTL)
+    if not has_login:
+        password_node.cli("--user=root:x", "auth", "disable")
+    with links_to([password_node] * 3) as links:
+        section = settings_for(links, 3 * WAIT, user="root", password="x")
+        with contextlib.closing(open_store(section, "ns", TTL)) as store:
+            session = store.open_session(TTL, "me")
+            connection_of(store).cluster._refreshed_at = -inf
+            calls.clear()
+            assert all(store.keep_alive(session) for _ in range(20))
+            assert calls.count(RANGE) == calls.count(KEEP_ALIVE) + (2 if has_login else 0)
 
 
 def test_only_one_of_many_slow_reads_goes_to_the_next_member(
