@@ -48,7 +48,10 @@ def test_option_takes_commas_and_repeats_and_refuses_other_names():
     options = "--distjob-store=etcd,redis", "--distjob-store=sqlite,etcd"
     listed = run_tests(ONE_TEST, "--collect-only", *options)
     assert re.findall(r"test\[(\w+)\]", listed) == ["etcd", "redis", "sqlite"]
-    assert "unknown store 'zk'" in run_tests(ONE_TEST, "--distjob-store=zk", status=4)
+    assert "unknown store 'zk'" in run_tests(ONE_TEST, "--distjob-store=etcd,zk", status=4)
+    assert "unknown store ''" in run_tests(
+        ONE_TEST, "--distjob-store=etcd://127.0.0.1:1,", status=4
+    )
 
 
 def test_own_fixture_of_the_same_name_is_not_parametrized():
@@ -182,8 +185,14 @@ def test(distjob_store, store):
     file.write_text(store + "\\njob: {wait: long}")
     with pytest.raises(distjob.ConfigError, match="prod.yaml:2: job.wait"):
         distjob.connect(file)
+
+def test_only_missing_secrets_are_excused(distjob_store):
+    distjob.connect({"redis": {"password": None}}).close()
+    for wrong in {"backend": "redsi"}, {"redis": {"ulr": "x"}}, "missing.yaml":
+        with pytest.raises(distjob.ConfigError):
+            distjob.connect(wrong)
 """
-    assert "6 passed" in run_tests(source)
+    assert "7 passed" in run_tests(source)
 
 
 def test_installed_libvirt_wrapper_needs_no_secret_of_the_real_store():

@@ -62,12 +62,24 @@ def zookeeper(zookeeper_server):
     client.close()
 
 
+OTHER = "test-0123456789abcdef-other"
+OWN_NAMESPACES = f"""
+def test_own_namespaces_are_empty_and_distinct(distjob_store):
+    from msgspec.structs import replace
+    first, same, second = (
+        distjob.connect(replace(load(), namespace=name)) for name in ["{OTHER}"] * 2 + ["second"]
+    )
+    with first.begin("vm", "modify", wait=5):
+        assert same.status("vm").holders and not second.status("vm").holders
+"""
+
+
 def check_run_beside_another(url, list_keys):
-    other = {"namespace": "test-0123456789abcdef-other", "session": {"ttl": 20}}
+    other = {"namespace": OTHER, "session": {"ttl": 20}}
     with connect({**url_to_mapping(url), **other}) as jobs, jobs.begin("vm", "modify") as lease:
         before = list_keys()
-        report = run_tests(SUITE, "-v", "--tb=short", f"--distjob-store={url}")
-        assert "12 passed" in report
+        report = run_tests(SUITE + OWN_NAMESPACES, "-v", "--tb=short", f"--distjob-store={url}")
+        assert "13 passed" in report
         assert "s3cret" not in report
         assert before
         assert list_keys() == before

@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 _STORES = ("sqlite", "redis", "etcd", "zookeeper")
 _SCHEMES = ("redis://", "etcd://", "zookeeper://")
 _CHOICES = f"{', '.join(_STORES)}, all, or a server's URL such as redis://host"
-_NEXT_STORE = re.compile(rf",(?=\s*(?:[\w+]+://|(?:{'|'.join(_STORES)}|all)\s*(?:,|$)))")
+_NEXT_STORE = re.compile(rf",(?=\s*(?:[\w+]+://|(?:{'|'.join(_STORES)}|all|)\s*(?:,|$)))")
 """Matches a comma between two stores. A password in a URL can contain one too."""
 
 
 def _parse_stores(text: str) -> list[str]:
     stores: list[str] = []
-    for store in map(str.strip, _NEXT_STORE.split(text)):
+    for store in map(str.strip, _NEXT_STORE.split(text) if "://" in text else text.split(",")):
         if store == "all":
             stores += _STORES
         elif store in _STORES or store.startswith(_SCHEMES):
@@ -150,5 +150,7 @@ def distjob_store(
     with closing(route):
         store = StoreFixture(route, folder, distjob_store_settings)
         monkeypatch.setenv("DISTJOB_CONFIG", str(store.path))
-        with redirected_clients(Redirection(store.settings, distjob_store_settings)):
+        is_shared = _distjob_servers.is_shared(_distjob_backend)
+        redirection = Redirection(store.settings, distjob_store_settings, is_shared=is_shared)
+        with redirected_clients(redirection):
             yield store

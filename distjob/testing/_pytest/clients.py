@@ -12,16 +12,19 @@ with ``connect("distjob.yaml")`` only at the first request.
 from __future__ import annotations
 
 import gc
+import hashlib
+import os
 import re
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from msgspec.structs import asdict, replace
 
 from distjob.client import Client, _connected, _redirections, connect
-from distjob.config import Settings, backends, load, load_and_check
+from distjob.config import Settings, _read, backends, load, load_and_check
+from distjob.config.tree import Node
 from distjob.drivers.common import _open_clients
 from distjob.errors import ConfigError
 
@@ -49,25 +52,31 @@ def store_keys() -> set[str]:
 
 
 class Redirection:
-    """Replaces the store and ``own_keys`` in a program's settings with those of one test."""
+    """Replaces the store and ``own_keys`` in a program's settings with those of one test.
 
-    def __init__(self, settings: Settings, own_keys: Collection[str]) -> None:
+    ``is_shared`` says whether the test's server can have the namespaces of other programs.
+    """
+
+    def __init__(self, settings: Settings, own_keys: Collection[str], *, is_shared: bool) -> None:
         self._settings = settings
         self._own_keys = set(own_keys)
+        self._is_shared = is_shared
 
     def load(self, source: Any) -> Settings:
-        """Load a program's settings. Only the keys that the test keeps have to be valid."""
+        """Load a program's settings, even if this machine lacks the secrets of its store."""
         try:
-            with suppress(ConfigError):  # the real store's secrets may be missing
-                return load(source)
-            return load_and_check(source, ignored=store_keys() | self._own_keys)[0]
+            return load(source)
+        except ConfigError:
+            if not _store_needs_secrets(source):
+                raise
+            return load_and_check(source, ignored=store_keys())[0]
         finally:
             del source  # pytest prints a function's arguments, and this one may have a password
 
     def apply(self, named: Settings) -> Settings:
         """Return the settings to use in place of those that a program has named."""
         if named.section == self._settings.section:  # the test may have varied its settings
-            return named
+            return replace(named, namespace=self._namespace_for(named.namespace))
         keys = {*_STORE_FIELDS, *self._own_keys}
         changes = {key: value for key, value in asdict(self._settings).items() if key in keys}
         return replace(named, **changes)
@@ -78,6 +87,33 @@ class Redirection:
         is_from_test = _TEST_NAMESPACE.match(client._settings.namespace)
         named = self._settings if is_from_test else client._settings
         return connect(named, hooks=client._router.first.runner.hooks)
+
+    def _namespace_for(self, named: str) -> str:
+        """Keep a program's own namespaces apart from each other, and from real ones."""
+        own = self._settings.namespace
+        if not self._is_shared or named.startswith(own):
+            return named
+        return f"{own}-{hashlib.sha256(named.encode()).hexdigest()[:16]}"
+
+
+def _store_needs_secrets(source: Any) -> bool:
+    """Return whether a key of the store gets its value from a variable or a file."""
+    try:
+        _, root = _read(os.environ.get("DISTJOB_CONFIG") if source is None else source)
+    except ConfigError:
+        return False
+    nodes = root.value if isinstance(root.value, dict) else {}
+    return any(_is_external(key, nodes[key]) for key in store_keys() & nodes.keys())
+
+
+def _is_external(key: str, node: Node) -> bool:
+    if isinstance(node.value, dict):
+        return any(_is_external(*item) for item in node.value.items())
+    if isinstance(node.value, list):
+        return any(_is_external(key, item) for item in node.value)
+    if node.value is None:  # from os.getenv
+        return True
+    return key.endswith("_file") or "${" in str(node.value)
 
 
 def redirect_until_exit(redirection: Redirection) -> None:

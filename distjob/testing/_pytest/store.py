@@ -43,9 +43,10 @@ class StoreFixture:
     ) -> None:
         self._route = route
         self._is_down = False
-        settings = {**_without_store(own_settings), **route.settings}
         self.path = folder / "distjob.yaml"
-        self.path.write_bytes(msgspec.yaml.encode(settings))
+        self.path.write_bytes(
+            msgspec.yaml.encode({**_without_store(own_settings), **route.settings})
+        )
         self.settings = load(self.path)
 
     def outage(self) -> _Outage:
