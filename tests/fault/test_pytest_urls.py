@@ -69,7 +69,7 @@ def test_own_namespaces_are_empty_and_distinct(distjob_store):
     first, same, second = (
         distjob.connect(replace(load(), namespace=name)) for name in ["{OTHER}"] * 2 + ["second"]
     )
-    with first.begin("vm", "modify", wait=5):
+    with first, same, second, first.begin("vm", "modify", wait=5):
         assert same.status("vm").holders and not second.status("vm").holders
 """
 
