@@ -19,6 +19,6 @@ jobs:
       - run: |
           python3 -m venv .venv
           . .venv/bin/activate
-          pip install "$(ls vendor/distjob_vm-*.whl)[redis,etcd-slim,zookeeper]"
-          pip install flask 'gunicorn>=25.1' pytest pytest-xdist
+          pip install "$(ls vendor/distjob_vm-*.whl)[redis,etcd-slim,zookeeper]" \
+              flask 'gunicorn>=25.1' pytest pytest-xdist
           pytest -n 2 --distjob-store=redis://redis,etcd://etcd,zookeeper://zookeeper
