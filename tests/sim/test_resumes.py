@@ -20,7 +20,7 @@ FAULTS = {
     "an outdated copy is accepted": (tokens.allows, "host in old.outdated", "0", OUTDATED),
     "a boot needs no token": (tokens.allows, "alone or received", "True", TWO),
     "any state gets the token": (tokens.allows, " and presented == old.token.id", "", TWO),
-    "a leftover offer counts": (tokens.allows, "not (received and source)", "True", TWO),
+    "a leftover offer counts": (tokens.allows, "received and source", "False", TWO),
     "a resume outdates no copy": (tokens.take, "new_id, others)", "new_id)", OUTDATED),
     "an older guest has no token": (tokens.accept, "rules.assumed_token(source)", "None", OUTDATED),
     "a target that ran returns the token": (
@@ -107,12 +107,20 @@ def violations(seeds: range, decisions):
             yield str(error)
 
 
+def source_of(place) -> str:
+    return SOURCE.read_text() if place is SOURCE else inspect.getsource(place)
+
+
+def test_each_planted_fault_matches_the_source_once() -> None:
+    stale = [name for name, (at, old, *_) in FAULTS.items() if source_of(at).count(old) != 1]
+    assert not stale, "the code has changed; plant these faults again"
+
+
 @pytest.mark.third_tier
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_simulation_detects_a_planted_fault(fault, decisions, monkeypatch, tmp_path) -> None:
     place, old, new, expected = FAULTS[fault]
-    source = SOURCE.read_text() if place is SOURCE else inspect.getsource(place)
-    assert source.count(old) == 1, "the code has changed; plant the fault again"
+    source = source_of(place)
     if place is SOURCE:
         decisions = load_decisions(source.replace(old, new), tmp_path)
     else:
