@@ -122,6 +122,7 @@ def test_a_source_without_a_token_is_assumed_to_have_one_while_it_has_a_target()
     assumed = tokens.accept(on("ab"), "b", "")
     assert not tokens.allows(rules.release(assumed, "a"), "b", Role.RECEIVED, "pause.1")
     assert tokens.allows(assumed, "b", Role.RECEIVED, "")
+    assert tokens.allows(rules.release(assumed, "a"), "b", Role.PAUSED, "pause.1")
     assert rules.release(assumed, "b") == on("a")
     assert not tokens.allows(on("ab"), "b", Role.RECEIVED, "pause.1")
 
@@ -140,6 +141,8 @@ def test_a_source_without_a_token_is_assumed_to_have_one_while_it_has_a_target()
         (on("ab", "a", "b"), "a", "source.7", Token("a", "id", ("b",))),
         (on("ab", "a"), "b", "new", Token("a", "id")),
         (on("a", "a"), "a", "run", None),
+        (on("a", "a"), "a", "", Token("a", "id")),
+        (on("ab"), "a", "run", None),
     ],
 )
 def test_an_ended_copy_leaves_the_token_only_to_an_equal_one(before, host, marker, after) -> None:
@@ -149,6 +152,8 @@ def test_an_ended_copy_leaves_the_token_only_to_an_equal_one(before, host, marke
 
 def test_releasing_a_powered_off_source_frees_the_target_of_a_leftover_offer() -> None:
     assert not tokens.allows(ACCEPTED, "b", Role.RECEIVED, "pause.2")
+    assert tokens.allows(ACCEPTED, "b", Role.RECEIVED, "offer.1")
+    assert tokens.allows(ACCEPTED, "b", Role.PAUSED, "pause.2")
     assert tokens.allows(rules.release_powered_off(ACCEPTED, "a"), "b", Role.RECEIVED, "pause.2")
 
 
