@@ -272,9 +272,10 @@ class BaseLease:
     @property
     def remaining(self) -> float:
         """The seconds for which the lease stays valid without a renewal; 0.0 if invalid."""
-        if self.ended or self._held.evicted or not self._held.session.alive or self._runner.forked:
+        now = self._runner.state.clock.monotonic()
+        if self._runner.forked or not self._held.is_valid(now):
             return 0.0
-        return max(0.0, self._held.deadline - self._runner.state.clock.monotonic())
+        return max(0.0, self._held.deadline - now)
 
     @property
     def lost(self) -> bool:

@@ -26,7 +26,7 @@ from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state import HeldJob
 from distjob.rules.jobs import AgentJob, Job, Slot
 from distjob.rules.queue import Record
-from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
+from distjob.rules.ticket import Holder, Left, Ticket, becomes_orphan
 
 MAX_PENDING = 20_000
 """The most entries in the buffer. Further ones are dropped, and leave a gap."""
@@ -117,7 +117,7 @@ class HistoryBuffer:
         expired: list[Holder | Ticket] = [h for h in holders if h.ticket.session in sessions]
         expired += (ticket for ticket in record.queue if ticket.session in sessions)
         for job in expired:
-            if isinstance(job, AsyncHolder) and job.outlives:
+            if becomes_orphan(job):
                 self.add(vm, job, Outcome.ORPHANED, wall, left=Left.ORPHANED, reason=reason)
             else:
                 self.add(vm, job, Outcome.LOST, wall, reason=reason)

@@ -18,7 +18,6 @@ from typing import Any
 import msgspec
 
 from distjob._util.keys import HISTORIES
-from distjob._util.unwatched import Unwatched
 from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, ConfigError, RecordError
 from distjob.history import codec as history_codec
 from distjob.history.buffer import MAX_PENDING, HistoryBuffer
@@ -45,7 +44,6 @@ from distjob.protocol.effects import (
     ListRange,
     Op,
     Read,
-    Remaining,
     Report,
     Scanned,
     Wait,
@@ -58,6 +56,7 @@ from distjob.protocol.rewrite import commit_value, read_value, replicated, rewri
 from distjob.protocol.state import ClientState, Extension, HeldJob, Session
 from distjob.protocol.state.extension import Failure, Removal
 from distjob.protocol.status import PAGE, PAGE_PAUSE
+from distjob.protocol.wait import probe
 from distjob.ranges import Stage
 from distjob.rules import codec
 from distjob.rules.eviction import eviction_of
@@ -65,7 +64,7 @@ from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RangeKey, RangeKind
 from distjob.rules.ownerless import acceptance_of
 from distjob.rules.queue import Record
-from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
+from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket, becomes_orphan
 from distjob.rules.vm import SWEEPER, VM
 from distjob.store import Entry, Versioned
 
@@ -486,7 +485,7 @@ def _present_entries(state: ClientState, vm: str) -> Op[list[HistoryEntry]]:
     stored = yield from perform(Read(Key(VM, vm)))
     record = codec.decode(vm, stored.version, stored.value)
     sessions = record.sessions().union(ticket.session for ticket in elsewhere)
-    remaining = (yield from perform(Remaining(Unwatched(sessions)))) if sessions else {}
+    ended, _ = yield from probe(state, sessions)
     entries = []
     jobs: list[Holder | Ticket] = [holder for _, holder in record.holders()]
     jobs += (*record.queue, *elsewhere)
@@ -494,11 +493,11 @@ def _present_entries(state: ClientState, vm: str) -> Op[list[HistoryEntry]]:
         ticket = job if isinstance(job, Ticket) else job.ticket
         if isinstance(job, AsyncHolder) and job.owner_gone:
             entries.append(entry_in_record(job, Outcome(job.owner_gone)))
-        elif remaining[ticket.session] > 0:
+        elif ticket.session not in ended:
             entries.append(
                 entry_in_record(job, Outcome.WAITING if job is ticket else Outcome.RUNNING)
             )
-        elif isinstance(job, AsyncHolder) and job.outlives:
+        elif becomes_orphan(job):
             entries.append(entry_in_record(job, Outcome.ORPHANED, left=Left.ORPHANED))
         else:
             entries.append(entry_in_record(job, Outcome.LOST))

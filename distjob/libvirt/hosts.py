@@ -33,8 +33,6 @@ MIN_HANG = 5.0
 _OCCUPIED = (libvirt.VIR_DOMAIN_CONTROL_OCCUPIED, libvirt.VIR_DOMAIN_CONTROL_JOB)
 _STATES = {
     (libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED): State.MIGRATED,
-    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION): State.STRANDED,
-    (libvirt.VIR_DOMAIN_PAUSED, PAUSED_API_ERROR): State.STRANDED,
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_STARTING_UP): State.BUSY,
     # In post-copy, each host has a part of the memory, also while the migration is interrupted.
     (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY): State.BUSY,
@@ -116,8 +114,26 @@ def state_of(domain: Direct | None) -> State:
             raise
         # The query has timed out, the job is just starting, or it is an incoming migration.
         return State.BUSY
+    if is_stranded(state, reason, is_source=False):
+        return State.STRANDED
     idle = State.STOPPED if state == libvirt.VIR_DOMAIN_SHUTOFF else State.ACTIVE
     return _STATES.get((state, reason), idle)
+
+
+def is_stranded(state: int, reason: int, *, is_source: bool) -> bool:
+    """Return whether a migration has left a domain paused, given that libvirt runs no job on it.
+
+    ``is_source`` is True only if the lock driver's marker shows that this copy began a migration.
+    """
+    if state != libvirt.VIR_DOMAIN_PAUSED:
+        return False
+    # libvirt has not tried to resume the guest after the switch-over, or has failed to.
+    if reason in (libvirt.VIR_DOMAIN_PAUSED_MIGRATION, PAUSED_API_ERROR):
+        return True
+    # These reasons also occur without a migration. libvirt resumes a source after an I/O error too,
+    # and the daemon's restart can lose the reason.
+    ambiguous = libvirt.VIR_DOMAIN_PAUSED_IOERROR, libvirt.VIR_DOMAIN_PAUSED_UNKNOWN
+    return is_source and reason in ambiguous
 
 
 def operation_of(domain: Direct | None) -> int | None:

@@ -11,15 +11,8 @@ from typing import Protocol
 
 import libvirt
 
-from distjob.libvirt.hosts import PAUSED_API_ERROR
+from distjob.libvirt.hosts import is_stranded
 from distjob.placement.tokens import Marker
-
-_STATES = (
-    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION),
-    (libvirt.VIR_DOMAIN_PAUSED, PAUSED_API_ERROR),
-    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR),  # libvirt resumes this one too
-    (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_UNKNOWN),  # after the daemon's restart
-)
 
 
 class Markers(Protocol):
@@ -78,9 +71,9 @@ def _is_left_paused(domain: libvirt.virDomain) -> bool:
     try:
         # The state is read twice, because a migration can begin or end between two queries.
         return (
-            tuple(domain.state()) in _STATES
+            is_stranded(*domain.state(), is_source=True)
             and domain.jobInfo()[0] == libvirt.VIR_DOMAIN_JOB_NONE
-            and tuple(domain.state()) in _STATES
+            and is_stranded(*domain.state(), is_source=True)
         )
     except libvirt.libvirtError:  # the guest has stopped, or a job blocks the query
         return False

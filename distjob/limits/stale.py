@@ -18,23 +18,22 @@ from functools import partial
 from math import inf
 from typing import NamedTuple, cast
 
-from distjob._util.unwatched import Unwatched
 from distjob.errors import BackendUnavailable, RecordError
 from distjob.limits.announcements import ANNOUNCEMENT, abort, evict, read_targets
 from distjob.limits.binding import binding_of, find_job
 from distjob.limits.kind import RESOURCE, as_resource
 from distjob.protocol.commit import LONG_QUEUE
-from distjob.protocol.effects import Op, Remaining, Scanned, perform
+from distjob.protocol.effects import Op, Scanned
 from distjob.protocol.retry import GRACE, STORE_ERRORS
 from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, Extension, Session, Snapshot
 from distjob.protocol.update import read_record, update_record, update_with_any_session
-from distjob.protocol.wait import PROBE_DELAY, BlockerCheck
+from distjob.protocol.wait import PROBE_DELAY, BlockerCheck, probe
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus, VMStatus
-from distjob.rules.ticket import Holder, Ticket
+from distjob.rules.ticket import Holder, Ticket, becomes_orphan
 from distjob.rules.vm import VM
 
 MAX_POLLS = 8
@@ -58,10 +57,10 @@ def find_stale(state: ClientState, record: Record) -> Op[StalePermits]:
     """Find the bound permits that have no live owner and no job. Raises `BackendUnavailable`."""
     permits = [permit for permit in as_resource(record).permits if permit.bound]
     sessions = frozenset(permit.ticket.session for permit in permits if not permit.owner_gone)
-    remaining = (yield from perform(Remaining(Unwatched(sessions)))) if sessions else {}
+    ended, _ = yield from probe(state, sessions)
     tickets, recheck = set(), inf
     for permit in permits:
-        if not permit.owner_gone and remaining.get(permit.ticket.session, 0.0) > 0:
+        if not permit.owner_gone and permit.ticket.session not in ended:
             continue
         seconds = 0.0
         for vm, job_id in permit.bound:
@@ -88,13 +87,13 @@ def _lifetime(state: ClientState, vm: str, job_id: str) -> Op[float]:
         )
         if job is None:
             return 0.0
-        if job.owner_gone or job.outlives:
+        if job.owner_gone or becomes_orphan(job):
             return inf
         session = job.ticket.session
         if session == ended:
             return 0.0
-        seconds = (yield from perform(Remaining(Unwatched((session,))))).get(session, 0.0)
-        if seconds > 0:
+        has_ended, seconds = yield from probe(state, frozenset((session,)))
+        if not has_ended:
             return seconds
         ended = session  # read again: the owner may have detached the job before its session ended
 

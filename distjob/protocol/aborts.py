@@ -24,7 +24,7 @@ from distjob.rules.eviction import cancellation_of
 from distjob.rules.keys import Key
 from distjob.rules.messages import owner_name, shown
 from distjob.rules.queue import Record
-from distjob.rules.ticket import AsyncHolder, Holder, Owner, Ticket
+from distjob.rules.ticket import AsyncHolder, Holder, Owner, Ticket, becomes_orphan
 
 
 class AbortCheck:
@@ -93,7 +93,7 @@ class AbortCheck:
         """Return whether ``record`` would show an abort of this ticket, whose session has ended."""
         # An abort wakes the owner, so it now finds the session ended. Only an orphan would get it.
         if (own := record.owned(ticket.id)) is not None:
-            return not own.outlives
+            return not becomes_orphan(own)
         return record.waits(ticket.id) or any(
             record.has_holder(job)
             if isinstance(job, AsyncHolder)

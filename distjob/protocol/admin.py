@@ -31,7 +31,7 @@ from distjob.rules.ownerless import acceptance_of, tickets_of
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
-from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Ticket, Verdict
+from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Ticket, Verdict, becomes_orphan
 from distjob.rules.vm import VM
 
 _Evicted: TypeAlias = dict[str, tuple[Holder, JobStatus]]
@@ -174,7 +174,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
                 f"VM {vm!r}: cannot discard the async job while its owner is alive: {holder}."
                 " Abort or evict it instead"
             )
-        if not running.outlives:  # the job does not survive its owner's session
+        if not becomes_orphan(running):
             expired_job = running  # the next update removes it together with its session
 
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 
-from distjob._util.unwatched import Unwatched
 from distjob.errors import RecordError
-from distjob.protocol.effects import Op, Read, Remaining, Scan, Scanned, Wait, perform
+from distjob.protocol.effects import Op, Read, Scan, Scanned, Wait, perform
 from distjob.protocol.retry import with_retries
 from distjob.protocol.state import ClientState, Snapshot
 from distjob.protocol.update import interrupt_if_needed
+from distjob.protocol.wait import probe
 from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.labels import decode_labels
 from distjob.rules.queue import Record
 from distjob.rules.status import JobStatus, VMStatus
-from distjob.rules.ticket import AsyncHolder, Holder, Left
+from distjob.rules.ticket import AsyncHolder, Holder, Left, becomes_orphan
 from distjob.rules.vm import SWEEPER, VM
 from distjob.store import ABSENT, Unreadable, Versioned
 
@@ -114,8 +114,8 @@ def _build_statuses(
             state.reconcile(key, record)  # clean up our tickets that no caller owns
     yield from interrupt_if_needed(state)
     sessions = frozenset[str]().union(*(snapshot.record.sessions() for _, snapshot in snapshots))
-    remaining = (yield from perform(Remaining(Unwatched(sessions)))) if sessions else {}
-    alive = {session for session, seconds in remaining.items() if seconds > 0}
+    ended, _ = yield from probe(state, sessions)
+    alive = sessions - ended
     wall = state.clock.wall()
     for key, snapshot in snapshots:
         if len(results) % PAGE == PAGE - 1:
@@ -124,7 +124,7 @@ def _build_statuses(
     return results
 
 
-def _record_status(key: Key, snapshot: Snapshot, alive: set[str], wall: float) -> VMStatus:
+def _record_status(key: Key, snapshot: Snapshot, alive: frozenset[str], wall: float) -> VMStatus:
     record, waiters, mask = snapshot.record, [], None
     blockers: dict[object, tuple[str, ...]] = {}  # waiters for the same job types share one tuple
     for ticket in record.queue:
@@ -163,7 +163,8 @@ def job_status(
     ticket, left = holder.ticket, None
     if isinstance(holder, AsyncHolder):
         # The record may not show yet that the owner's session has ended.
-        left = holder.owner_gone or (Left.ORPHANED if holder.outlives and not alive else None)
+        is_orphan = becomes_orphan(holder) and not alive
+        left = holder.owner_gone or (Left.ORPHANED if is_orphan else None)
     status = JobStatus(
         job=key.kind.job_name(ticket),
         slot=slot,

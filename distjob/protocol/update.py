@@ -42,7 +42,7 @@ from distjob.protocol.state.locks import LockTimeout, LockToken
 from distjob.rules.eviction import clear
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
-from distjob.rules.ticket import AsyncHolder, Holder
+from distjob.rules.ticket import Holder, becomes_orphan
 from distjob.store import ABSENT, Committed, Gone, Paused, Reply, Stale, Versioned
 
 R = TypeVar("R")
@@ -265,8 +265,7 @@ def _note_committed(
         _note_removed(commit, old, ended)
         for holder in {holder.ticket.id: holder for holder in old.owners()}.values():
             if holder.ticket.session in ended:
-                orphaned = isinstance(holder, AsyncHolder) and holder.outlives
-                fate: Fate = "orphaned" if orphaned else "ended"
+                fate: Fate = "orphaned" if becomes_orphan(holder) else "ended"
                 state.outbox.emit_evicted(key, holder, fate)
         for ticket in old.queue:
             if ticket.session in ended:

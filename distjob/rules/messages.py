@@ -10,7 +10,13 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.ownerless import acceptance_of, accepted_name, is_manual_hold, tickets_of
+from distjob.rules.ownerless import (
+    acceptance_of,
+    accepted_name,
+    accepted_state,
+    is_manual_hold,
+    tickets_of,
+)
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AsyncHolder, Holder, JobFields, Owner, Ticket
@@ -95,9 +101,10 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
         if holder.abort:
             text += f", asked to abort by {owner_name(holder.abort.by)}"
         accepted = acceptance_of(holder.more)
-        if holder.owner_gone and accepted and not accepted.given_up:
+        state = accepted and accepted_state(holder.owner_gone, accepted)
+        if accepted and state == "waiting":
             text += ", waiting for permits" if accepted.waits_for else ", waiting for a worker"
-        elif holder.owner_gone and accepted:
+        elif state == "given up":
             text += f", given up: {given_up_remedy()}"
         elif holder.owner_gone:
             text += f", {holder.owner_gone}: adopt or discard it"

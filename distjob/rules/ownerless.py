@@ -10,6 +10,7 @@ A *manual hold* is a maintenance job that was detached on purpose, and waits for
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Literal
 
 import msgspec
 
@@ -107,6 +108,15 @@ def complete_acceptance(job: AsyncHolder) -> AsyncHolder:
     # `abort` selects a job by any of its ``tickets``, in release 0.4.0 too.
     more = with_acceptance(job.more, accepted, tickets=[accepted.ticket])
     return msgspec.structs.replace(job, more=more, outlives=True)
+
+
+def accepted_state(
+    left: Left | None, accepted: Acceptance
+) -> Literal["running", "waiting", "given up"]:
+    """Return whether an accepted job has an owner, waits for a worker, or needs an operator."""
+    if left is None:
+        return "running"
+    return "given up" if accepted.given_up else "waiting"
 
 
 def has_own_work(job: str, labels: Mapping[str, str], phase: str) -> bool:

@@ -24,7 +24,16 @@ import msgspec
 from msgspec.structs import replace
 
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder, Left, Ticket, Verdict
+from distjob.rules.ticket import (
+    NO_EXTENSION,
+    AsyncHolder,
+    Eviction,
+    Holder,
+    Left,
+    Ticket,
+    Verdict,
+    becomes_orphan,
+)
 
 SHORT_QUEUE = 128
 """Up to this queue length, waking the holders for each new waiter is cheaper than letting their
@@ -278,7 +287,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         for holder in self.owners():
             if holder.ticket.session not in ended:
                 continue
-            if isinstance(holder, AsyncHolder) and holder.outlives:
+            if becomes_orphan(holder):
                 rest = rest.with_async_holder(holder, replace(holder, owner_gone=Left.ORPHANED))
             else:
                 freed.add(holder.ticket.id)

@@ -10,7 +10,7 @@ import msgspec
 
 from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import NO_LABELS
-from distjob.rules.ownerless import Acceptance, is_hold
+from distjob.rules.ownerless import Acceptance, accepted_state, is_hold
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
 
@@ -68,7 +68,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def awaits_worker(self) -> bool:
         """Whether this accepted job has no owner, and a worker will start or continue it."""
-        return self.left is not None and self.accepted is not None and not self.accepted.given_up
+        return self.accepted is not None and accepted_state(self.left, self.accepted) == "waiting"
 
     @property
     def on_hold(self) -> bool:

@@ -7,7 +7,7 @@ codec.py before you add a field. The functions that change a record are in recor
 from __future__ import annotations
 
 from enum import Enum, StrEnum, auto
-from typing import Self
+from typing import Self, TypeGuard
 
 import msgspec
 
@@ -181,6 +181,11 @@ class AsyncHolder(Holder, frozen=True, gc=False, omit_defaults=True, forbid_unkn
     """Why the job has no owner; None while it has one."""
     outlives: bool = False
     """Whether the job survives its owner's session. The owner sets this after the grant."""
+
+
+def becomes_orphan(job: Holder | Ticket) -> TypeGuard[AsyncHolder]:
+    """Return whether the end of its owner's session orphans ``job``. Any other job is removed."""
+    return isinstance(job, AsyncHolder) and job.outlives
 
 
 class Eviction(

@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from distjob._util import clock
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
+from distjob.rules.ownerless import accepted_state
 from distjob.rules.status import JobStatus
 from distjob.serve.poller import Poller
 
@@ -81,7 +82,7 @@ def _accepted_gauge(held: Sequence[JobStatus], resources: Sequence[ResourceStatu
     for job in held:
         if job.accepted is None:
             continue
-        state = "waiting" if job.awaits_worker else "given up" if job.left else "running"
+        state: str = accepted_state(job.left, job.accepted)
         # If all of its resources are free, the job lacks only a worker.
         if job.awaits_worker and in_use.intersection(job.accepted.waits_for):
             state = "waiting for permits"

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from distjob.errors import BadRequest, JobCancelled, JobEvicted, JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
 from distjob.rules.jobs import AsyncJob, Slot
-from distjob.rules.ownerless import Acceptance
+from distjob.rules.ownerless import Acceptance, accepted_state
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Owner
 
@@ -317,7 +317,8 @@ def present_outcome(vm: str, job: JobStatus, accepted: Acceptance) -> JobOutcome
     return JobOutcome(
         vm=vm,
         ticket=accepted.ticket,
-        state="given up" if accepted.given_up else "waiting" if job.left else "running",
+        # For the caller, the job stays given up while an operator owns it.
+        state="given up" if accepted.given_up else accepted_state(job.left, accepted),
         status=job,
         **(_error_attributes(**error_fields(accepted.error)) if accepted.error else {}),
     )
