@@ -206,6 +206,12 @@ def test_sync_without_markers_keeps_the_flag_until_the_guest_runs(source):
     assert (source.sync(), states()) == ([], ["active"])
 
 
+def test_guest_that_appears_in_the_last_round_is_left_to_the_next_sync(source, monkeypatch):
+    monkeypatch.setattr("distjob.libvirt.placement.MAX_ROUNDS", 1)
+    source.add(hosts="b")
+    assert source.sync() == []
+
+
 def test_reconcile_counts_a_refused_source_as_stranded(source):
     assert import_module("distjob.libvirt.hosts").state_of(source.add(state=[3, 14])) == "stranded"
 

@@ -143,10 +143,13 @@ def test_a_source_without_a_token_is_assumed_to_have_one_while_it_has_a_target()
         (on("a", "a"), "a", "run", None),
         (on("a", "a"), "a", "", Token("a", "id")),
         (on("ab"), "a", "run", None),
+        (on("ab", "b"), "b", "new", None),
     ],
 )
 def test_an_ended_copy_leaves_the_token_only_to_an_equal_one(before, host, marker, after) -> None:
-    assert (tokens.end(before, host, Marker(marker), "") or before).token == after
+    new = tokens.end(before, host, Marker(marker), "")
+    assert (new or before).token == after
+    assert new != before  # an unchanged placement is not written
     assert tokens.end(before, host, Marker(marker), tokens.left_by(before, host)) is None
 
 
