@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from distjob._util.status_json import resource_data, vm_data
+from distjob._status_json import resource_data, vm_data
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
 from distjob.placement.conflicts import Conflict

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob._util.status_json import ResourceData, VMData, resource_data, vm_data
+from distjob._status_json import ResourceData, VMData, resource_data, vm_data
 from distjob.backend.findings import Finding
 from distjob.cli.output import stdout_encoding
 from distjob.cli.output.rows import domain_name, name_of

@@ -8,10 +8,12 @@ A holder is a controller that holds a job; the holder of an async job is called 
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
+from distjob.limits.announcements import PermitWaiter
+from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
 from distjob.rules.ownerless import Acceptance
@@ -118,8 +120,8 @@ def vm_data(status: VMStatus) -> VMData:
     return VMData(
         vm=status.vm,
         version=status.version,
-        holders=[JobData(**_fields(job, None)) for job in status.holders],
-        waiters=[JobData(**_fields(job, place)) for place, job in enumerate(status.waiters, 1)],
+        holders=[_job_data(job, None) for job in status.holders],
+        waiters=[_job_data(job, place) for place, job in enumerate(status.waiters, 1)],
         mask=None if status.mask is None else list(status.mask),
         unreadable=status.unreadable or None,
     )
@@ -132,25 +134,44 @@ def resource_data(status: ResourceStatus) -> ResourceData:
         version=status.version,
         limit=status.limit,
         exclusive=status.exclusive,
-        holders=[PermitData(**_fields(job, None)) for job in status.holders],
-        waiters=[PermitData(**_fields(job, place)) for place, job in enumerate(status.waiters, 1)],
+        holders=[_permit_data(job, None) for job in status.holders],
+        waiters=[_permit_data(job, place) for place, job in enumerate(status.waiters, 1)],
         unreadable=status.unreadable or None,
     )
 
 
-def _fields(job: JobStatus, place: int | None) -> dict[str, Any]:
-    fields = msgspec.structs.asdict(job)
-    fields.pop("resource_ticket", None)
-    del fields["adopted"]
-    fields.update(
+def _job_data(job: JobStatus, place: int | None) -> JobData:
+    """Convert a job. ``place`` is its position among the waiters, or None for a holder."""
+    permit_waiter = job if isinstance(job, PermitWaiter) else None
+    return JobData(
+        job=job.job,
+        slot=job.slot,
         token=job.token or None,
+        api=job.api,
+        controller=job.controller,
+        host=job.host,
+        pid=job.pid,
+        session=job.session,
         seconds=round(job.seconds, 3),
+        alive=job.alive,
+        ticket=job.ticket,
+        place=permit_waiter.position if permit_waiter else place,
+        waits_for=None if place is None else list(job.waits_for),
+        phase=job.phase or None,
+        progress=job.progress,
         progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),
         on_hold=job.on_hold,
+        accepted=job.accepted,
         awaits_worker=job.awaits_worker,
-        phase=job.phase or None,
-        place=fields.pop("position", place),
+        abort=job.abort,
+        on_owner_loss=job.on_owner_loss,
+        left=job.left,
         labels=dict(job.labels),
-        waits_for=None if place is None else list(job.waits_for),
+        resource=permit_waiter.resource if permit_waiter else None,
+        adding=permit_waiter.adding if permit_waiter else False,
     )
-    return fields
+
+
+def _permit_data(permit: PermitStatus, place: int | None) -> PermitData:
+    inherited = msgspec.structs.asdict(_job_data(permit, place))
+    return PermitData(**inherited, shared=permit.shared, limit=permit.limit, vms=permit.vms)
