@@ -254,12 +254,22 @@ def test_mentioned_files_exist(page: Path) -> None:
     assert missing == []
 
 
-def test_paths_in_the_contributing_map_exist() -> None:
-    section = CONTRIBUTING.read_text().partition("## Map")[2]
-    match = _CODE_BLOCK.search(section)
+def _mapped_paths() -> set[Path]:
+    match = _CODE_BLOCK.search(CONTRIBUTING.read_text().partition("## Map")[2])
     assert match
-    paths = [line.split()[0] for line in match[2].splitlines()]
-    assert [name for name in paths if not (ROOT / name).exists()] == []
+    return {ROOT / name for name in re.findall(r"^[^#\s]+", match[2], re.MULTILINE)}
+
+
+def test_paths_in_the_contributing_map_exist() -> None:
+    assert [path for path in _mapped_paths() if not path.exists()] == []
+
+
+@pytest.mark.parametrize("folder", ["distjob", "backends"])
+def test_contributing_map_has_every_top_level_module_and_package(folder: str) -> None:
+    modules = set((ROOT / folder).glob("*.py"))
+    packages = {file.parent for file in (ROOT / folder).glob("*/*.py")}
+    assert packages
+    assert (modules | packages) - _mapped_paths() == set()
 
 
 @pytest.mark.parametrize("command", [DEMO_COMMAND, TEST_COMMAND])
