@@ -377,13 +377,17 @@ def test_guide_says_which_jobs_are_granted_during_a_migration(tmp_path):
 
 @pytest.mark.parametrize("call", ["asyncio.run(main())", "distjob.worker.run("])
 def test_worker_of_the_guide_runs_a_job_of_its_api_once_and_exits_on_sigterm(call, start, tmp_path):
-    blocks = re.findall(r"```python\n(.*?)```", (GUIDES / "workers.md").read_text(), re.DOTALL)
+    guide, python_block = (GUIDES / "workers.md").read_text(), r"(?s)```python\n(.*?)```"
+    blocks = re.findall(python_block, guide)
     [program] = [block for block in blocks if call in block]
-    (tmp_path / "api.py").write_text("".join(block for block in blocks if "@app." in block))
+    (tmp_path / "backups.py").write_text("".join(block for block in blocks if "@router." in block))
+    application = re.search(python_block, (GUIDES / "services.md").read_text())[1]
+    additions = re.search(r"Add `(import backups)` and `(.+?)`", guide).groups()
+    (tmp_path / "web.py").write_text("\n".join([application, *additions]))
     settings = "{sqlite: {path: jobs.db}, history: true, session: {ttl: 120}}"
     (tmp_path / "distjob.yaml").write_text(settings)
     api = Api()
-    start([sys.executable, "-m", "uvicorn", "api:app", "--port", str(api.port)], cwd=tmp_path)
+    start([sys.executable, "-m", "uvicorn", "web:app", "--port", str(api.port)], cwd=tmp_path)
     wait_for(lambda: api.answers(404), "an answer of the API")
 
     def accept_backup(vm):
@@ -405,7 +409,7 @@ def test_worker_of_the_guide_runs_a_job_of_its_api_once_and_exits_on_sigterm(cal
 def test_drain_guide_shows_the_files_of_the_example_and_no_other_code():
     guide = (GUIDES / "drain.md").read_text()
     included = re.findall(r"\{literalinclude\} \.\./examples/drain/(.*)", guide)
-    assert included == ["service.py", "handlers.py", "recipes.py"]
+    assert included == ["service.py", "service.py", "handlers.py", "recipes.py"]
     assert "```python" not in guide
 
 
