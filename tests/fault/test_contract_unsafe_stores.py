@@ -213,8 +213,8 @@ class DrawsVersionFirst(VerifiedStoreConnection):
         drawn = await self.router.execute("INCR", self._layout.prefix + b"sequence", is_write=True)
         script = edited(
             store_connection.COMMIT,
-            "= next_version(KEYS[1])",
-            f"= {drawn}, '{drawn}', redis.call('GET', KEYS[1]) or '1'",
+            "= next_version(counter_key)",
+            f"= {drawn}, '{drawn}', redis.call('GET', counter_key) or '1'",
         )
         args = self._layout.commit_args(
             vm, expected, value, sessions, self._settle_numbers.of(author)
