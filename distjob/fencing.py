@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, overload
+from typing import TYPE_CHECKING, Final, overload
 
 from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.faults import FileFault
@@ -290,13 +290,39 @@ def _stale_token_error(vm: bytes, slot: Slot, fence: Fence, highest: int) -> Sta
     )
 
 
+_COMMON: Final = None
+"""Selects the common marks, as an `Origin` selects the marks of a VM or of a resource."""
+
+
 def _keys(name: bytes) -> dict[Origin | None, bytes]:
     """Return the keys of the three sets of marks of ``name``. No name has the byte 0xFF.
 
-    The common marks, under None, count every fence. Guards of earlier releases use only these, and
+    The common marks count every fence. Guards of earlier releases use only these, and
     a fence of unknown origin is checked against them.
     """
-    return {None: name, "vm": b"\xffvm:" + name, "resource": b"\xffresource:" + name}
+    return {_COMMON: name, "vm": b"\xffvm:" + name, "resource": b"\xffresource:" + name}
+
+
+def _effective_marks(
+    stored: Mapping[Origin | None, Mapping[Slot, int]],
+) -> dict[Origin | None, dict[Slot, int]]:
+    """Return the three sets of marks that apply, with 0 for a slot that has no mark.
+
+    `_MarksFile.raise_marks` leaves each common mark equal to the higher of the other two. Any other
+    value comes from a guard of an earlier release, which changes only the common marks.
+    """
+    marks: dict[Origin | None, dict[Slot, int]] = {_COMMON: {}, "vm": {}, "resource": {}}
+    for slot in Slot:
+        common = stored[_COMMON].get(slot, 0)
+        vm, resource = stored["vm"].get(slot, 0), stored["resource"].get(slot, 0)
+        if common > max(vm, resource):
+            # Raised by an earlier release: its fence may have been the VM's or the resource's.
+            vm = resource = common
+        elif common < max(vm, resource):
+            # Forgotten by an earlier release: `Guard.forget` applies to all marks of the name.
+            vm = resource = common
+        marks[_COMMON][slot], marks["vm"][slot], marks["resource"][slot] = common, vm, resource
+    return marks
 
 
 _SELECT_MARKS = "SELECT slot, token FROM marks WHERE vm = ?"
@@ -345,33 +371,52 @@ class _MarksFile(SqliteFile):
     def raise_marks(self, conn: Connection, vm: bytes, fence: Fence, origin: Origin | None) -> bool:
         """Increase the marks of ``vm`` to the floors of ``fence``; return whether any changed.
 
+        Invariant: once a fence is admitted, every fence with a token below its floors is rejected,
+        unless one is known to be a VM's and the other a resource's. A name has three sets of
+        marks (see `_keys`), and the fence's origin selects among them::
+
+            origin           checked against   raises
+            "vm"             the VM's          the VM's and the common marks
+            "resource"       the resource's    the resource's and the common marks
+            None (unknown)   the common marks  all three
+
         Raises:
             StaleToken: The fence's token is below the mark of one of its own slots.
         """
+        # Read.
         keys = _keys(vm)
         with self.translating_errors():
             stored = {
-                name: self.parse_marks(conn.execute(_SELECT_MARKS, (key,)).fetchall())
-                for name, key in keys.items()
+                kind: self.parse_marks(conn.execute(_SELECT_MARKS, (key,)).fetchall())
+                for kind, key in keys.items()
             }
-        marks: dict[Origin | None, dict[Slot, int]] = {name: {} for name in keys}
-        for slot in Slot:
-            common = marks[None][slot] = stored[None].get(slot, 0)
-            separate = {name: stored[name].get(slot, 0) for name in keys if name}
-            # Otherwise a guard of an earlier release has set the mark, for either of the two.
-            is_current = max(separate.values()) == common
-            for name, mark in separate.items():
-                marks[name][slot] = mark if is_current else common
-        if stale := fence.passed(marks[origin]):
-            raise _stale_token_error(vm, stale, fence, marks[origin][stale])
-        for raised in (None, origin) if origin else keys:
+        marks = _effective_marks(stored)
+
+        # Decide.
+        if origin is None:
+            # Unknown origin: the fence may be the VM's or the resource's, so it counts for both.
+            checked = marks[_COMMON]
+            to_raise = [marks[_COMMON], marks["vm"], marks["resource"]]
+        else:
+            # Known origin: a VM and a resource do not exclude each other, so the other's marks do
+            # not apply. The common marks count every fence.
+            checked = marks[origin]
+            to_raise = [marks[_COMMON], marks[origin]]
+        if stale_slot := fence.passed(checked):
+            # Stale: an admitted fence shows that this job has lost its slot.
+            raise _stale_token_error(vm, stale_slot, fence, checked[stale_slot])
+        # Valid: the floors of all slots count, because a grant also proves which jobs in the other
+        # slots were lost. A mark never falls, because a valid fence can have old floors for those.
+        for raised in to_raise:
             for slot, floor in fence.floors.items():
-                marks[raised][slot] = max(marks[raised][slot], floor)
+                raised[slot] = max(raised[slot], floor)
+
+        # Write the marks that have changed. The table cannot store 0, which means "no mark".
         updates = [
             (key, slot.value, mark)
-            for name, key in keys.items()
-            for slot, mark in marks[name].items()
-            if mark and mark != stored[name].get(slot)
+            for kind, key in keys.items()
+            for slot, mark in marks[kind].items()
+            if mark and mark != stored[kind].get(slot)
         ]
         with self.translating_errors():
             conn.executemany(_UPSERT_MARK, updates)

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from distjob import Client, Fence, StaleToken
 from distjob.cli.app import cli
 from distjob.fencing import Guard
+from distjob.rules.jobs import Slot
 from distjob.testing.memory import MemoryServer, MemoryStore
 
 BEGINS = {
@@ -105,6 +106,27 @@ def test_marks_are_shared_with_a_guard_of_0_3_0(jobs, guard, path, kind, other) 
         guard.admit("name", stale)
     older_guard("DELETE FROM marks")
     guard.admit("name", first)
+
+
+@pytest.mark.parametrize("second", ["vm", "resource", None])
+@pytest.mark.parametrize("first", ["vm", "resource", None])
+def test_marks_reject_older_fences_unless_the_origins_differ(guard, path, first, second) -> None:
+    def admits(token: int, origin) -> bool:
+        try:
+            guard.admit("name", Fence((Slot.SYNC,), token, token, token, origin))
+        except StaleToken:
+            return False
+        return True
+
+    assert admits(5, first)
+    assert admits(4, second) == ({first, second} == {"vm", "resource"})
+    assert [guard.highest("name", slot) for slot in Slot] == [5, 5, 5]
+    # A guard of 0.3.0 raises the common marks, and later forgets them and admits a low token.
+    for mark in 9, 2:
+        with closing(sqlite3.connect(path)) as conn, conn:
+            conn.execute("UPDATE marks SET token = ? WHERE vm = ?", (mark, b"name"))
+        assert not admits(mark - 1, second)
+        assert admits(mark, second)
 
 
 def test_forget_deletes_the_marks_of_both(jobs, guard) -> None:
