@@ -140,6 +140,41 @@ def test_asyncio_client_renews_and_hands_over_a_job(
     run(program, settings_of(kind, request, tmp_path, fresh_namespace))
 
 
+BLOCKING_CALLS = """
+import asyncio, threading
+from distjob.backend.tasks import Tasks
+
+async def main():
+    runtime, released, order = Tasks(), threading.Event(), []
+    real_thread = eventlet.patcher.original("_thread").get_ident
+    for lane in "", "lane":
+        assert await runtime.run_blocking(real_thread, lane) == real_thread()
+
+    def submit(call):
+        return asyncio.create_task(runtime.run_blocking(call, "lane"))
+
+    first = submit(lambda: released.wait() and order.append("first"))
+    cancelled = submit(lambda: order.append("cancelled"))
+    failing = submit(lambda: 1 / 0)
+    last = submit(lambda: order.append("last"))
+    await runtime.run_blocking(list, "other lane")
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    await runtime.run_blocking(released.set)
+    await asyncio.wait([first, failing, last])
+    assert order == ["first", "last"], order
+    assert isinstance(failing.exception(), ZeroDivisionError)
+    runtime.close()
+"""
+
+
+@pytest.mark.parametrize("hub", ["eventlet", "eventlet's loop"])
+def test_blocking_calls_run_in_order_in_green_threads(hub: str) -> None:
+    """The locks of futures and of stores are green, and can hang if a real thread shares them."""
+    setup, start = LOOPS[hub]
+    subprocess.run([sys.executable, "-c", setup + BLOCKING_CALLS + start], check=True, timeout=100)
+
+
 PRINT_CONFIG_ERRORS = """
 import asyncio, sys
 from distjob import ConfigError, connect
