@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, TypeAlias
 
 from msgspec.structs import replace
@@ -32,18 +31,19 @@ Router: TypeAlias = SingleRouter | ShardRouter
 
 
 def settings_for_children(settings: Settings) -> Settings | None:
-    """Return the settings with which a child reaches the same store, or None if it cannot."""
-    section: Any = settings.section
-    if getattr(section, "_uses_supplied_connection", False):
-        return None
-    if settings.backend == "memory":  # a child has a copy of the store, and would exclude nobody
-        return None
-    if settings.backend == "sqlite":
-        # A daemon changes its directory or its user, and would then open another file.
-        section = section or load({"backend": "sqlite"}).section
-        path = Path(section.path).expanduser().absolute()
-        return replace(settings, section=replace(section, path=str(path)))
-    return settings
+    """Return the settings with which a child reaches the same store, or None if it cannot.
+
+    A backend's section that a child cannot use unchanged has a method ``_for_forked_child``, which
+    returns another section or None.
+    """
+    section = settings.section
+    if section is None:  # the settings were built without one, so the defaults apply
+        section = load({"backend": settings.backend}).section
+    for_child = getattr(section, "_for_forked_child", None)
+    if for_child is None:
+        return settings
+    section = for_child()
+    return None if section is None else replace(settings, section=section)
 
 
 def is_uwsgi_master() -> bool:

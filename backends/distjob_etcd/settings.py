@@ -136,10 +136,9 @@ class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=
     ``user`` and ``password``: distjob then gets its own token, and renews it when it expires.
     """
 
-    @property
-    def _uses_supplied_connection(self) -> bool:
-        """Whether requests go through grpcio, which a forked child must not use."""
-        return self.client is not None or self.make is not None
+    def _for_forked_child(self) -> EtcdRecipe | None:
+        """Return None if requests go through grpcio, which a forked child must not use."""
+        return self if self.client is None and self.make is None else None
 
 
 class _UnverifiedRecipe(EtcdRecipe, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ key names for which this key is suggested.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -60,3 +61,7 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             check_path(self.path)
         except BadRequest as error:
             raise InvalidSetting("path", str(error)) from None
+
+    def _for_forked_child(self) -> SqliteSettings:
+        """Return a copy with an absolute path, because a daemon changes its directory or user."""
+        return msgspec.structs.replace(self, path=str(Path(self.path).expanduser().absolute()))

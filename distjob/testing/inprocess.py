@@ -57,6 +57,9 @@ class MemorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         ),
     ] = "default"
 
+    def _for_forked_child(self) -> None:
+        """Return None: a child has a copy of the store, and would exclude no other process."""
+
 
 async def _open_connection(
     settings: MemorySettings,

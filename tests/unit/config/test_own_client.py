@@ -140,10 +140,10 @@ def test_kazoo_timeout_of_a_partial_applies_unless_it_is_the_default(given, requ
     assert make()._session_timeout == requested_ms
 
 
-def test_only_an_etcd_recipe_with_grpcio_uses_a_supplied_connection():
-    assert EtcdRecipe(make=print)._uses_supplied_connection
-    assert EtcdRecipe(client=object())._uses_supplied_connection
-    assert not EtcdRecipe()._uses_supplied_connection
+def test_forked_child_gets_an_etcd_recipe_only_without_grpcio():
+    assert EtcdRecipe(make=print)._for_forked_child() is None
+    assert EtcdRecipe(client=object())._for_forked_child() is None
+    assert EtcdRecipe()._for_forked_child() == EtcdRecipe()
 
 
 def tuning(seconds, *, keepalive):
