@@ -228,3 +228,38 @@ def test_contended_commit_is_given_up_only_if_it_would_merely_grant_a_waiter(sto
     maybe_applied = [None] if duty == "unanswered commit" else []
     request, _ = builder.build(snapshot, no_edit, ended, maybe_applied)
     assert (request is None) == (duty == "none")
+
+
+def test_refused_commit_grants_nothing_and_the_next_one_avoids_its_cause(store, a, b, c):
+    job = a.begin()
+    b.request().raises(JobTimeout)  # `Stale`: b has guessed that the VM is idle
+    b.request().until_waiting()
+    b.expire()
+    a.end(job)  # `Gone`: the first commit would grant the job to b
+    assert store.holders() == []
+    store.paused_until = store.now + TTL
+    c.request().raises(JobTimeout)  # `Paused`
+    assert store.holders() == []
+
+
+def test_renewal_after_a_failover_finds_lost_grants_ends_and_tickets(store, a, b):
+    b.begin(vm="busy")
+    ended = a.begin()
+    step = a.begin(step_of(parent := a.begin(BACKUP, "backup")), "backup")
+    store.replicate()
+    a.end(ended)
+    a.end(step)
+    lost = a.begin(vm="lost")
+    granted = a.request(vm="granted").after(Commit)
+    a.request(vm="busy").until_waiting()
+    [waiter] = a.state.waiting._all()
+    store.fail_over()
+    a.renew()
+    assert waiter.needs_read
+    assert not a.holds(lost)
+    a.housekeep()  # reads the records
+    a.housekeep()  # repeats the ends
+    assert store.holders() == []
+    assert store.holders(parent.key) == ["a"]
+    b.begin(vm="granted")
+    granted.raises(JobTimeout)

@@ -13,7 +13,7 @@ from distjob.errors import RecordError
 from distjob.store import ABSENT, Gone, Missed, Reply, Settled, Stale, Woken
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.commit import Commit, number_after_settle, settle_request
-from distjob_etcd.layout import Layout, lease_of, new_lease, seconds_left, session_id
+from distjob_etcd.layout import PLACEHOLDER, Layout, lease_of, new_lease, seconds_left, session_id
 from distjob_etcd.settings import MAX_VALUE_BYTES
 
 LAYOUT = Layout("ns")
@@ -167,3 +167,13 @@ def test_known_settle_number_never_decreases_until_the_session_ends() -> None:
     assert numbers.of("me") == 3
     numbers.learn("me", 0)
     assert numbers._known == {}
+
+
+def test_new_record_in_a_migrated_namespace_excludes_release_0_1_0() -> None:
+    layout = Layout("ns", migrated=True)
+    old_key = layout.old_key("vm")
+    txn = Commit(layout, "vm", ABSENT, b"value", "author", ()).request()
+    assert rpc.Compare(key=old_key, target=rpc.Compare.CREATE, create_revision=0) in txn.compare
+    assert (old_key, PLACEHOLDER) in [
+        (op.request_put.key, op.request_put.value) for op in txn.success
+    ]
