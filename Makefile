@@ -82,11 +82,11 @@ libvirt-campaign:  ## run OPERATIONS starts, stops and migrations with faults on
 	DISTJOB_LIBVIRT_CAMPAIGN="OPERATIONS=$(OPERATIONS) SEED=$(SEED) STORE=$(or $(STORE),redis)" \
 	$(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_campaign.py -k '$(K)'
 
-libvirt-newest:  ## run the lock driver's tests on the libvirt of Debian unstable (needs root)
+libvirt-newest:  ## test the lock driver and forgotten guests on the libvirt of Debian unstable (needs root)
 	root=$$(mktemp -d) && trap 'rm -rf "$$root"' EXIT && chmod 755 "$$root" && \
 	SUITE=unstable deploy/debian/unpack.sh "$$root" libvirt-daemon libvirt-daemon-driver-qemu && \
 	DISTJOB_TEST_LIBVIRT_ROOT=$$root $(BIN)/python -m pytest -n 2 -q \
-		$(addprefix tests/fault/libvirt/test_,lock_driver.py driver_failures.py driver_upgrade.py)
+		$(addprefix tests/fault/libvirt/test_,lock_driver.py driver_failures.py driver_upgrade.py forgotten_guests.py)
 
 resume-cost:  ## measure what the lock driver adds to a resume and to a migration's downtime on STORE (needs root)
 	DISTJOB_RESUME_COST=$(or $(STORE),redis) $(BIN)/python -m pytest -n 0 -q -s tests/fault/libvirt/test_resume_cost.py

@@ -8,6 +8,14 @@ a process of the same guest in the same /proc, as in a migration between contain
 belongs to a daemon if the daemon's pid file names it. That file can be deleted, so a process also
 belongs to the daemon in whose folder it has its private files.
 
+The argument ``-uuid`` is the UUID that the guest's system sees. For a clone with ``<hwuuid>``, that
+is the UUID of its original. So a guest's UUID comes from the first of these sources that has it:
+
+1. libvirt's status file, if it names the process.
+2. The hook's note, if it names the process. libvirt deletes the status file after a refused start,
+   so the hook copies the UUID into a note before it refuses.
+3. The argument, which is right for every guest without ``<hwuuid>``.
+
 sync's unit lacks CAP_SYS_PTRACE, so this reads only the files in /proc that every user may read.
 """
 
@@ -29,6 +37,11 @@ _EXIT_DELAYS = (0.1, 0.4, 0.5, 1.0)
 """Seconds between the checks of a process that may be about to end."""
 _ABSENT = (FileNotFoundError, ProcessLookupError, PermissionError)
 """Another user's hidden process must not prevent every start; see `Processes.are_visible`."""
+_STATUS = re.compile(
+    r"<domstatus [^>]*\bpid='(\d+)'.*?<domain\b[^>]*>\s*<name>[^<]*</name>\s*<uuid>([^<]+)</uuid>",
+    re.DOTALL,
+)
+"""The pid and the UUID in a status file. A forgotten guest's file need not be valid XML."""
 
 
 class Process(NamedTuple):
@@ -77,13 +90,18 @@ class Processes:
         return [found for pid in pids for found in self._identify(pid, names.get(pid, []))]
 
     def survivor(self, vm: str, name: str) -> Process | None:
-        """Return a process of the guest that does not end within a moment. Raises OSError."""
+        """Return a process of the guest that does not end within a moment. Raises OSError.
+
+        The hook refuses a start beside such a process, so this also writes the note of its UUID.
+        """
         for delay in (0.0, *_EXIT_DELAYS):
             time.sleep(delay)
-            found = next((one for one in self.living() if one.is_of(vm, name)), None)
-            if found is None:
-                break
-        return found
+            found = [one for one in self.living() if one.is_of(vm, name)]
+            if not found:
+                return None
+        for process in found:
+            self._note_uuid(process)
+        return found[0]
 
     def are_visible(self, listener: int | None) -> bool:
         """Return whether the running daemon is in this /proc, and is ``listener`` if given."""
@@ -109,9 +127,35 @@ class Processes:
         if guest is None or "-uuid" not in options:
             return []
 
-        # A guest, of this daemon or of another.
-        process = Process(int(pid), options["-uuid"], guest[1].replace(",,", ","))
-        return [process] if process.name in names or self._has_files_here(pid, line) else []
+        # A guest of another daemon.
+        name = guest[1].replace(",,", ",")
+        if name not in names and not self._has_files_here(pid, line):
+            return []
+
+        # A guest of this daemon.
+        vm = self._uuid_in_status(pid, name) or self._uuid_in_note(pid, name) or options["-uuid"]
+        return [Process(int(pid), vm, name)]
+
+    def _uuid_in_status(self, pid: str, name: str) -> str:
+        with suppress(OSError):  # one guest's damaged file must not prevent every start
+            found = _STATUS.search(_read(self._status / f"{name}.xml"))
+            if found and found[1] == pid:
+                return found[2]
+        return ""
+
+    def _uuid_in_note(self, pid: str, name: str) -> str:
+        with suppress(OSError):
+            vm, _, process = _read(self._status / f"{name}.distjob").partition(" ")
+            if process == _unique_id(pid):
+                return vm
+        return ""
+
+    def _note_uuid(self, process: Process) -> None:
+        pid, name = str(process.pid), process.name
+        # The note is written only while the status file exists, so no reader needs it meanwhile.
+        if vm := self._uuid_in_status(pid, name):
+            with suppress(OSError):  # a full folder must not hide the reason for the refusal
+                (self._status / f"{name}.distjob").write_text(f"{vm} {_unique_id(pid)}")
 
     def _has_files_here(self, pid: str, line: str) -> bool:
         if f"{self._private}/domain-" not in line:  # libvirt passes each guest a key file there
@@ -138,6 +182,12 @@ def living_at(uri: str, system: Path) -> list[Process] | None:
         return None
     processes = Processes(daemons.name_of_uri(uri), settings)
     return processes.living() if processes.are_visible(daemons.unusual_listener(uri)) else None
+
+
+def _unique_id(pid: str) -> str:
+    """Return the pid and the start time of a process, because the kernel reuses pids."""
+    after_name = _read(f"{_PROC}/{pid}/stat").rpartition(")")[2].split()
+    return " ".join([pid, *after_name[19:20]])
 
 
 def _has_live_thread(pid: str) -> bool:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import signal
+import uuid
+from pathlib import Path
 
 import pytest
 
@@ -16,15 +19,16 @@ from support.servers import require_libvirt
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(300)]
 NAME = "web,1"
+ORIGINAL = str(uuid.UUID(int=1))
 NEWER_FLAG = "<flag name='of-a-newer-libvirt'/>"
 
 
 class Forgotten:
     """A guest that both hosts define, and that host a runs and has forgotten."""
 
-    def __init__(self, hosts, client):
+    def __init__(self, hosts, client, xml):
         (self.a, self.b), self.client = hosts, client
-        self.vm = self.b.conn.defineXML(xml := guest_xml(NAME)).UUIDString()
+        self.vm = self.b.conn.defineXML(xml).UUIDString()
         self.a.conn.defineXML(xml).create()
         self.pid_file = self.a.daemon.folder / f"libvirt/qemu/run/{NAME}.pid"
         self.pid = int(self.pid_file.read_text())
@@ -50,13 +54,29 @@ class Forgotten:
         select.select([self.pidfd], [], [])
 
 
+def with_hwuuid(xml, hwuuid, host):
+    """Return the XML of a guest whose QEMU gets ``-uuid hwuuid``."""
+    if host.conn.getLibVersion() >= 11_007_000:  # see `make libvirt-newest`
+        return xml.replace("</uuid>", f"</uuid><hwuuid>{hwuuid}</hwuuid>")
+    # This libvirt has no <hwuuid>, so a wrapper replaces the argument.
+    own = re.search("<uuid>([^<]*)", xml)[1]
+    qemu = re.search("<path>([^<]*)", host.conn.getDomainCapabilities(None, "x86_64", None, "qemu"))
+    wrapper = host.daemon.folder / f"qemu-{own}"
+    wrapper.write_text(f'#!/bin/bash\nexec {qemu[1]} "${{@/#{own}/{hwuuid}}}"\n')
+    wrapper.chmod(0o755)
+    return xml.replace("<devices>", f"<devices><emulator>{wrapper}</emulator>")
+
+
 @pytest.fixture
 def guest(hooked_hosts, request, tmp_path, fresh_namespace):
+    xml = guest_xml(NAME)
+    if hwuuid := getattr(request, "param", None):
+        xml = with_hwuuid(xml, hwuuid, hooked_hosts[0])
     store = settings_of("redis", request, tmp_path, fresh_namespace) | {"session": {"ttl": 60}}
     for host in hooked_hosts:
         host.configure(store)
     with distjob.connect(store) as client:
-        guest = Forgotten(hooked_hosts, client)
+        guest = Forgotten(hooked_hosts, client, xml)
         try:
             guest.restart_with_status("<qemuCaps>", f"<qemuCaps>{NEWER_FLAG}")
             assert not guest.on(guest.a).isActive()
@@ -110,3 +130,31 @@ def test_daemon_that_can_read_the_status_again_takes_the_guest_back(guest):
     assert guest.a.sync().returncode == 0
     guest.on(guest.a).destroy()
     assert guest.placement().hosts == ()
+
+
+@pytest.mark.parametrize("guest", [ORIGINAL], indirect=True, ids=["clone"])
+def test_clone_with_a_hwuuid_blocks_and_claims_only_its_own_guest(guest):
+    assert f"-uuid\0{ORIGINAL}" in Path(f"/proc/{guest.pid}/cmdline").read_text()
+    xml = re.sub("<uuid>[^<]*", f"<uuid>{ORIGINAL}", guest_xml("original"))
+    guest.a.conn.createXML(xml).destroy()
+    with guest.refusal():  # libvirt now deletes the status
+        guest.on(guest.a).create()
+    guest.on(guest.a).rename("renamed")
+    with guest.refusal():
+        guest.on(guest.a).create()
+    guest.a.conn.createXML(xml).destroy()
+    assert [one.vm for one in guest.client.placements()] == [guest.vm]
+    guest.client.release_claims(guest.a.name, powered_off=True)
+    assert guest.a.sync().returncode == 3
+    assert [one.vm for one in guest.client.placements()] == [guest.vm]
+
+
+def test_renamed_original_stays_blocked_beside_a_clone_with_its_hwuuid(guest):
+    guest.a.conn.createXML(with_hwuuid(guest_xml("clone"), guest.vm, guest.a))
+    guest.on(guest.a).rename("renamed")
+    with guest.refusal():
+        guest.on(guest.a).create()
+    assert (guest.a.sync().returncode, guest.placement().hosts) == (3, (guest.a.name,))
+    guest.kill()
+    assert (guest.a.sync().returncode, guest.placement().hosts) == (0, ())
+    guest.on(guest.a).create()

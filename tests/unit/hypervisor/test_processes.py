@@ -146,6 +146,50 @@ def test_hook_confirms_the_claim_of_a_live_process_and_then_leaves_it_unchanged(
     assert jobs.placements() == [before]
 
 
+def stat(start_time):
+    return f"7 (qemu) S {'0 ' * 18}{start_time} 0"
+
+
+@pytest.fixture
+def clone(qemu, monkeypatch):
+    """Make `WEB` the guest ``clone`` with the hwuuid ``vm``, and provide its status file."""
+    monkeypatch.setattr(processes, "_EXIT_DELAYS", ())
+    qemu(stat=stat(100))
+    (file := daemons.STATUS_FOLDER / "web.xml").write_text(
+        "<domstatus state='running' pid='7'>\n<vcpu id='0' pid='8'/>\n<domain type='kvm'>\n"
+        "<name>web</name>\n<uuid>clone</uuid>\n<hwuuid>vm</hwuuid>"
+    )
+    return file
+
+
+@pytest.mark.usefixtures("clone")
+def test_clone_with_a_hwuuid_blocks_only_its_own_guest():
+    assert Processes().survivor("vm", "original") is None
+    assert Processes().survivor("clone", "renamed") == Process(7, "clone", "web")
+
+
+def test_status_of_another_process_is_ignored(clone):
+    clone.write_text(clone.read_text().replace("pid='7'", "pid='6'"))
+    assert Processes().living() == [WEB]
+
+
+def test_clone_keeps_its_uuid_after_a_refused_start_until_its_pid_is_reused(clone, qemu):
+    for _ in range(2):
+        assert Processes().survivor("clone", "web")
+        clone.unlink(missing_ok=True)
+        assert Processes().living() == [Process(7, "clone", "web")]
+    qemu(stat=stat(200))
+    assert Processes().living() == [WEB]
+
+
+def test_guest_with_an_unusable_note_or_status_is_still_found(clone):
+    clone.with_suffix(".distjob").mkdir()
+    assert Processes().survivor("clone", "web")
+    clone.unlink()
+    clone.mkdir()
+    assert Processes().living() == [WEB]
+
+
 def test_processes_are_visible_only_beside_their_daemon(tmp_path):
     assert living_at("test:///default", tmp_path) == []
     assert living_at("qemu:///system", tmp_path) is None
