@@ -387,11 +387,31 @@ def _check_no_process(request: _Request, caller: Caller | None) -> None:
 
 
 def _allows_start(job: JobStatus) -> bool:
-    """Return whether a guest may start under ``job``.
+    """Return whether a guest may start under ``job``, which is one of its VM's holders.
 
-    ``distjob hold`` makes a maintenance job without an owner, so that job needs no live session.
+    Invariant: a guest starts only under an operator's hold, or under a job that can start guests
+    and has a live owner.
+
+    | state         | the job                                           | result |
+    |---------------|---------------------------------------------------|--------|
+    | on hold       | is a manual hold                                  | True   |
+    | no live owner | is detached or orphaned, or its session has ended | False  |
+    | starting work | has a live owner, and a type in `_START_JOBS`     | True   |
+    | other work    | has a live owner, and another type                | False  |
     """
-    return job.on_hold or (job.alive and job.job in _START_JOBS)
+    # On hold: an operator has taken the VM, and may start it by hand. A hold is never alive, so
+    # this case comes first. Other detached maintenance jobs are not holds.
+    if job.on_hold:
+        return True
+
+    # No live owner: no controller can rightly start the guest under this job. A failed block, an
+    # orphan or an accepted job between two attempts may also have left the disks half written.
+    if not job.alive:
+        return False
+
+    # Starting work or other work: a job such as a query, a save or a backup starts no guest, so
+    # the start comes from a caller that does not hold it.
+    return job.job in _START_JOBS
 
 
 def _explain(error: Exception) -> str:

@@ -82,27 +82,74 @@ def unfinished(
 def _unfinished_migration(
     labels: Mapping[str, str], seen: Mapping[str, State], placed: Collection[str]
 ) -> str:
-    copies = [state for state in seen.values() if state in (State.ACTIVE, State.STRANDED)]
-    if len(copies) > 1:
-        return "the guest has a process on several hosts; check its state on each"
-    if placed and copies:
-        return ""  # the guest has one process, and no job runs on it
+    """Return why a migration may not be over, or "" if it certainly is.
+
+    Invariant: the result is "" only if no host can still be working on the migration, and the
+    evidence shows at most one *copy*: a process of the guest, ACTIVE or STRANDED. The caller has
+    checked that no host in ``seen`` is BUSY, and that at most one host has a claim (``placed``).
+
+    The first row that matches decides.
+
+    | state             | evidence                                                | over |
+    |-------------------|---------------------------------------------------------|------|
+    | several copies    | more than one copy is seen                              | no   |
+    | only copy         | a claim exists, and a copy is seen                      | yes  |
+    | no copy           | the guest had a claim; now it has no claim and no copy  | yes  |
+    | source unknown    | the source was not seen, and has left no state          | no   |
+    | source decided    | the source is ACTIVE or MIGRATED                        | yes  |
+    | peer to peer done | the source is STOPPED, in a peer-to-peer migration      | yes  |
+    | target empty      | the target is STOPPED or MIGRATED                       | yes  |
+    | source stranded   | the source is STRANDED                                  | no   |
+    | arrived           | the source is STOPPED, and the target is ACTIVE         | yes  |
+    | target unknown    | the source is STOPPED; the target is unseen or STRANDED | no   |
+    """
+    copies = sum(state in (State.ACTIVE, State.STRANDED) for state in seen.values())
+    had_claim = PLACED in labels
+    is_peer_to_peer = TARGET_ID not in labels
+    # The source's present state takes precedence over the one that it has left in the label.
     source = seen.get(labels.get(SOURCE_ID, "")) or labels.get(SOURCE_STATE)
-    if PLACED in labels and not placed and not copies:
-        return ""  # the guest has no process anywhere
-    if source is None and SOURCE_ID not in labels and not placed:
-        return "its source was not recorded; when the migration is over, run distjob discard"
-    if source is None:
-        return f"only the source, host {labels.get(SOURCE, 'unknown')}, knows whether it is over"
-    # A daemon that migrates peer to peer has finished with the target before it ends its own job.
-    peer_to_peer = TARGET_ID not in labels
-    if source in (State.ACTIVE, State.MIGRATED) or (source == State.STOPPED and peer_to_peer):
-        return ""
     target = seen.get(labels.get(TARGET_ID, ""))
+
+    # Several copies: the next holder could resume the wrong one, whatever the claims say.
+    if copies > 1:
+        return "the guest has a process on several hosts; check its state on each"
+
+    # Only copy: the hook claims each process, so one claim means one process. That process was
+    # seen, and libvirt runs no job on it.
+    if placed and copies == 1:
+        return ""
+
+    # No copy: the hook has released every claim. Without an earlier claim, or beside a copy, an
+    # empty record shows only that a host has no hook or that the store has lost the claim.
+    if had_claim and not placed and copies == 0:
+        return ""
+
+    # Source unknown: an idle target proves nothing, because the source may be about to contact it.
+    if source is None:
+        if SOURCE_ID not in labels and not placed:  # no host can supply the evidence
+            return "its source was not recorded; when the migration is over, run distjob discard"
+        return f"only the source, host {labels.get(SOURCE, 'unknown')}, knows whether it is over"
+
+    # Source decided: it has ended its job, and has either kept the guest or confirmed the move.
+    if source in (State.ACTIVE, State.MIGRATED):
+        return ""
+
+    # Peer to peer done: such a source has finished with the target before it ends its own job.
+    # Otherwise the client calls the target, which may still be working.
+    if source == State.STOPPED and is_peer_to_peer:
+        return ""
+
+    # Target empty: both hosts are idle, and only the source can have a copy.
     if target in (State.STOPPED, State.MIGRATED):
         return ""
+
+    # Source stranded: the target may have a copy too, so a resume could run the guest twice.
     if source == State.STRANDED:
         return "the guest is paused on the source and may run on the target; check the target"
+
+    # Arrived: both hosts are idle, and only the target has a copy.
     if target == State.ACTIVE:
         return ""
+
+    # Target unknown: it may still be receiving the guest, or have a copy that it has not resumed.
     return f"only the target, host {labels.get(TARGET)}, knows whether it is over"

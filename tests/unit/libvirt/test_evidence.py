@@ -48,6 +48,8 @@ PLACED = {"_placed": "a"}
         (MANAGED, {"a": "stranded", "b": "migrated"}, "", True),
         (MANAGED | {"_source_state": "active"}, {"a": "stopped"}, "", False),
         (MANAGED, {"b": "stopped"}, "", False),
+        (MANAGED, {"a": "active", "b": "active"}, "", False),
+        (MANAGED, {"a": "stopped", "b": "stranded"}, "", False),
         (PEER_TO_PEER | {"_own": ""}, {"a": "stranded"}, "", False),
         ({"_source": "a"}, {"a": "stopped"}, "", True),
         ({"_source": "a"}, {"a": "busy"}, "a", False),
@@ -91,3 +93,14 @@ def test_guest_has_arrived_only_with_evidence(
 def test_job_with_either_target_label_counts_as_a_migration(libvirt: Any, label: str) -> None:
     evidence = import_module("distjob.libvirt.evidence")
     assert evidence.is_migration(AsyncJob.MAINTENANCE, {label: "b"})
+
+
+@pytest.mark.parametrize(
+    ("labels", "placed", "advised"), [({}, "", True), ({}, "a", False), (PEER_TO_PEER, "", False)]
+)
+def test_discard_is_advised_only_if_no_host_can_supply_evidence(
+    libvirt: Any, labels: dict[str, str], placed: str, *, advised: bool
+) -> None:
+    evidence = import_module("distjob.libvirt.evidence")
+    reason = evidence.unfinished(AsyncJob.MIGRATION_OUT, labels, {}, tuple(placed))
+    assert ("distjob discard" in reason) == advised
