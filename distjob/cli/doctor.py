@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import cast
 
 import click
@@ -61,7 +62,7 @@ def doctor(source: Source, as_json: bool, strict: bool, host: bool) -> None:
     """
     mute_controller_warnings()
     with exit_on_signals():
-        checks = _run_host_checks(source) if host else _run_checks(load(source))
+        checks = _run_host_checks(source) if host else _run_checks(load(source), _describe_unpinned)
         findings, code = list[Finding](), 0
         try:
             for finding in checks:
@@ -90,13 +91,14 @@ def _run_host_checks(source: Source) -> Iterator[Finding]:
     from distjob.hypervisor import doctor as host
 
     is_option = source_origin(click.get_current_context()) != "DISTJOB_CONFIG"
-    settings, store = host.host_store(source if is_option else None)
+    source = source if is_option else None
+    settings, store = host.host_store(source)
     yield from host.check_installation(settings)
     yield from host.check_claims(settings, store)
-    yield from _run_checks(store)
+    yield from _run_checks(store, partial(host.describe_unpinned, settings, source))
 
 
-def _run_checks(settings: Settings) -> Iterator[Finding]:
+def _run_checks(settings: Settings, unpinned: Callable[[str], Finding]) -> Iterator[Finding]:
     backend = find(settings.backend)
     # There is one `Identity` per shard, and `open_backend` connects to the first shard. While
     # connecting, the backend fills in `identity.value` with the id that it finds in the store.
@@ -105,8 +107,10 @@ def _run_checks(settings: Settings) -> Iterator[Finding]:
     try:
         yield Finding("ok", f"connected to {settings.backend}, namespace {settings.namespace!r}")
         # Some backends store an identity: an id that tells this namespace from any other.
-        if backend.identifies:
-            yield _check_identity(identity.value, settings)
+        if settings.store_id:
+            yield Finding("ok", f"identity {identity.value}, pinned by store_id")
+        elif backend.identifies:
+            yield unpinned(identity.value)
         yield _check_round_trip(store, settings)
         yield from backend.examine(store) if backend.examine else ()
         yield from _check_records(store)
@@ -117,9 +121,7 @@ def _run_checks(settings: Settings) -> Iterator[Finding]:
     yield from _check_handover(settings)
 
 
-def _check_identity(identity: str, settings: Settings) -> Finding:
-    if settings.store_id:
-        return Finding("ok", f"identity {identity}, pinned by store_id")
+def _describe_unpinned(identity: str) -> Finding:
     return Finding("ok", f"identity {identity}, not pinned: set store_id to refuse other stores")
 
 

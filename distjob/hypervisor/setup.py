@@ -23,7 +23,8 @@ from distjob._util.libvirt_keepalive import keepalive_for
 from distjob.backend.findings import Finding
 from distjob.backend.transport import stays_here
 from distjob.client import connect
-from distjob.config import Settings
+from distjob.config import Settings, identities_of, open_backend
+from distjob.config.backends import find
 from distjob.errors import ConfigError
 from distjob.hypervisor import daemons, driver_files, launchers, probe, selinux, units
 from distjob.hypervisor.files import (
@@ -42,6 +43,7 @@ from distjob.hypervisor.files import (
 from distjob.hypervisor.identity import check_name, fingerprint
 from distjob.hypervisor.plan import DEFAULT_CONFIG, Plan
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source
+from distjob.hypervisor.unpinned import unpinned_warning
 from distjob.placement.machines import Identity
 from distjob.placement.rules import check_host
 
@@ -221,6 +223,10 @@ class Setup:
             return None
         store = settings.store(source)
         self._check_store(store)
+        if not store.store_id and find(store.backend).identifies:
+            identity = identities_of(store)[0]
+            open_backend(store, identity=identity).close()  # this fills in the identity's value
+            self._report([unpinned_warning(identity.value, str(source), plan.command, tree)])
         return store
 
     def _check_name(self, settings: HostSettings, store: Settings, conn: Any) -> None:

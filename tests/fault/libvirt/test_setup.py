@@ -7,8 +7,10 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from urllib.parse import urlsplit
 
 import pytest
+import redis
 
 import distjob
 from distjob.placement.host import Host
@@ -97,6 +99,27 @@ def test_the_guides_command_protects_a_host_without_a_restart(host, url) -> None
     host.run("distjob libvirt setup --remove")
     host.run(f"rm -r /etc/libvirt/hooks/distjob.*; {create(xml)}; virsh destroy elsewhere")
     assert host.run(FILES).stdout == before
+
+
+@pytest.mark.parametrize("form", [pytest.param("file", marks=pytest.mark.second_tier), "url"])
+def test_printed_command_sets_store_id_so_that_an_emptied_store_refuses(host, url, form) -> None:
+    url = urlsplit(url)._replace(path="/1").geturl()  # the other tests keep their data
+    host.run(f"echo 'redis: {{url: {url}}}' >/etc/distjob/own.yaml")
+    option = "--config /etc/distjob/own.yaml" if form == "file" else f"--store {url}"
+    output = host.run(f"distjob libvirt setup {option}; distjob doctor --host").stdout
+    assert re.findall(r"(\S+) store_id is not set", output) == ["warning:", "WARNING"]
+    command, doctors = re.findall("To set it here, .*?[Rr]un: (.*)", output)
+    assert command == doctors
+
+    host.run(command)
+    output = host.run("distjob libvirt setup --dry-run; distjob doctor --host").stdout
+    assert ("store_id is not set" in output, "pinned by store_id" in output) == (False, True)
+    xml = guest_of_another_host(url)
+    with redis.Redis.from_url(url) as server:
+        server.flushdb()
+    refused = host.run(create(xml), check=False)
+    assert (refused.returncode, "has no identity" in refused.stdout) == (1, True), refused.stdout
+    host.run("distjob libvirt setup --remove")
 
 
 @pytest.mark.parametrize(
