@@ -222,7 +222,7 @@ def _check_held_jobs(state: ClientState, key: Key) -> Op[None]:
     try:
         snapshot = yield from read_record(state, key)
     except BackendUnavailable:
-        state.holdings.request_read(key)
+        state.holdings.request_read(key, always=True)  # a lost end leaves no held job here
         raise
     except RecordError:
         return  # the next operation on this VM raises the error

@@ -263,3 +263,18 @@ def test_renewal_after_a_failover_finds_lost_grants_ends_and_tickets(store, a, b
     assert store.holders(parent.key) == ["a"]
     b.begin(vm="granted")
     granted.raises(JobTimeout)
+
+
+def test_lost_end_is_repeated_although_the_first_read_fails(store, a):
+    job = a.begin()
+    store.replicate()
+    a.end(job)
+    store.fail_over()
+    a.renew()
+    a.disconnect()
+    a.housekeep()
+    assert store.holders() == ["a"]
+    a.reconnect()
+    a.housekeep()  # reads the record
+    a.housekeep()  # repeats the end
+    assert store.holders() == []
