@@ -1,6 +1,6 @@
 """The SQLite backend: one file for the controllers of one host, with no server to install or run.
 
-Start with ``source.py``, which implements the store's operations. ``database.py`` has the tables,
+Start with ``store_connection.py``, which has the operations. ``database.py`` has the tables,
 and ``subscription.py`` and ``notify.py`` deliver wake-ups (notices that a VM's record has changed).
 
 .. PYTEST_DONT_REWRITE, or pytest warns if this package was imported before pytest started.
