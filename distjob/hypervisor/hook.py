@@ -390,14 +390,13 @@ def _allows_start(job: JobStatus) -> bool:
     """Return whether a guest may start under ``job``, which is one of its VM's holders.
 
     Invariant: a guest starts only under an operator's hold, or under a job that can start guests
-    and has a live owner.
+    and has a live owner::
 
-    | state         | the job                                           | result |
-    |---------------|---------------------------------------------------|--------|
-    | on hold       | is a manual hold                                  | True   |
-    | no live owner | is detached or orphaned, or its session has ended | False  |
-    | starting work | has a live owner, and a type in `_START_JOBS`     | True   |
-    | other work    | has a live owner, and another type                | False  |
+        state          the job                                            result
+        on hold        is a manual hold                                   True
+        no live owner  is detached or orphaned, or its session has ended  False
+        starting work  has a live owner, and a type in `_START_JOBS`      True
+        other work     has a live owner, and another type                 False
     """
     # On hold: an operator has taken the VM, and may start it by hand. A hold is never alive, so
     # this case comes first. Other detached maintenance jobs are not holds.

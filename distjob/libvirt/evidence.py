@@ -88,20 +88,19 @@ def _unfinished_migration(
     evidence shows at most one *copy*: a process of the guest, ACTIVE or STRANDED. The caller has
     checked that no host in ``seen`` is BUSY, and that at most one host has a claim (``placed``).
 
-    The first row that matches decides.
+    The first row that matches decides::
 
-    | state             | evidence                                                | over |
-    |-------------------|---------------------------------------------------------|------|
-    | several copies    | more than one copy is seen                              | no   |
-    | only copy         | a claim exists, and a copy is seen                      | yes  |
-    | no copy           | the guest had a claim; now it has no claim and no copy  | yes  |
-    | source unknown    | the source was not seen, and has left no state          | no   |
-    | source decided    | the source is ACTIVE or MIGRATED                        | yes  |
-    | peer to peer done | the source is STOPPED, in a peer-to-peer migration      | yes  |
-    | target empty      | the target is STOPPED or MIGRATED                       | yes  |
-    | source stranded   | the source is STRANDED                                  | no   |
-    | arrived           | the source is STOPPED, and the target is ACTIVE         | yes  |
-    | target unknown    | the source is STOPPED; the target is unseen or STRANDED | no   |
+        state              evidence                                                 over
+        several copies     more than one copy is seen                               no
+        only copy          a claim exists, and a copy is seen                       yes
+        no copy            the guest had a claim; now it has no claim and no copy   yes
+        source unknown     the source was not seen, and has left no state           no
+        source decided     the source is ACTIVE or MIGRATED                         yes
+        peer to peer done  the source is STOPPED, in a peer-to-peer migration       yes
+        target empty       the target is STOPPED or MIGRATED                        yes
+        source stranded    the source is STRANDED                                   no
+        arrived            the source is STOPPED, and the target is ACTIVE          yes
+        target unknown     the source is STOPPED; the target is unseen or STRANDED  no
     """
     copies = sum(state in (State.ACTIVE, State.STRANDED) for state in seen.values())
     had_claim = PLACED in labels
