@@ -35,7 +35,7 @@ from distjob.hypervisor.setup import (
     may_be_private,
     uses_store,
 )
-from distjob.hypervisor.unpinned import unpinned_warning
+from distjob.hypervisor.unpinned import RISK, unpinned_warning
 from distjob.placement.conflicts import WHEN_TO_DESTROY
 from distjob.placement.host import Host
 
@@ -127,9 +127,13 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
 
 def describe_unpinned(settings: HostSettings, source: Source, identity: str) -> Finding:
     """Return the warning for a host whose settings lack the store's ``identity``."""
-    source = source or settings.variables["DISTJOB_CONFIG"]
+    own = settings.variables["DISTJOB_CONFIG"]
+    if source and str(source) != own:  # a command would not reach the hook, or change its store
+        return warning(
+            RISK, f"add 'store_id: {identity}' to these settings before a hook uses them"
+        )
     program = settings.variables.get("DISTJOB") or "distjob"
-    return unpinned_warning(identity, str(source), program, Tree(Path("/")))
+    return unpinned_warning(identity, own, program, Tree(Path("/")))
 
 
 def _check_daemon() -> Finding:

@@ -226,7 +226,10 @@ class Setup:
         if not store.store_id and find(store.backend).identifies:
             identity = identities_of(store)[0]
             open_backend(store, identity=identity).close()  # this fills in the identity's value
-            self._report([unpinned_warning(identity.value, str(source), plan.command, tree)])
+            finding = unpinned_warning(
+                identity.value, str(source), plan.command, tree, lock_driver=plan.lock_driver
+            )
+            self._report([finding])
         return store
 
     def _check_name(self, settings: HostSettings, store: Settings, conn: Any) -> None:

@@ -19,24 +19,24 @@ from distjob.config.backends import url_to_mapping
 from distjob.hypervisor.files import Tree
 from distjob.hypervisor.plan import DEFAULT_CONFIG
 
+RISK = "store_id is not set, so an emptied store lets this host start a second copy of a guest"
 
-def unpinned_warning(identity: str, source: str, program: str, tree: Tree) -> Finding:
+
+def unpinned_warning(
+    identity: str, source: str, program: str, tree: Tree, *, lock_driver: bool = False
+) -> Finding:
     """Return the warning for the settings file or URL ``source``. ``program`` runs distjob."""
+    setup = _setup_command(program, tree, lock_driver=lock_driver)
     if "://" not in source and Path(source).is_file():
         remedy = f"run: {_edit_command(identity, Path(source).absolute())}"
     elif "://" in source and not re.search("@|password", source):
-        remedy = (
-            f"replace the URL with a file. Run: {_url_command(identity, source, program, tree)}"
-        )
+        remedy = f"replace the URL with a file. Run: {_url_command(identity, source, setup, tree)}"
     else:  # a password must not be printed, and a pipe cannot be edited
         remedy = (
             f"write the store's settings and 'store_id: {identity}' into {DEFAULT_CONFIG}, and"
-            f" run: {_setup_command(program, tree.locate(DEFAULT_CONFIG), tree)}"
+            f" run: {setup} --config {quote(str(tree.locate(DEFAULT_CONFIG)))}"
         )
-    return warning(
-        "store_id is not set, so an emptied store lets this host start a second copy of a guest",
-        f"all hosts need the same store_id. To set it here, {remedy}",
-    )
+    return warning(RISK, f"all hosts need the same store_id. To set it here, {remedy}")
 
 
 def _edit_command(identity: str, file: Path) -> str:
@@ -55,18 +55,20 @@ def _edit_command(identity: str, file: Path) -> str:
     return f"{is_set} || {join(['sed', '-i', '--follow-symlinks', edit, str(file)])}"
 
 
-def _url_command(identity: str, url: str, program: str, tree: Tree) -> str:
+def _url_command(identity: str, url: str, setup: str, tree: Tree) -> str:
     """Return a command that moves the host to a new file, because a URL has no ``store_id``."""
     file = tree.locate(DEFAULT_CONFIG.with_stem(f"store-{identity[:8]}"))
     settings = json.dumps({**url_to_mapping(url), "store_id": identity})
     return (
         rf"mkdir -p {quote(str(file.parent))} && printf '%s\n' {quote(settings)}"
-        f" >{quote(str(file))} && {_setup_command(program, file, tree)}"
+        f" >{quote(str(file))} && {setup} --config {quote(str(file))}"
     )
 
 
-def _setup_command(program: str, file: Path, tree: Tree) -> str:
-    words = "libvirt", "setup", "--config", str(file)
+def _setup_command(program: str, tree: Tree, *, lock_driver: bool) -> str:
+    words = ["libvirt", "setup"]
+    if lock_driver:  # after a dry run, it is not installed yet
+        words.append("--lock-driver")
     if tree.is_live:
         return join([program, *words])
     return join(["distjob", *words, "--root", str(tree.root)])  # ``program`` is the image's

@@ -9,7 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from distjob.config import load
+from distjob.hypervisor.doctor import describe_unpinned
 from distjob.hypervisor.files import Tree
+from distjob.hypervisor.settings import HostSettings
 from distjob.hypervisor.unpinned import unpinned_warning
 
 ID = str(uuid.UUID(int=1))
@@ -40,3 +42,18 @@ def test_command_adds_only_store_id_and_can_be_repeated(tmp_path, text):
 def test_advice_omits_the_password_of_a_url(tmp_path, url):
     advice = unpinned_warning(ID, url, "distjob", Tree(tmp_path)).advice
     assert (ID in advice, "hunter2" in advice) == (True, False)
+
+
+def test_command_for_a_url_keeps_the_requested_lock_driver(tmp_path):
+    finding = unpinned_warning(ID, "redis://store", "distjob", Tree(tmp_path), lock_driver=True)
+    assert "libvirt setup --lock-driver " in finding.advice
+
+
+def test_doctor_prints_no_command_that_moves_the_host_to_another_store():
+    settings = HostSettings({"DISTJOB_CONFIG": "redis://store"})
+    finding = describe_unpinned(settings, "redis://candidate", ID)
+    assert (finding.level, ID in finding.advice, "setup" in finding.advice) == (
+        "warning",
+        True,
+        False,
+    )
