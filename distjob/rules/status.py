@@ -38,7 +38,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     """Seconds since the grant, or since the request for a waiter. Subject to wall-clock skew."""
     alive: bool
-    """Whether the session is alive. If not, the next request for the VM removes the job."""
+    """Whether the session is alive. If not, the next request removes a job without ``left``."""
     ticket: str
     """The id of the request. Pass it to `Client.evict` or `Client.abort` to select this job."""
     phase: str = ""
