@@ -226,17 +226,23 @@ class DistantStore(MemoryStore):
 
 
 @pytest.mark.parametrize("max_queued", [0, 1])
-def test_client_that_loses_every_commit_still_gets_a_free_permit(max_queued: int) -> None:
+@pytest.mark.parametrize(("held_for", "commits"), [(0, 3), (60, 4)], ids=["burst", "later"])
+def test_client_that_loses_every_commit_still_gets_a_free_permit(
+    max_queued: int, held_for: float, commits: int, manual_clock: ManualClock
+) -> None:
+    """A client appends sooner in a burst, which it detects by the wall-clock times of requests."""
     server = MemoryServer()
+    manual_clock.wall = lambda: 1000.0
     with (
         Client(MemoryStore(server)) as near,
         Client(store := DistantStore(server), max_queued=max_queued) as far,
         near.acquire("pool", shared=True),
     ):
+        manual_clock.wall = lambda: 1000.0 + held_for
         store.rival = lambda: store.requests < 20 and near.acquire("pool", shared=True).end()
         with far.acquire("pool", shared=True):
             store.rival = None
-        assert store.requests <= 3
+        assert store.requests <= commits
 
 
 def test_client_that_loses_every_commit_joins_and_leaves_the_queue() -> None:
