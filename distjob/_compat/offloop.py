@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
 from distjob._compat.backend import complete_store
+from distjob.backend._executors import serial_executor
 from distjob.errors import BackendUnavailable
 from distjob.ranges import Ranges
 from distjob.store import Entry, Event, Gone, Guarantees, Renewal, Reply, Settled, Store, Versioned
@@ -29,9 +30,7 @@ class OffLoop:
         self.store = store
         self._store = complete_store(store)
         self.guarantees: Guarantees = store.guarantees
-        self._values = ThreadPoolExecutor(1, "distjob-values")
-        self._sessions = ThreadPoolExecutor(1, "distjob-sessions")
-        self._receiver = ThreadPoolExecutor(1, "distjob-receive")
+        self._executors: dict[str, Executor] = {}
         # The session and the future of the `receive` call whose result is not yet returned.
         self._receiving: tuple[str, asyncio.Future[Sequence[Event]]] | None = None
         self._closed = False
@@ -39,7 +38,9 @@ class OffLoop:
     @classmethod
     async def connect(cls, connect: Callable[[], Store]) -> OffLoop:
         """Call ``connect`` in a thread and wrap its store. If cancelled, close that store."""
-        opening = asyncio.get_running_loop().run_in_executor(None, connect)
+        executor = serial_executor("distjob-connect")
+        opening = asyncio.get_running_loop().run_in_executor(executor, connect)
+        executor.shutdown(wait=False)
         try:
             return cls(await asyncio.shield(opening))
         except asyncio.CancelledError:
@@ -47,32 +48,32 @@ class OffLoop:
             raise
 
     async def open_session(self, ttl: float, owner: str) -> str:
-        return await self._run(self._sessions, lambda: self._store.open_session(ttl, owner))
+        return await self._run("sessions", lambda: self._store.open_session(ttl, owner))
 
     async def keep_alive(self, session: str) -> Renewal:
-        return await self._run(self._sessions, lambda: self._store.keep_alive(session))
+        return await self._run("sessions", lambda: self._store.keep_alive(session))
 
     async def close_session(self, session: str) -> None:
-        await self._run(self._sessions, lambda: self._store.close_session(session))
+        await self._run("sessions", lambda: self._store.close_session(session))
 
     async def read(self, vm: str) -> Versioned:
-        return await self._run(self._values, lambda: self._store.read(vm))
+        return await self._run("values", lambda: self._store.read(vm))
 
     async def commit(
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
         return await self._run(
-            self._values, lambda: self._store.commit(vm, expected, value, author, wake)
+            "values", lambda: self._store.commit(vm, expected, value, author, wake)
         )
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
-        return await self._run(self._values, lambda: self._store.append(vm, line, author))
+        return await self._run("values", lambda: self._store.append(vm, line, author))
 
     async def settle(self, session: str) -> None:
-        await self._run(self._values, lambda: self._store.settle(session))
+        await self._run("values", lambda: self._store.settle(session))
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
-        return await self._run(self._sessions, lambda: self._store.remaining(sessions))
+        return await self._run("sessions", lambda: self._store.remaining(sessions))
 
     async def receive(self, session: str, timeout: float) -> Sequence[Event]:
         """Wait for events. The events of a cancelled call are returned by the next call."""
@@ -81,7 +82,7 @@ class OffLoop:
         else:
             if self._receiving is not None:
                 self._store.interrupt()  # that call belongs to an older session
-            pending = self._run(self._receiver, lambda: self._store.receive(session, timeout))
+            pending = self._run("receive", lambda: self._store.receive(session, timeout))
             pending.add_done_callback(_retrieve_error)
             self._receiving = session, pending
         try:
@@ -99,7 +100,7 @@ class OffLoop:
 
     async def scan(self) -> AsyncIterator[Entry]:
         pages = self._store.scan()
-        while page := await self._run(self._values, lambda: _page(pages)):
+        while page := await self._run("values", lambda: _page(pages)):
             for entry in page:
                 yield entry
 
@@ -108,21 +109,23 @@ class OffLoop:
         if name.startswith("_") or name not in vars(Ranges):
             raise AttributeError(name)
         method = getattr(self._store, name)
-        return lambda *args: self._run(self._values, partial(method, *args))
+        return lambda *args: self._run("values", partial(method, *args))
 
     async def close(self) -> None:
         if self._closed:
             return
+        closing = self._run("sessions", self._store.close)
         self._closed = True
-        closing = asyncio.get_running_loop().run_in_executor(self._sessions, self._store.close)
-        for executor in (self._values, self._sessions, self._receiver):
+        for executor in self._executors.values():
             executor.shutdown(wait=False)  # submitted calls still run
         await asyncio.shield(closing)
 
-    def _run(self, executor: ThreadPoolExecutor, call: Callable[[], T]) -> asyncio.Future[T]:
+    def _run(self, lane: str, call: Callable[[], T]) -> asyncio.Future[T]:
         if self._closed:
             raise BackendUnavailable("this store was closed; connect a new one")
-        return asyncio.get_running_loop().run_in_executor(executor, call)
+        if lane not in self._executors:  # the kind of thread depends on the running loop
+            self._executors[lane] = serial_executor(f"distjob-{lane}")
+        return asyncio.get_running_loop().run_in_executor(self._executors[lane], call)
 
 
 def _retrieve_error(receiving: asyncio.Future[Sequence[Event]]) -> None:

@@ -5,19 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections import deque
 from collections.abc import Callable, Collection
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from distjob._util import clock, timeouts
 from distjob._util.exhaustion import NO_NEW_THREAD, NO_THREADS
+from distjob.backend._executors import serial_executor
 from distjob.backend._renamed import old_attribute, old_method, old_names
 from distjob.backend.connection import StoreError
-from distjob.backend.greenlets import patched_by
 from distjob.backend.runtime import Lock, WakeupEvent
 from distjob.errors import BackendUnavailable
 
@@ -73,7 +71,7 @@ class Tasks:
         if not lane:
             return await asyncio.wrap_future(_start_thread(in_context), loop=self._loop)
         if lane not in self._executors:
-            self._executors[lane] = _serial_executor(f"distjob-{lane}")
+            self._executors[lane] = serial_executor(f"distjob-{lane}")
         try:
             future = self._loop.run_in_executor(self._executors[lane], in_context)
         except RuntimeError as error:
@@ -152,44 +150,6 @@ class TaskWakeupEvent:
     ring = old_method("ring", set)  # noqa: A003
 
 
-def _serial_executor(name: str) -> Executor:
-    """Return an executor with one thread, which is green if the locks of this process are green.
-
-    A green lock that real threads share can hang. `ThreadPoolExecutor` follows the monkey patching,
-    except on eventlet's asyncio hub, which gives it real threads again.
-    """
-    if patched_by("eventlet"):
-        hub = import_module("eventlet.hubs").get_hub()
-        if getattr(hub, "loop", None) is asyncio.get_running_loop():
-            return _GreenExecutor()
-    return ThreadPoolExecutor(1, name)
-
-
-class _GreenExecutor(Executor):
-    """Runs calls in order in a green thread of eventlet, which ends when no call is left."""
-
-    def __init__(self) -> None:
-        self._calls: deque[tuple[Future[Any], Callable[[], object]]] = deque()
-        """The running call, followed by the waiting ones."""
-
-    def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        future: Future[T] = Future()
-        if not self._calls:  # `Thread.start` would wait, which code in the hub must not do
-            import_module("eventlet").spawn_n(self._run)
-        self._calls.append((future, partial(call, *args, **kwargs)))
-        return future
-
-    def _run(self) -> None:
-        while self._calls:
-            future, call = self._calls[0]
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(call())
-                except BaseException as error:  # noqa: BLE001  the future raises it
-                    future.set_exception(error)
-            self._calls.popleft()
-
-
 def _start_thread(call: Callable[[], T]) -> Future[T]:
     """Run ``call`` in a new thread, and return a future that cannot be cancelled."""
     future: Future[T] = Future()
@@ -201,7 +161,7 @@ def _start_thread(call: Callable[[], T]) -> Future[T]:
         except BaseException as error:  # noqa: BLE001  the future raises it
             future.set_exception(error)
 
-    executor = _serial_executor("distjob-blocking")
+    executor = serial_executor("distjob-blocking")
     try:
         executor.submit(run)
     except RuntimeError:  # too many threads, or the interpreter is exiting; cleanup must still run

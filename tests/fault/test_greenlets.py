@@ -15,12 +15,9 @@ from typing import Any
 
 import pytest
 
+from support.event_loops import LOOPS, MONKEY_PATCHES
 from support.fixtures.stores import settings_of
 
-MONKEY_PATCHES = {
-    "eventlet": "import eventlet; eventlet.monkey_patch()",
-    "gevent": "from gevent import monkey; monkey.patch_all()",
-}
 BLOCKING_PROGRAM = """
 import json, sys, threading
 from distjob import connect, hooks
@@ -92,15 +89,6 @@ async def main():
         assert await a.list() == []
     print("handed over")
 """
-LOOPS = {
-    "eventlet": (MONKEY_PATCHES["eventlet"], "asyncio.run(main())"),
-    "eventlet's loop": (
-        "import eventlet.hubs; eventlet.hubs.use_hub('asyncio'); " + MONKEY_PATCHES["eventlet"],
-        "import eventlet.asyncio; eventlet.asyncio.spawn_for_awaitable(main()).wait()",
-    ),
-    "gevent": (MONKEY_PATCHES["gevent"], "asyncio.run(main())"),
-    "uvloop": ("", "import uvloop; uvloop.run(main())"),
-}
 
 
 def run(program: str, settings: dict[str, Any]) -> None:
@@ -173,6 +161,41 @@ def test_blocking_calls_run_in_order_in_green_threads(hub: str) -> None:
     """The locks of futures and of stores are green, and can hang if a real thread shares them."""
     setup, start = LOOPS[hub]
     subprocess.run([sys.executable, "-c", setup + BLOCKING_CALLS + start], check=True, timeout=100)
+
+
+OFF_LOOP = """
+import asyncio
+from distjob.aio import AsyncClient
+from distjob.offloop import OffLoop
+from distjob.testing.memory import MemoryServer, MemoryStore
+
+real_thread, callers = eventlet.patcher.original("_thread").get_ident, set()
+
+class Store(MemoryStore):
+    def __getattribute__(self, name):
+        callers.add(real_thread())
+        return super().__getattribute__(name)
+
+def connect():
+    callers.add(real_thread())
+    return Store(MemoryServer())
+
+async def main():
+    store = await OffLoop.connect(connect)
+    await store.receive(await store.open_session(60, "owner"), 0)
+    async with AsyncClient(store) as jobs:
+        async with jobs.begin("vm", "modify"):
+            assert len(await jobs.list()) == 1
+        assert await jobs.list() == []
+    await store.close()
+    assert callers == {real_thread()}, callers
+"""
+
+
+@pytest.mark.parametrize("hub", ["eventlet", "eventlet's loop"])
+def test_off_loop_uses_its_store_only_in_green_threads(hub: str) -> None:
+    setup, start = LOOPS[hub]
+    subprocess.run([sys.executable, "-c", setup + OFF_LOOP + start], check=True, timeout=100)
 
 
 PRINT_CONFIG_ERRORS = """
