@@ -34,7 +34,7 @@ from distjob._validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.opening import copy_doc
-from distjob.libvirt import blocking, periodic, proxy
+from distjob.libvirt import blocking, green, periodic, proxy
 from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
 from distjob.libvirt.native import ConnectionLike, DomainLike
@@ -359,5 +359,5 @@ def _start(worker: Worker[T]) -> asyncio.Future[None]:
             loop.call_soon_threadsafe(resolve)
 
     allow_threads()
-    threading.Thread(target=run, name="distjob-libvirt", daemon=True).start()
+    green.start_from_task(threading.Thread(target=run, name="distjob-libvirt", daemon=True))
     return finished

@@ -11,6 +11,7 @@ from __future__ import annotations
 import _thread
 import os
 import sys
+import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -60,6 +61,14 @@ def _is_hub_callback() -> bool:
     else:
         hub = sys.modules["gevent"].get_hub()
     return hub is sys.modules["greenlet"].getcurrent()
+
+
+def start_from_task(thread: threading.Thread) -> None:
+    """Start a thread from an asyncio task, which may run in the greenlet of eventlet's hub."""
+    if is_green() and _is_hub_callback():
+        _thread.start_new_thread(thread.start, ())  # `start` waits until the thread runs
+    else:
+        thread.start()
 
 
 def offload(function: Callable[..., T], /, *args: object, **kwargs: object) -> T:

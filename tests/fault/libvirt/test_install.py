@@ -17,6 +17,7 @@ import pytest
 import distjob
 from distjob import JobTimeout
 from distjob.testing.memory import MemoryServer, MemoryStore
+from support.event_loops import LOOPS
 from support.libvirt_install import installed, open_program
 from support.servers import require_libvirt
 from support.wait import until
@@ -240,4 +241,44 @@ def test_session_is_renewed_during_slow_calls_of_greenlets(lab, way):
         finally:
             os.kill(qemu, signal.SIGCONT)
     assert lab.guest.state()[0] == lab.libvirt.VIR_DOMAIN_RUNNING
+    assert lab.jobs.status(lab.vm).idle
+
+
+ASYNCIO_CALLS = """
+import asyncio, distjob.aio
+from distjob.libvirt.aio import AsyncDomains
+
+async def main():
+    renewed = asyncio.Event()
+    hooks = [lambda event: isinstance(event, distjob.hooks.Renewed) and renewed.set()]
+    async with distjob.aio.connect({config!r}, hooks=hooks) as jobs:
+        guest = AsyncDomains(jobs).domain(dom)
+        async with jobs.begin("another", "modify") as other:
+            other._renew_every(0.2)
+            slow_call, renewals = asyncio.create_task(guest.suspend()), 0
+            while renewals < 3 and not slow_call.done():
+                renewed.clear()
+                await renewed.wait()
+                renewals += bool((await jobs.status(guest.vm)).holders)
+            print("renewals:", renewals)
+            await slow_call
+        async with guest.job("modify"):
+            await guest.resume()
+        address = {{"migrate_uri": "tcp:127.0.0.1"}}
+        await guest.migrate3(libvirt.open({target!r}), address, libvirt.VIR_MIGRATE_UNSAFE)
+"""
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_asyncio_wrapper_renews_during_a_slow_call_and_migrates(lab, loop):
+    prelude, start = LOOPS[loop]
+    code = ASYNCIO_CALLS.format(config=str(lab.config), target=lab.target.getURI())
+    qemu = int(next(lab.folder.parent.rglob("guest.pid")).read_text())
+    os.kill(qemu, signal.SIGSTOP)
+    with python(lab, code + start, prelude) as child:
+        try:
+            assert child.stdout.readline() == "renewals: 3\n"
+        finally:
+            os.kill(qemu, signal.SIGCONT)
+    assert lab.target.lookupByName("guest").state()[0] == lab.libvirt.VIR_DOMAIN_RUNNING
     assert lab.jobs.status(lab.vm).idle
