@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import Executor
+from concurrent.futures import Executor, Future
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
@@ -39,13 +39,15 @@ class OffLoop:
     async def connect(cls, connect: Callable[[], Store]) -> OffLoop:
         """Call ``connect`` in a thread and wrap its store. If cancelled, close that store."""
         executor = serial_executor("distjob-connect")
-        opening = asyncio.get_running_loop().run_in_executor(executor, connect)
-        executor.shutdown(wait=False)
+        opening = executor.submit(connect)
         try:
-            return cls(await asyncio.shield(opening))
+            return cls(await asyncio.wrap_future(opening))
         except asyncio.CancelledError:
-            opening.add_done_callback(_close_unused)
+            # The loop must not block, and may end before the store is open.
+            executor.submit(_close_unused, opening)
             raise
+        finally:
+            executor.shutdown(wait=False)
 
     async def open_session(self, ttl: float, owner: str) -> str:
         return await self._run("sessions", lambda: self._store.open_session(ttl, owner))
@@ -134,7 +136,7 @@ def _retrieve_error(receiving: asyncio.Future[Sequence[Event]]) -> None:
         receiving.exception()
 
 
-def _close_unused(opening: asyncio.Future[Store]) -> None:
+def _close_unused(opening: Future[Store]) -> None:
     if not opening.cancelled() and opening.exception() is None:
         opening.result().close()
 

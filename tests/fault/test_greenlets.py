@@ -198,6 +198,41 @@ def test_off_loop_uses_its_store_only_in_green_threads(hub: str) -> None:
     subprocess.run([sys.executable, "-c", setup + OFF_LOOP + start], check=True, timeout=100)
 
 
+CANCELLED_CONNECT = """
+import asyncio, threading, time
+from distjob.offloop import OffLoop
+
+started, may_return, closed = threading.Event(), threading.Event(), threading.Event()
+
+class Store:
+    def __init__(self):
+        started.set()
+        may_return.wait()
+
+    def close(self):
+        time.sleep(0)  # a hub refuses to wait
+        closed.set()
+
+async def main():
+    connecting = asyncio.create_task(OffLoop.connect(Store))
+    while not started.is_set():
+        await asyncio.sleep(0.01)
+    connecting.cancel()
+    await asyncio.wait([connecting])
+
+{start}
+may_return.set()
+assert closed.wait(30)
+"""
+
+
+@pytest.mark.parametrize("hub", LOOPS)
+def test_cancelled_connect_of_off_loop_closes_the_store(hub: str) -> None:
+    setup, start = LOOPS[hub]
+    program = setup + CANCELLED_CONNECT.format(start=start)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+
+
 PRINT_CONFIG_ERRORS = """
 import asyncio, sys
 from distjob import ConfigError, connect
