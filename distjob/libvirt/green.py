@@ -66,7 +66,7 @@ def _is_hub_callback() -> bool:
 def start_from_task(thread: threading.Thread) -> None:
     """Start a thread from an asyncio task, which may run in the greenlet of eventlet's hub."""
     if is_green() and _is_hub_callback():
-        _thread.start_new_thread(thread.start, ())  # `start` waits until the thread runs
+        _thread.start_new_thread(thread.start, ())  # `start` waits, which the hub must not do
     else:
         thread.start()
 
