@@ -7,65 +7,93 @@ threads, which may still work under a job.
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+
+from distjob.backend.greenlets import patched_by
 
 _THREAD_NAME = "distjob-exit"
 
 
-def call_at_child_exit(handler: Callable[[], None]) -> None:
-    """Call ``handler`` after the last non-daemon thread, if this process is such a child."""
-    if "multiprocessing.util" in sys.modules:  # every child has imported it
-        _register_once(handler)
+class ChildExit:
+    """Calls a handler when a child of `multiprocessing` exits, after its last non-daemon thread.
 
+    Args:
+        handler: The function to call.
+        is_needed: Returns whether the handler has work to do in this process. If it has none, the
+            exit starts no thread and waits for none.
+    """
 
-@cache
-def _register_once(handler: Callable[[], None]) -> None:
-    from multiprocessing import util
+    def __init__(self, handler: Callable[[], None], is_needed: Callable[[], bool]) -> None:
+        self._handler = handler
+        self._is_needed = is_needed
+        self._registered_in: int | None = None
+        """The id of the process that has called `register`, until its finalizer runs."""
 
-    # A child clears its finalizers when it starts. With forkserver, that is after its imports.
-    util.register_after_fork(handler, _add_finalizer)
-    _add_finalizer(handler)
+    def register(self) -> None:
+        """Call the handler at the exit of this process, if it is such a child, and of no other."""
+        if "multiprocessing.util" not in sys.modules:  # every child has imported it
+            return
+        if self._registered_in == os.getpid():
+            return
+        from multiprocessing import util
 
+        self._registered_in = os.getpid()
+        # A child clears its finalizers when it starts. With forkserver, that is after its imports.
+        util.register_after_fork(self, ChildExit._add_finalizer)
+        self._add_finalizer()
 
-def _add_finalizer(handler: Callable[[], None]) -> None:
-    from multiprocessing import get_start_method, parent_process, util
+    def _add_finalizer(self) -> None:
+        from multiprocessing import get_start_method, parent_process, util
 
-    if parent_process() is None or get_start_method(allow_none=True) not in ("fork", "forkserver"):
-        return  # this process runs its `atexit` handlers, which may still need a client
-    if not util.is_exiting():
+        if self._registered_in != os.getpid():
+            return  # only an ancestor has registered
+        is_forked = get_start_method(allow_none=True) in ("fork", "forkserver")
+        if parent_process() is None or not is_forked:
+            return  # this process runs its `atexit` handlers, which may still need a client
         # The lowest priority, because the program's own finalizers may need a client.
-        util.Finalize(None, _finalize, (handler,), exitpriority=-sys.maxsize)
-    elif threading.current_thread().is_alive():
-        # It is too late for a finalizer. From Python 3.13 on, a main thread that runs finalizers
-        # counts as ended: a join would not wait for its jobs.
-        _call_after_threads(handler)
+        util.Finalize(None, self._finalize, exitpriority=-sys.maxsize)
+        # It may be too late for a finalizer. From Python 3.13 on, a main thread that runs
+        # finalizers counts as ended: a join would not wait for its jobs.
+        if util.is_exiting() and _waits_for_threads() and threading.current_thread().is_alive():
+            self._call_after_threads()
+
+    def _finalize(self) -> None:
+        self._registered_in = None  # first, so that a thread that connects later registers again
+        if not self._is_needed():
+            return
+        if _waits_for_threads() and _program_threads() - {threading.current_thread()}:
+            # A join could hang here: an executor stops its threads only after the finalizers.
+            self._call_after_threads()
+        else:
+            self._handler()
+
+    def _call_after_threads(self) -> None:
+        """Call the handler in a thread that outlives the others, and for which the child waits."""
+
+        def join_and_call() -> None:
+            joined: set[threading.Thread] = set()
+            while (threads := _program_threads()) != joined:  # a thread can start another
+                for thread in threads:
+                    if thread.is_alive():
+                        thread.join()
+                joined = threads
+            self._handler()
+
+        with suppress(RuntimeError):  # too many threads; the sessions then expire
+            threading.Thread(target=join_and_call, name=_THREAD_NAME, daemon=False).start()
 
 
-def _finalize(handler: Callable[[], None]) -> None:
-    if _program_threads() <= {threading.current_thread()}:
-        handler()
-    else:  # a join could hang here: an executor stops its threads only after the finalizers
-        _call_after_threads(handler)
+def _waits_for_threads() -> bool:
+    """Return whether this process waits for its non-daemon threads at exit.
 
-
-def _call_after_threads(handler: Callable[[], None]) -> None:
-    """Call ``handler`` in a thread that outlives the others. The child waits for that thread."""
-
-    def join_and_call() -> None:
-        joined: set[threading.Thread] = set()
-        while (threads := _program_threads()) != joined:  # a thread can start another
-            for thread in threads:
-                if thread.is_alive():
-                    thread.join()
-            joined = threads
-        handler()
-
-    with suppress(RuntimeError):  # too many threads; the sessions then expire
-        threading.Thread(target=join_and_call, name=_THREAD_NAME, daemon=False).start()
+    Under eventlet it waits for none. There, a join of the main thread would also block the whole
+    process, because that thread's lock is older than the monkey patches.
+    """
+    return not patched_by("eventlet")
 
 
 def _program_threads() -> set[threading.Thread]:

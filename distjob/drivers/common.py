@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from distjob._util import deadline
-from distjob.drivers._children import call_at_child_exit
+from distjob.drivers._children import ChildExit
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
 from distjob.hooks.logs import warn
@@ -116,7 +116,7 @@ def register_for_exit(state: ClientState, close: Callable[[], None] | None) -> N
     cancels its tasks.
     """
     _open_clients[state] = close
-    call_at_child_exit(_close_open_clients)
+    _child_exit.register()
 
 
 def unregister_for_exit(state: ClientState) -> None:
@@ -124,12 +124,16 @@ def unregister_for_exit(state: ClientState) -> None:
     _open_clients.pop(state, None)
 
 
+def _own_clients() -> dict[ClientState, Callable[[], None] | None]:
+    """Return the open clients of this process, without those that it has inherited."""
+    clients, pid = _open_clients.copy(), os.getpid()
+    return {state: close for state, close in clients.items() if state.owner.pid == pid}
+
+
 @atexit.register
 def _close_open_clients() -> None:
     messages = []
-    for state, close in list(_open_clients.items()):
-        if state.owner.pid != os.getpid():  # the session belongs to a parent
-            continue
+    for state, close in _own_clients().items():
         if state.dropped and state.closing and close is not None:
             close()  # waits for the close that the garbage collector has started
         if state.session is None or state.closing:
@@ -148,3 +152,6 @@ def _close_open_clients() -> None:
         )
     for message in messages:  # after all are closed, because a filter can make a warning raise
         warnings.warn(message, ResourceWarning, stacklevel=1)
+
+
+_child_exit = ChildExit(_close_open_clients, is_needed=lambda: bool(_own_clients()))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from support.event_loops import MONKEY_PATCHES
 from support.fixtures.stores import settings_of
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "multiprocessing_controller.py"
@@ -18,17 +20,37 @@ METHODS = ("fork", "forkserver", "spawn")
 
 
 @pytest.fixture
-def check(request, tmp_path, fresh_namespace):
+def run(request, tmp_path, fresh_namespace):
+    """Provide a function that runs cases, and returns the outcomes in the history of each."""
+
+    def run(kind, method, cases, hub=None):
+        settings = settings_of(kind, request, tmp_path, fresh_namespace)
+        settings |= {"history": True, "session": {"ttl": 40}}
+        program = [SCRIPT]
+        if hub:
+            start = f"import runpy; runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
+            program = ["-c", f"{MONKEY_PATCHES[hub]}; {start}"]
+        result = subprocess.run(
+            [sys.executable, *program, json.dumps(settings), method, *cases],
+            env=os.environ | {"EVENTLET_HUB": "poll"},
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=100,
+        )
+        assert result.returncode == 0, result.stderr
+        assert "Traceback" not in result.stderr, result.stderr
+        return json.loads(result.stdout)
+
+    return run
+
+
+@pytest.fixture
+def check(run):
     """Provide a function that runs cases, and expects one entry in the history for each."""
 
     def check(kind, method, cases, outcome="ended"):
-        settings = settings_of(kind, request, tmp_path, fresh_namespace)
-        settings |= {"history": True, "session": {"ttl": 40}}
-        command = [sys.executable, SCRIPT, json.dumps(settings), method, *cases]
-        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
-        assert result.returncode == 0, result.stderr
-        assert "Traceback" not in result.stderr, result.stderr
-        assert json.loads(result.stdout) == {case: [outcome] for case in cases}
+        assert run(kind, method, cases) == {case: [outcome] for case in cases}
 
     return check
 
@@ -60,3 +82,21 @@ def test_finalizer_can_open_the_first_client(check):
 
 def test_exit_of_a_child_ends_its_open_job(check):
     check("sqlite", "fork", ["process:held_job"], "lost")
+
+
+def test_exit_of_a_child_without_an_open_client_waits_for_no_thread(run):
+    outcomes = {"process:unused_global_client": [], "process:closed_client": ["ended"]}
+    assert run("sqlite", "fork", outcomes) == outcomes
+
+
+def test_thread_can_open_a_client_after_the_child_has_closed_its_first(check):
+    check("sqlite", "fork", ["process:thread_that_connects_again"])
+
+
+@pytest.mark.parametrize("hub", MONKEY_PATCHES)
+@pytest.mark.parametrize("kind", ["sqlite", "redis"])
+def test_child_with_green_threads_exits_and_writes_its_history(run, kind, hub):
+    tasks = "global_client", "kept_client", "dropped_client", "unfinished_thread", "exit_handler"
+    outcomes = {f"process:{task}": ["ended"] for task in tasks}
+    outcomes |= {"process:no_client": [], "process:held_job": ["lost"]}
+    assert run(kind, "fork", outcomes, hub) == outcomes

@@ -8,6 +8,7 @@ import asyncio
 import atexit
 import json
 import multiprocessing
+import os
 import sys
 import threading
 import time
@@ -29,7 +30,7 @@ def connect():
     return kept[-1]
 
 
-if any(case.endswith(":global_client") for case in CASES):
+if any(case.endswith("global_client") for case in CASES):
     connect()  # a child inherits this client, or makes its own during the import
 
 
@@ -90,6 +91,35 @@ def thread_that_connects(vm):
 def idle_executor(vm):
     kept.append(threads := ThreadPoolExecutor())
     threads.submit(kept_client, vm).result()
+
+
+def unfinished_thread(vm):
+    kept_client(vm)
+    threading.Thread(target=time.sleep, args=(0.2,), daemon=False).start()
+
+
+def fail_if_distjob_waits_at_exit():
+    if any(thread.name == "distjob-exit" for thread in threading.enumerate()):
+        os._exit(1)
+
+
+def unused_global_client(vm):
+    in_late_thread(fail_if_distjob_waits_at_exit)
+
+
+def closed_client(vm):
+    with connect() as jobs:
+        jobs.begin(vm, "modify").end()
+    in_late_thread(fail_if_distjob_waits_at_exit)
+
+
+def thread_that_connects_again(vm):
+    connect().close()
+    thread_that_connects(vm)
+
+
+def no_client(vm):
+    threading.Thread(target=time.sleep, args=(0.2,), daemon=False).start()
 
 
 def exit_handler(vm):
