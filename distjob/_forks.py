@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from distjob._util import clock
-from distjob.backend.interrupts import ThreadEvent
+from distjob.backend.interrupts import ThreadEvent, join_until
 from distjob.config import Settings, load
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Connection, Runner
@@ -57,7 +57,7 @@ def _wait_for_threads(seconds: float = 2.0) -> None:
     deadline = clock.monotonic() + seconds
     for thread in threading.enumerate():
         if thread.name.startswith("distjob-") and thread.is_alive():
-            thread.join(max(0.0, deadline - clock.monotonic()))
+            join_until(thread, deadline)
 
 
 class ProcessRouters:

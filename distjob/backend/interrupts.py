@@ -13,6 +13,12 @@ from __future__ import annotations
 
 import _thread
 import threading
+import time
+
+from distjob._util import clock
+from distjob.backend.greenlets import patched_by
+
+_JOIN_POLL_INTERVAL = 0.01
 
 
 class ThreadEvent:
@@ -82,3 +88,12 @@ def start_thread(thread: threading.Thread) -> None:
     finished.wait()
     if errors:
         raise errors.pop()
+
+
+def join_until(thread: threading.Thread, deadline: float) -> None:
+    """Wait until ``thread`` has ended, or until the `clock.monotonic` time ``deadline``."""
+    if patched_by("eventlet"):  # from Python 3.13 on, its `join` raises an error at the timeout
+        while thread.is_alive() and clock.monotonic() < deadline:
+            time.sleep(_JOIN_POLL_INTERVAL)
+    else:
+        thread.join(max(0.0, deadline - clock.monotonic()))

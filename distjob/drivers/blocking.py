@@ -27,7 +27,7 @@ from distjob._util import clock, deadline
 from distjob._util.exhaustion import naming_limits
 from distjob._util.locks import signal_safe
 from distjob.backend._inherited import halt_if_forked
-from distjob.backend.interrupts import ThreadEvent, start_thread
+from distjob.backend.interrupts import ThreadEvent, join_until, start_thread
 from distjob.drivers import arguments
 from distjob.drivers.common import (
     background_loops,
@@ -502,7 +502,7 @@ class Connection:
         # A background thread is closing a garbage-collected client, and would die with the process.
         until = clock.monotonic() + self.state.ttl
         for thread in self.threads:
-            thread.join(max(0.0, until - clock.monotonic()))
+            join_until(thread, until)
 
     def _interrupt_receive(self) -> None:
         """Wake the thread that is waiting for notifications from the store."""

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, TypeVarTuple, cast
 from distjob._owner import Owner
 from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_wait
-from distjob.backend.interrupts import ThreadEvent, start_thread
+from distjob.backend.interrupts import ThreadEvent, join_until, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
 from distjob.drivers.blocking import Cancellation, Runner, run_plan
@@ -487,4 +487,4 @@ class _Threads:
     def _join(self, seconds: float) -> None:
         deadline = clock.monotonic() + seconds
         for thread in filter(threading.Thread.is_alive, self._threads):
-            thread.join(max(0.0, deadline - clock.monotonic()))
+            join_until(thread, deadline)

@@ -263,3 +263,28 @@ def test_backend_whose_driver_would_hang_under_greenlets_is_refused(kind: str, h
     assert len(messages) == 2
     for message in messages:
         assert f"cannot be used in a process whose threads are greenlets ({hub})" in message
+
+
+STOP_WITH_HUNG_HANDLER = """
+import sys, threading
+import distjob
+from distjob import worker
+from distjob.worker import loop
+
+loop.STOP_WAIT = 0.1
+stop = threading.Event()
+
+def hang(job):
+    stop.set()
+    threading.Event().wait()
+
+with distjob.connect({"sqlite": {"path": sys.argv[1]}}) as jobs:
+    worker.accept(jobs, "vm", "backup")
+    worker.run(jobs, {"backup": hang}, stop=stop)
+"""
+
+
+@pytest.mark.parametrize("hub", MONKEY_PATCHES)
+def test_worker_stops_although_a_handler_hangs(hub: str, tmp_path: Path) -> None:
+    program = MONKEY_PATCHES[hub] + STOP_WITH_HUNG_HANDLER
+    subprocess.run([sys.executable, "-c", program, tmp_path / "jobs.db"], check=True, timeout=100)
