@@ -17,6 +17,7 @@ is cancelled removes its ticket from the record: at once if possible, otherwise 
 from __future__ import annotations
 
 import math
+from enum import Enum, auto
 from typing import Any, NoReturn
 
 from distjob.errors import (
@@ -120,15 +121,44 @@ def _wait_for_window(key: Key, request: Request, wait: float | None) -> Op[None]
         raise BackendUnavailable(f"{key}: {request.job_name()}: {error}") from None
 
 
+class _Stage(Enum):
+    """How far an attempt has got; see `_Attempt`."""
+
+    REQUESTING = auto()
+    QUEUED = auto()
+    CONFIRMING = auto()
+    DECIDED = auto()
+
+
 class _Attempt:
-    """The life of one ticket, from its request to a grant, a refusal or its withdrawal."""
+    """The life of one ticket, from its request to a grant, a refusal or its withdrawal.
+
+    Invariant: if `run` raises, the ticket leaves the record, or was never in it. The `stage` says
+    what the record may contain, and so decides the cleanup::
+
+        state       the attempt                            next state
+        REQUESTING  sends its ticket (`submit`)            QUEUED, CONFIRMING or DECIDED
+        QUEUED      waits for a grant (`wait_in_queue`)    CONFIRMING or DECIDED
+        CONFIRMING  has a grant; see `confirm`, `verify`   DECIDED
+        DECIDED     returns the job, or raises a refusal   none
+
+    Only a job that outlives its owner, or a grant that the store may have lost, passes through
+    CONFIRMING. If the store has lost the ticket, the attempt sends it again, but its state never
+    goes back. Before DECIDED, an exception has these effects on the ticket::
+
+        state       error of the store          timeout, ended session or close  cancellation
+        REQUESTING  withdrawn if it may be in   already withdrawn, or ends with  withdrawn
+                    the record                  its session
+        QUEUED      withdrawn                   as in REQUESTING                 withdrawn
+        CONFIRMING  withdrawn                   withdrawn in the background      withdrawn
+
+    If an outage makes the attempt withdraw its ticket, the caller gets `OutcomeUnknown`.
+    """
 
     __slots__ = (
         "adopted_in",
         "blocker_check",
-        "confirming",
         "deadline",
-        "has_verdict",
         "key",
         "may_queue",
         "no_room",
@@ -139,6 +169,7 @@ class _Attempt:
         "recoveries",
         "request",
         "session",
+        "stage",
         "started_at",
         "state",
         "ticket",
@@ -157,6 +188,7 @@ class _Attempt:
         started_at: float,
         previous_id: str,
     ) -> None:
+        # The request. These fields never change.
         self.state = state
         self.session = session
         self.key = key
@@ -164,28 +196,31 @@ class _Attempt:
         self.ticket = request.ticket(session, state.owner, state.clock.wall())
         self.previous_id = previous_id
         """The previous attempt's ticket id. If that ticket was evicted, this attempt fails too."""
+        self.parent = request.for_job if self.ticket.parent else None
+        """For a nested job, its async job."""
+        self.blocker_check = type(request).blocker_check()
         self.wait = wait
-        self.may_queue = wait is not None and not (wait and request.supervisor.prepares)
         self.started_at = started_at
         self.deadline = started_at + (GRACE if wait is None else wait)
-        self.verdict = Verdict.BUSY
-        self.has_verdict = False
-        """The attempt has reached a grant or a refusal, and was not cut short by an exception."""
-        self.queued = False
-        """The ticket has waited in the queue."""
-        self.adopted_in: Record | None = None
-        """For an adoption, the record in which the job had no owner."""
-        self.parent = request.for_job if self.ticket.parent else None
-        """For a step, its async job."""
-        self.blocker_check = type(request).blocker_check()
-        self.confirming = False
-        """The job was granted, and the attempt has started to confirm or verify the grant."""
-        # The count changes if the store may have lost writes; see `verify`.
         self.recoveries = session.recoveries
+        """The session's count at the start. It changes if the store may have lost writes."""
+
+        # The progress.
+        self.stage = _Stage.REQUESTING
+        self.verdict = Verdict.BUSY
+        """The latest answer of the rules. It is final only in the stage DECIDED."""
+        self.may_queue = wait is not None and not (wait and request.supervisor.prepares)
+        """The ticket joins the queue if it is blocked. A supervisor may have to prepare first."""
         self.no_room = False
         """The store has refused the record with this ticket in its queue as too large."""
+
+        # What the hooks and the extensions are told. These fields decide no grant and no cleanup.
+        self.queued = False
+        """The ticket has waited in the queue."""
         self.outcome_event_due = False
         """The hooks have received `Waiting`, but not yet the event that ends the wait."""
+        self.adopted_in: Record | None = None
+        """For an adoption, the record in which the job had no owner."""
 
     def run(self) -> Op[HeldJob]:
         """Acquire the job, or raise and make sure that the ticket leaves the record."""
@@ -196,16 +231,16 @@ class _Attempt:
             self.state.cleanup.start_begin(key, ticket_id, adopts=self.request.adopts)
             snapshot = yield from self.acquire()
             held = self.accept_grant(snapshot)
-            self.has_verdict = True
+            self.stage = _Stage.DECIDED
         except (SessionEnded, ClientClosed, JobTimeout):
-            if self.confirming:  # a confirmed async job would stay behind as an orphan
-                self.abandon_later()
+            if self.stage is _Stage.CONFIRMING:
+                self.abandon_later()  # a confirmed async job would stay behind as an orphan
             raise  # otherwise the ticket ends with its session, or was already withdrawn
         except GeneratorExit:  # no further effect can be yielded
             self.abandon_later()
             raise
         except (BackendUnavailable, OutcomeUnknown, RecordError) as error:
-            if not (self.is_in_queue() or self.confirming or isinstance(error, OutcomeUnknown)):
+            if not self.may_be_in_record(error):
                 raise  # nothing was changed
             yield from self.abandon()
             if isinstance(error, RecordError):
@@ -220,7 +255,7 @@ class _Attempt:
             except BaseException:  # a signal handler interrupted the call
                 self.state.finish_begin(key, ticket_id, retry=True)
                 raise
-            if not self.has_verdict:
+            if self.stage is not _Stage.DECIDED:
                 if in_doubt_count != self.session.in_doubt_count:
                     self.track()
                 self.emit_gave_up()
@@ -350,6 +385,8 @@ class _Attempt:
     def note_queued(self, record: Record) -> None:
         """Note that the ticket has begun to wait in ``record``."""
         self.queued = True
+        if self.stage is _Stage.REQUESTING:
+            self.stage = _Stage.QUEUED
         if (check := self.request.abort_check) is not None:
             check.blockers = tuple(job for _, job in record.blockers(self.ticket))
         self.emit_waiting(record)
@@ -368,7 +405,7 @@ class _Attempt:
         def edit(record: JobRecord) -> tuple[Record, None]:
             return async_job.confirm(record, self.ticket.id), None
 
-        self.confirming = True
+        self.stage = _Stage.CONFIRMING
         update = yield from update_record(
             self.state, self.session, self.key, edit, deadline=self.extended_deadline()
         )
@@ -382,7 +419,7 @@ class _Attempt:
 
         The keep-alive loop verifies only jobs that are held already; see recovery.py.
         """
-        self.confirming = True
+        self.stage = _Stage.CONFIRMING
         deadline = self.extended_deadline()
         while True:
             recoveries = self.session.recoveries
@@ -475,10 +512,14 @@ class _Attempt:
             may_orphan=self.ticket.stays,
         )
 
-    def is_in_queue(self) -> bool:
-        """Return whether the ticket has joined the queue, even if `submit` has not returned."""
-        snapshot = self.state.cache.last(self.key)
-        return self.queued or snapshot.record.waits(self.ticket.id)
+    def may_be_in_record(self, error: Exception) -> bool:
+        """Return whether the record may contain the ticket after this error of the store."""
+        if self.stage is not _Stage.REQUESTING:
+            return True
+        if isinstance(error, OutcomeUnknown):  # the commit that adds the ticket is in doubt
+            return True
+        # The ticket can join the queue before `submit` returns.
+        return self.state.cache.last(self.key).record.waits(self.ticket.id)
 
     def extended_deadline(self) -> float:
         """Return the deadline, but no earlier than `GRACE` from now."""
