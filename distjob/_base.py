@@ -235,7 +235,7 @@ class BaseLease:
 
     @property
     def job(self) -> str:
-        """The job's name, such as ``modify``, ``agent query`` or ``async migration out``."""
+        """The job's type, such as ``modify``, ``async backup`` or ``nested step of backup``."""
         return self._held.name
 
     @property

@@ -1,6 +1,6 @@
 """``distjob evict``: remove jobs by force.
 
-Only the jobs that the user has confirmed are evicted, plus the steps of an evicted async job.
+Only the jobs that the user has confirmed are evicted, plus the nested jobs of an evicted async job.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from distjob.cli.output import (
 from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
 from distjob.rules.jobs import Slot
-from distjob.rules.messages import status_title
+from distjob.rules.messages import NESTED_PREFIX, status_title
 from distjob.rules.status import JobStatus, VMStatus
 
 
@@ -132,7 +132,7 @@ def evict(
 
 
 def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[JobStatus]:
-    """Return the jobs to evict, including the steps of a selected async job.
+    """Return the jobs to evict, including the nested jobs of a selected async job.
 
     A job that occupies two slots is returned once, with its first slot.
     """
@@ -149,7 +149,7 @@ def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[J
     # ``long`` is the VM's async job, if it has one.
     async_job = status.long if isinstance(status, VMStatus) else None
     if async_job is not None and async_job.ticket in tickets:
-        tickets |= {job.ticket for job in jobs.values() if _is_step_of(async_job, job)}
+        tickets |= {job.ticket for job in jobs.values() if _is_nested_in(async_job, job)}
     return [job for job in reversed(jobs.values()) if job.ticket in tickets]
 
 
@@ -158,8 +158,8 @@ def _lasting_ticket(job: JobStatus) -> str:
     return job.accepted.ticket if job.accepted else job.ticket
 
 
-def _is_step_of(async_job: JobStatus, job: JobStatus) -> bool:
-    return job.session == async_job.session and job.job.startswith("nested step of ")
+def _is_nested_in(async_job: JobStatus, job: JobStatus) -> bool:
+    return job.session == async_job.session and job.job.startswith(NESTED_PREFIX)
 
 
 def _resource_hint(client: Client, name: str) -> str:
@@ -196,6 +196,6 @@ def _granted_since(selected: list[JobStatus], current: Status) -> JobStatus | No
 def _status_before_eviction(job: JobStatus, selected: list[JobStatus]) -> JobStatus:
     """Return the job's status from before the eviction, which includes its session's liveness.
 
-    A step that began after that status was read is returned unchanged.
+    A nested job that began after that status was read is returned unchanged.
     """
     return next((seen for seen in selected if seen.ticket == job.ticket), job)

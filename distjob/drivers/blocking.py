@@ -51,6 +51,7 @@ from distjob.protocol.keepalive import open_first_session
 from distjob.protocol.requests import Request
 from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.rules.keys import Key
+from distjob.rules.messages import job_title
 from distjob.store import Entry, Store
 
 T = TypeVar("T")
@@ -80,7 +81,7 @@ class Cancellation:
     def for_job(cls, event: threading.Event, name: str, request: Request) -> Cancellation:
         """Create the cancellation for the begin of one job."""
         key, job = Key(request.record_kind, name), request.job_name()
-        return cls(event, f"{key}: {job} {_CANCELLED}", job=job, **key.fields)
+        return cls(event, f"{key}: {job_title(job)} {_CANCELLED}", job=job, **key.fields)
 
     @classmethod
     def for_many(cls, event: threading.Event, items: Sequence[Item]) -> Cancellation:

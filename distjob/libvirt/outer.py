@@ -97,7 +97,7 @@ class OuterJobs:
             if covers(self._sync, Job.MODIFY) or (needs.job and covers(self._sync, needs.job)):
                 return rest
         elif needs.job is not None:
-            # Only the owner can begin a step. A job that the mask allows takes the same slot.
+            # Only the owner can begin a nested job. A job that the mask allows takes the same slot.
             allowed = (job for job in (needs.job, Job.QUERY) if job in self._mask)
             return rest._replace(job=next(allowed, None))
         elif self._kind in (needs.kind, AsyncJob.MAINTENANCE):

@@ -239,7 +239,7 @@ def _plan_sync(
             f"VM {vm!r}: {label} needs a job of type {job}, which cannot begin after the block's"
             f" agent job. Begin both with dom.job({job.value!r}, agent={held.agent.value!r})"
         )
-    # Under an async job, the call runs as a step: a sync job nested in that job.
+    # Under an async job, the call runs as a nested job.
     if held.long is not None:
         return [JobRequest(Slot.SYNC, job=Job.ASYNC_NESTED, agent=None)]
     return [JobRequest(Slot.SYNC, job=job, agent=agent)]

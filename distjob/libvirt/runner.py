@@ -469,7 +469,7 @@ class CallRunner:
                 return await self._runtime.call(invoke)
         if signals.in_waits() is None:
             return await self._long.run(call, held, invoke)
-        # A signal handler can run during this call. Its calls become steps of the job.
+        # A signal handler can run during this call. Its calls become nested jobs.
         async with blocks.entered(
             self._settings, self._vm, lambda _: nullcontext(held), lambda *_: None
         ):

@@ -133,7 +133,7 @@ class PermitSet:
 
         If a store does not answer, the client releases its permits in the background.
         """
-        if job not in self.running:  # a step, or a job that another operation has finished
+        if job not in self.running:  # a nested job, or one that another operation has finished
             return
         try:
             if ended:
@@ -184,7 +184,7 @@ class PermitSet:
         state = self._states[job]
         holdings, now = state.holdings, state.clock.monotonic()
         if self.is_lost(now) and (permit := self._lost):
-            # The job and its step. A step can still run after its job was detached.
+            # The job and its nested job, which can still run after a detach.
             for held in holdings.by_key.get(job.key, ()):
                 if held.dependency is self and not held.ended:
                     # As at a hold limit, the job ends a little later, so that its holder can stop.
@@ -217,7 +217,7 @@ class PermitSet:
 
 
 def _deadline_of(permit: HeldJob) -> float:
-    """Return the deadline of one permit. A permit that was released limits no running step."""
+    """Return the deadline of one permit. A released permit limits no running nested job."""
     return inf if permit.ended else -inf if permit.evicted else permit.deadline
 
 

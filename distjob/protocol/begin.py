@@ -49,7 +49,7 @@ from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_ticke
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
 from distjob.rules.keys import Key
-from distjob.rules.messages import delays_text, owner_name, shown
+from distjob.rules.messages import delays_text, job_title, owner_name, shown
 from distjob.rules.ownerless import accepted_name
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
@@ -118,7 +118,7 @@ def _wait_for_window(key: Key, request: Request, wait: float | None) -> Op[None]
     try:
         yield Admit(priority, wait)
     except BackendUnavailable as error:
-        raise BackendUnavailable(f"{key}: {request.job_name()}: {error}") from None
+        raise BackendUnavailable(f"{key}: {job_title(request.job_name())}: {error}") from None
 
 
 class _Stage(Enum):
@@ -301,9 +301,9 @@ class _Attempt:
         return snapshot
 
     def check_parent(self, parent: HeldJob) -> None:
-        """Raise `LeaseLost`, whatever the verdict, if the step's async job was lost in the wait.
+        """Raise `LeaseLost`, whatever the verdict, if a nested job's parent was lost in the wait.
 
-        Such a job stays in the record a little longer, so the store can still grant its step.
+        The parent stays in the record a little longer, so the store can still grant the nested job.
         """
         now = self.state.clock.monotonic()
         if parent.dependency is not None and parent.dependency.is_lost(now):
@@ -312,7 +312,7 @@ class _Attempt:
             problem = "has reached its hold limit"
         else:
             return
-        msg = f"{self.key}: cannot begin a step: the async {self.ticket.kind} {problem}"
+        msg = f"{self.key}: cannot begin a nested job: the async {self.ticket.kind} {problem}"
         raise LeaseLost(msg, **self.key.fields)
 
     def submit(self, *, require_lock: bool = False) -> Op[Snapshot]:
@@ -539,9 +539,10 @@ class _Attempt:
             state.schedule_cleanup(key, notice.ticket)  # remove the notice from the record
             self.note_failure("evicted", record)
             reason = f": {shown(notice.reason)}" if notice.reason else ", who gave no reason"
+            waited = max(0.0, wall - ticket.asked)
             raise JobEvicted(
-                f"{key}: the request for {name} waited {max(0.0, wall - ticket.asked):.1f} s and"
-                f" was evicted by {owner_name(notice.by)}{reason}. It is no longer queued",
+                f"{key}: the request for {job_title(name)} waited {waited:.1f} s and was evicted"
+                f" by {owner_name(notice.by)}{reason}. It is no longer queued",
                 job=name,
                 by=notice.by,
                 reason=notice.reason,
@@ -596,8 +597,8 @@ class _Attempt:
             else f"expires with the session within {self.state.ttl:g} s"
         )
         return OutcomeUnknown(
-            f"{self.key}: outcome of the {name} request is unknown: {cause}. Treat the job"
-            f" as not held. The request is withdrawn in the background, or {fallback}",
+            f"{self.key}: outcome of the {job_title(name)} request is unknown: {cause}. Treat the"
+            f" job as not held. The request is withdrawn in the background, or {fallback}",
             **self.key.fields,
             job=name,
         )

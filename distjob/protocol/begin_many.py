@@ -5,11 +5,11 @@ VMs may be in different stores, each with its own client state. So the functions
 generators that yield an operation together with the runner that must run it, and receive its
 result.
 
-The order does not cover steps. A step needs its
-VM's sync slot, and its caller may already hold async jobs on
-later VMs. So a plan that holds a sync job on a VM with an async job waits for other VMs only until
-`MAX_STEP_DELAY` has passed. Then it ends the sync job, waits for the busy VM, and requests the sync
-job again, this time without waiting, because it now holds a later VM.
+The order does not cover nested jobs. A nested job needs its VM's sync slot, and its caller may
+already hold async jobs on later VMs. So a plan that holds a sync job on a VM with an async job
+waits for other VMs only until `MAX_NESTED_DELAY` has passed. Then it ends the sync job, waits for
+the busy VM, and requests the sync job again, this time without waiting, because it now holds a
+later VM.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ Plan: TypeAlias = Generator[tuple[R, Op[Any]], Any, T]
 """Yields ``(runner, operation)``. The driver sends back the result or throws the error."""
 Held: TypeAlias = tuple[R, HeldJob]
 
-MAX_STEP_DELAY = 0.5
-"""Seconds for which a waiting plan keeps a sync slot that a step may need.
+MAX_NESTED_DELAY = 0.5
+"""Seconds for which a waiting plan keeps a sync slot that a nested job may need.
 
 With 0, plans that contend for the same VMs would keep exchanging their jobs and never hold all.
 """
@@ -112,9 +112,9 @@ def _begin_next(
 ) -> Plan[R, None]:
     """Begin the job at ``index`` and add it to ``held``.
 
-    Held jobs that could cause a deadlock (those later in the order, and those that block steps)
-    are kept only if the new job is granted before their time in ``keep_until``. Otherwise they are
-    ended, and the wait continues until ``deadline``.
+    Held jobs that could cause a deadlock (those later in the order, and those that block nested
+    jobs) are kept only if the new job is granted before their time in ``keep_until``. Otherwise
+    they are ended, and the wait continues until ``deadline``.
     """
     runner, (vm, request) = items[index]
     if held:
@@ -126,9 +126,9 @@ def _begin_next(
 
     # A job later in the order must not be held during any wait, so its time has passed (-inf).
     keep_until = {
-        other: -math.inf if other > index else job.granted_at + MAX_STEP_DELAY
+        other: -math.inf if other > index else job.granted_at + MAX_NESTED_DELAY
         for other, (other_runner, job) in held.items()
-        if other > index or _blocks_steps(other_runner.state, job)
+        if other > index or _blocks_nested_jobs(other_runner.state, job)
     }
     release_at = min(keep_until.values(), default=deadline)
     if max(release_at, runner.state.clock.monotonic()) < deadline:
@@ -140,7 +140,7 @@ def _begin_next(
     return (yield from begin_by(deadline, request))
 
 
-def _blocks_steps(state: ClientState, job: HeldJob) -> bool:
+def _blocks_nested_jobs(state: ClientState, job: HeldJob) -> bool:
     """Return whether the job holds the sync slot of a VM that has an async job.
 
     No async job starts while the sync slot is held, so a result of False stays valid.

@@ -16,7 +16,7 @@ from distjob.protocol.wait import NO_SUPERVISOR, BlockerCheck, Supervisor
 from distjob.rules.async_job import adopt
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, OnOwnerLoss
 from distjob.rules.keys import RecordKind
-from distjob.rules.messages import job_name, unadoptable_text
+from distjob.rules.messages import job_name, job_title, unadoptable_text
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import NO_EXTENSION, Owner, Ticket, Verdict
@@ -44,7 +44,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     confirms: bool = True
     """Let the job outlive its owner, if it asks for that, as soon as it is granted."""
     for_job: HeldJob | None = None
-    """The async job on whose behalf the request is made, such as the parent of a step."""
+    """The async job on whose behalf the request is made, such as the parent of a nested job."""
     detaches_on_error: bool | None = None
     """See `HeldJob.detaches_on_error`."""
     on_granted: Callable[[HeldJob], None] = lambda _: None
@@ -142,7 +142,7 @@ class JobRequest(Request, frozen=True, gc=False):
         return record.request(ticket, wall=wall, max_queued=state.max_queued, wait=wait)
 
     def refusal(self, name: str, record: JobRecord, ticket: Ticket, wall: float) -> str:
-        text = f"VM {name!r}: cannot begin {job_name(ticket)}"
+        text = f"VM {name!r}: cannot begin {job_title(job_name(ticket))}"
         running = record.owned(ticket.parent)
         if running is None or running.ticket.session != ticket.session:
             return f"{text}: this client does not own the async job"

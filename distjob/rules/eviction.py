@@ -93,8 +93,8 @@ def release_atomically(
     ``free`` returns the record without the jobs to end. ``leave`` has the ticket ids of the waiters
     to remove.
 
-    Waiters are granted only at the end. Otherwise, ending a step just before its async job would
-    grant a waiter that the mask allows, ahead of an older one that the mask blocks.
+    Waiters are granted only at the end. Otherwise, ending a nested job just before its async job
+    would grant a waiter that the mask allows, ahead of an older one that the mask blocks.
     """
     without_queue = msgspec.structs.replace(record, queue=())
     held = free(without_queue)

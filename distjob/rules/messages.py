@@ -29,16 +29,21 @@ if TYPE_CHECKING:
 
 HOLD_API_PREFIX = "held by "
 """The ``api`` of a manual hold is this prefix followed by the user's name."""
+NESTED_PREFIX = "nested step of "
+"""Starts the type of a nested job. Programs, metrics and stored histories rely on this spelling."""
 MAX_NAMED_DELAYS = 3
 """A message names this many delays. The error's ``delays`` has more."""
 
 
 def job_name(ticket: JobFields) -> str:
-    """Return a name such as ``modify``, ``agent query`` or ``nested step of backup``."""
+    """Return a job's type, such as ``modify``, ``agent query`` or ``nested step of backup``.
+
+    This is the public value of each ``job`` field. For a message, pass it to `job_title`.
+    """
     if ticket.job is Job.ASYNC:
         names = [f"async {ticket.kind}"]
     elif ticket.job is Job.ASYNC_NESTED:
-        names = [f"nested step of {ticket.kind}"]
+        names = [f"{NESTED_PREFIX}{ticket.kind}"]
     else:
         names = [str(ticket.job)] if ticket.job else []
     if ticket.agent:
@@ -46,8 +51,9 @@ def job_name(ticket: JobFields) -> str:
     return " + ".join(names)
 
 
-def job_title(job: str, name: str | None) -> str:
-    """Return a job's type, with its name if it has one: ``resize (async maintenance)``."""
+def job_title(job: str, name: str | None = None) -> str:
+    """Return a job's type for a message, with its name if any: ``resize (async maintenance)``."""
+    job = job.replace(NESTED_PREFIX, "nested job of ")  # a worker's steps are something else
     return f"{shown(name)} ({job})" if name else job
 
 
@@ -90,7 +96,7 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
         reason = f': "{shown(holder.phase)}"' if holder.phase else ""
         return f"a manual hold by {user}{reason}. Release it with 'distjob discard'"
     job = {Slot.SYNC: ticket.job, Slot.AGENT: ticket.agent, Slot.ASYNC: ticket.kind}[slot]
-    name = job_name(ticket) if slot is Slot.SYNC and ticket.nested else job
+    name = job_title(job_name(ticket)) if slot is Slot.SYNC and ticket.nested else job
     text = (
         f"{slot} job '{name}'{_name_suffix(holder)}, held for {seconds:.1f} s"
         f" by {owner_name(ticket.owner)}, api {shown(ticket.api)}, token {holder.token}"
@@ -161,7 +167,7 @@ def _own_job_advice(slot: Slot, holder: Holder, ticket: Ticket) -> str:
     if isinstance(holder, AsyncHolder) and holder.owner_gone:  # the client has no lease to use
         return ""
     if slot is Slot.ASYNC:
-        advice = "use nested() for its steps, or allow() to permit other jobs"
+        advice = "use nested() to begin a nested job, or allow() to permit other jobs"
     else:
         advice = "another thread or task is using the VM, or a lease was not ended"
     return f" (held by this same client: {advice})"

@@ -193,7 +193,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def overflow(self, count: int) -> list[Ticket]:
         """Return the ``count`` waiters to drop from a record that is too large for its store.
 
-        The newest come first. Steps and destroy jobs come after all others.
+        The newest come first. Nested jobs and destroy jobs come after all others.
         """
         urgent = (Job.DESTROY, Job.ASYNC_NESTED)
         newest_first = self.queue[::-1]
@@ -213,7 +213,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             return Verdict.GRANTED, self
         if self.waits(ticket.id):
             return Verdict.WAITING, self
-        if ticket.nested and (refusal := self._check_step(ticket)):
+        if ticket.nested and (refusal := self._check_parent(ticket)):
             return refusal, self
         if 0 < max_queued <= self.count() and not ticket.exempt:
             return Verdict.FULL, self
@@ -228,19 +228,19 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def end(self, ticket_id: str, *, wall: float) -> Self:
         """Remove the holder with this ticket, if there is one.
 
-        Ending an async job also removes its steps that wait or that the pending commit grants. A
-        step that is already running keeps the sync slot until it ends.
+        Ending an async job also removes its nested jobs that wait or that the pending commit
+        grants. A nested job that is already running keeps the sync slot until it ends.
         """
         if not (holder := self.holder_of(ticket_id)):
             return self
-        steps = self._new_steps(ticket_id) if isinstance(holder, AsyncHolder) else ()
+        nested = self._new_nested(ticket_id) if isinstance(holder, AsyncHolder) else ()
         return self.without(
-            lambda ticket: ticket.id == ticket_id or ticket.id in steps,
+            lambda ticket: ticket.id == ticket_id or ticket.id in nested,
             lambda ticket: ticket.parent == ticket_id,
         ).promote(wall)
 
     def detach(self, ticket_id: str, *, wall: float) -> Self | None:
-        """Leave this holder without an owner, and remove its steps as `end` does.
+        """Leave this holder without an owner, and remove its nested jobs as `end` does.
 
         Repeating the call changes nothing. Return None if the holder is gone or was orphaned.
         """
@@ -249,10 +249,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             return None
         if holder.owner_gone:
             return self
-        steps = self._new_steps(ticket_id)
+        nested = self._new_nested(ticket_id)
         detached = self.with_async_holder(holder, replace(holder, owner_gone=Left.DETACHED))
         return detached.without(
-            lambda ticket: ticket.id in steps, lambda ticket: ticket.parent == ticket_id
+            lambda ticket: ticket.id in nested, lambda ticket: ticket.parent == ticket_id
         ).promote(wall)
 
     def abandon(self, ticket_id: str, *, wall: float, stopped: bool = False) -> Self | None:  # noqa: ARG002
@@ -297,7 +297,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         ).promote(wall)
 
     def remove(self, ticket_ids: Collection[str], *, wall: float) -> Self:
-        """Remove these tickets and their steps by force, whether they hold, wait or are orphans."""
+        """Remove these holders, waiters or orphans by force, together with their nested jobs."""
 
         def is_removed(ticket: Ticket) -> bool:
             return ticket.id in ticket_ids or ticket.parent in ticket_ids
@@ -307,13 +307,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             return self
         return self.without(is_removed, is_removed).promote(wall)
 
-    def _check_step(self, ticket: Ticket) -> Verdict | None:
-        """Return a refusal unless the step's session owns its parent, of type ``ticket.kind``."""
+    def _check_parent(self, ticket: Ticket) -> Verdict | None:
+        """Return a refusal unless the nested job's session owns a parent of the expected type."""
         running = self.owned(ticket.parent)
         if running is None or running.ticket.session != ticket.session:
             return Verdict.NOT_OWNER
         return Verdict.WRONG_JOB if running.ticket.kind is not ticket.kind else None
 
-    def _new_steps(self, parent: str) -> list[str]:
-        """Return the ticket ids of the steps of ``parent`` that the pending commit grants."""
+    def _new_nested(self, parent: str) -> list[str]:
+        """Return the ticket ids of the nested jobs of ``parent`` that the pending commit grants."""
         return [h.ticket.id for h in self.owners() if h.ticket.parent == parent and not h.token]

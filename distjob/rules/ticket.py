@@ -78,7 +78,7 @@ class Ticket(
 
     @property
     def nested(self) -> bool:
-        """Whether this is a step: a nested job that the owner of an async job begins."""
+        """Whether this is a nested job, which only the owner of an async job can begin."""
         return self.job is Job.ASYNC_NESTED
 
     @property
@@ -104,9 +104,9 @@ class Verdict(Enum):
     limit of waiters (`record.MAX_QUEUE_LENGTH`), which also applies to exempt tickets.
     """
     NOT_OWNER = auto()
-    """The caller does not own the parent of its step, or the job to adopt still has an owner."""
+    """The caller does not own the parent of a nested job, or the job to adopt has an owner."""
     WRONG_JOB = auto()
-    """The parent of the step has another type, or there is no such async job to adopt or abort."""
+    """A nested job's parent has another type, or the async job to adopt or abort is absent."""
     EVICTED = auto()
     """An operator removed the waiting request from the queue; see eviction.py."""
 

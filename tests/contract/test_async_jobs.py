@@ -427,7 +427,7 @@ def test_evicting_an_async_job_also_evicts_its_nested_jobs(clients, pool):
     # The async job, its running step and its waiting step.
     assert len(b.evict("vm", [b.status("vm").long.ticket])) == 3
     assert b.status("vm").idle
-    with pytest.raises(JobEvicted, match="nested step of migration out waited"):
+    with pytest.raises(JobEvicted, match="nested job of migration out waited"):
         waiting.result(EVENT_TIMEOUT)
     until(lambda: job.lost and step.lost)
     for call in (job.end, step.end, job.nested, lambda: job.set_phase("x"), job.wait_abort):

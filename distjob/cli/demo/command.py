@@ -212,13 +212,13 @@ class _Demo:
             and " by ctl-a " in message
             and f"token {migration.token}" in message,
         )
-        step = group.call(owner, "nested", "begun")
+        nested = group.call(owner, "nested", "begun")
         group.call(owner, "write", "wrote", text="migration, step 1", slot=_SYNC)
         group.call(owner, "write", "wrote", text="migration", slot=Slot.ASYNC.value)
         group.call(owner, "end", "ends", slot=_SYNC)
         self.check(
-            "a nested step ran, and the migration's older token stayed valid",
-            passed=step.token > migration.token,
+            "a nested job ran, and the migration's older token stayed valid",
+            passed=nested.token > migration.token,
         )
         group.call(requester, "begin", "waits", job=Job.MODIFY, wait=30)
         after = len(group.events)

@@ -59,7 +59,7 @@ class Controller:
         self._record_grant(Slot.ASYNC, lease)
 
     def nested(self) -> None:
-        """Begin a step of the async job that this controller holds."""
+        """Begin a nested job of the async job that this controller holds."""
         job = self._leases[Slot.ASYNC]
         if not isinstance(job, AsyncJobLease):
             raise TypeError("no async job")

@@ -96,7 +96,7 @@ class HeldJob:
         self.watchers: tuple[Signal, ...] = ()
         """Signals to set when the job is lost, ends, or is asked to abort."""
         self.used = False
-        """Whether the owner of an async job has changed it or begun a step.
+        """Whether the owner of an async job has changed it or begun a nested job.
 
         If so, and the job may outlive its owner, a garbage-collected lease detaches the job.
         """
@@ -108,7 +108,7 @@ class HeldJob:
         self.progress_due = 0.0
         """The earliest time for the next write of progress."""
         self.dependency: Dependency | None = None
-        """The other holdings that this job, or the async job of this step, needs to be valid."""
+        """The other holdings that this job, or the parent of this nested job, needs to be valid."""
         self.part_of: Dependency | None = None
         """The dependency of other jobs to which this one belongs."""
         self.more = holder.more

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from distjob.protocol.begin_many import MAX_STEP_DELAY
+from distjob.protocol.begin_many import MAX_NESTED_DELAY
 from distjob.testing.campaign.model import DEFAULT_MASK, GRANTS, Expiry, Op
 
 Entry = dict[str, Any]
@@ -191,9 +191,9 @@ def _begin_ops(call: Entry, op: Op, unknown: Op, error: str) -> Iterator[Op]:
     fields: dict[str, Any] = {"what": kind, "job": call.get("job", ""), "more": details}
     if op.token:
         yield op._replace(**fields)
-        # After `MAX_STEP_DELAY`, a waiting `begin_many` may end a job that it holds, so that nested
-        # jobs can use the slot, and begin it again. The caller never sees the first grant.
-        if op.what == "several" and op.returned - op.began >= MAX_STEP_DELAY:
+        # After `MAX_NESTED_DELAY`, a waiting `begin_many` may end a job that it holds, so that
+        # nested jobs can use the slot, and begin it again. The caller never sees the first grant.
+        if op.what == "several" and op.returned - op.began >= MAX_NESTED_DELAY:
             yield op._replace(**fields, token=0, sure=False)
     elif op.what == "several" and error in NO_JOB_ERRORS:
         # This job may have been held while the call waited for another of its VMs.

@@ -23,7 +23,7 @@ def test_evict_requires_exactly_one_valid_selector(config: Path, options: tuple[
     assert invoke("evict", "vm", *options, "--yes", "--config", config).exit_code == 2
 
 
-def test_evicting_an_async_job_also_evicts_its_steps(config: Path) -> None:
+def test_evicting_an_async_job_also_evicts_its_nested_jobs(config: Path) -> None:
     with connect(config) as client:
         backup = client.begin_async("vm", "backup")
         step = backup.nested(api="copy")
@@ -31,7 +31,7 @@ def test_evicting_an_async_job_also_evicts_its_steps(config: Path) -> None:
         result = invoke("evict", "vm", "--slot", "async", "--yes", "--config", config)
         assert result.exit_code == 0
         names = [line.split(" of ")[0] for line in result.stdout.splitlines()]
-        assert names == ["evicted: nested step", "evicted: async backup"]
+        assert names == ["evicted: nested job", "evicted: async backup"]
         agent.check()
         assert [job.job for job in client.status("vm").holders] == ["agent query"]
         for lease in (step, backup):

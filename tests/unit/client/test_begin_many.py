@@ -453,7 +453,7 @@ def test_call_that_released_a_sync_job_times_out_at_its_own_deadline(
     clients: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Release the sync job on "a" at once instead of keeping it while the call waits for "b".
-    monkeypatch.setattr("distjob.protocol.begin_many.MAX_STEP_DELAY", 0.0)
+    monkeypatch.setattr("distjob.protocol.begin_many.MAX_NESTED_DELAY", 0.0)
     owner, client = clients("owner"), clients("me")
     with owner.begin_many({"a": "snapshot", "b": "snapshot"}):
         started = clock.monotonic()

@@ -164,7 +164,7 @@ def test_timeout_says_when_the_same_client_holds_the_job(client: Client) -> None
     assert "(held by this same client: another thread or task is using the VM" in str(error.value)
     with client.begin_async("vm", "save"), pytest.raises(JobTimeout) as error:
         client.begin("vm", "modify", wait=0)
-    assert "(held by this same client: use nested() for its steps" in str(error.value)
+    assert "(held by this same client: use nested() to begin a nested job" in str(error.value)
 
 
 def test_wait_accepts_a_timedelta(client: Client) -> None:

@@ -1,7 +1,7 @@
 """Checks that an invalid lease leaves the store in a bounded time, however it became invalid.
 
 No call can end such a lease, so its client must remove it. The check needs no reports from users,
-and covers jobs, steps and permits in every kind of run. A job or permit that stays in the store
+and covers jobs, nested jobs and permits in all runs. A job or permit that stays in the store
 without an owner counts as removed, because any controller can adopt or discard it.
 """
 
