@@ -70,6 +70,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from distjob._util.moved import moved_modules
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -110,8 +111,7 @@ if TYPE_CHECKING:
     PlaceStatus = PermitStatus
     __version__: str
 
-# Modules of earlier releases, such as distjob.logs, are imported from this folder.
-__path__.append(f"{__path__[0]}/_compat/top_level")
+__path__.append(moved_modules(__name__))  # deprecated import paths
 
 _LAZY_NAMES = {
     "Client": "distjob.client",

@@ -16,8 +16,9 @@ program that uses none never loads it.
     guard.py        ``Guard.admit(vm, slot, token)``
     settings.py     a session TTL below the store's minimum
     cli.py          ``distjob run`` and ``adopt`` without ``--``; ``distjob abort --wait``
-    modules.py      modules that have moved
-    top_level/      former modules of ``distjob`` itself; this folder is on ``distjob.__path__``
+    modules.py      what the stubs of moved modules call
+    moved/          the stubs at the old import paths, such as ``distjob_redis.store``. Each package
+                    has a folder here, which it adds to its ``__path__``
 """
 
 from __future__ import annotations

@@ -30,6 +30,10 @@ What distjob uses to turn a connection into a store:
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from distjob._util.moved import moved_modules
+
+__path__.append(moved_modules(__name__))  # deprecated import paths
+
 if TYPE_CHECKING:
     from distjob.backend.appending import appended
     from distjob.backend.connection import EVERYBODY, StoreConnection, StoreError, Subscription

@@ -14,12 +14,14 @@
     campaign/        injects faults into real processes and servers, and checks the history
     limits/          the workload and checks for limits that sim/ and campaign/ share
 
-bench.py, onloop.py and world.py are deprecated aliases. The rest of `distjob` imports this package
-only for ``backend: memory`` and for ``distjob bench``.
+The rest of `distjob` imports this package only for ``backend: memory`` and for ``distjob bench``.
 """
 
+from distjob._util.moved import moved_modules
 from distjob.testing._pytest.store import StoreFixture
 from distjob.testing.crashes import crash
 from distjob.testing.inprocess import outage
+
+__path__.append(moved_modules(__name__))  # deprecated import paths
 
 __all__ = ["StoreFixture", "crash", "outage"]

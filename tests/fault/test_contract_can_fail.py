@@ -18,8 +18,8 @@ from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Event, Reply, Store, Versioned
 from distjob.testing.contract import FaultContract
 from distjob.testing.contract.faults import At, Harness, cancelled, forks
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore, MemorySubscription
+from distjob.testing.tcp_proxy import Proxy
 from support.servers import EtcdNode
 
 CONTRACT = FaultContract()

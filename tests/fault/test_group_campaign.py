@@ -21,7 +21,7 @@ import pytest
 from distjob.testing.campaign.outcome import check
 from distjob.testing.campaign.run import Campaign
 from distjob.testing.campaign.target import Injection, Target
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.campaign_report import render_report
 
 OPTIONS = dict(option.split("=", 1) for option in os.environ.get("DISTJOB_CAMPAIGN", "").split())

@@ -19,7 +19,7 @@ from distjob.config import load, open_backend
 from distjob.history import buffer as history_buffer
 from distjob.history import protocol as history_ops
 from distjob.hooks import HistoryDropped, StoreFailed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.fixtures.stores import settings_of
 from support.listeners import Listener
 from support.wait import until

@@ -23,8 +23,8 @@ from distjob.config import load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Void
 from distjob.testing.contract import committed, try_until
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import OnLoop
+from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import connection_of, raw_client
 from support.cli import invoke
 from support.fixtures.stores import settings_of

@@ -29,8 +29,8 @@ from distjob.hypervisor.files import File
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
 from distjob.testing.campaign.worker import WorkerConfig
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisRecipe
 from distjob_redis.url import parse_url
 from distjob_zookeeper import ZookeeperRecipe

@@ -13,8 +13,8 @@ from functools import partial
 import pytest
 
 from distjob.store import Store
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import LoopThread, OnLoop
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings
 from support.backends.etcd import TTL, open_async_etcd, open_etcd
 from support.servers import EtcdNode

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, AsyncStore, Committed, Event, Woken
 from distjob.testing.contract.faults.base import async_failed as failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings
 from support.backends.etcd import TTL, open_async_etcd
 from support.servers import EtcdNode

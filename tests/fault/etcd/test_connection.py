@@ -20,7 +20,7 @@ from distjob.config import load
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings
 from support.backends.etcd import commit_waking, connection_of, received
 from support.network import Network

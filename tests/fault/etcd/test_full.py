@@ -33,9 +33,9 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Reply, Stale, Store, Versioned
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.ranges import list_all, put, with_ranges
 from distjob.testing.sync_adapter import ProxyClient
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.commit import Commit
 from distjob_etcd.connecting import parse_version

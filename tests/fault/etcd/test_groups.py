@@ -39,7 +39,7 @@ from distjob.store import (
     Versioned,
 )
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings
 from distjob_etcd.client.group import MAX_MEMBER_BYTES, MAX_MEMBERS
 from distjob_etcd.connecting import parse_version

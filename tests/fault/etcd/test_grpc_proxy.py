@@ -25,8 +25,8 @@ from distjob.errors import ConfigError
 from distjob.store import Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.layout import lease_of
 from support.backends.etcd import (

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from distjob import Client, Job
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdRecipe
 from support.backends.etcd import open_async_etcd, open_etcd
 from support.servers import EtcdNode, proxies

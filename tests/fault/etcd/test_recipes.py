@@ -25,7 +25,7 @@ from distjob.errors import ConfigError
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.members import REVOKE
 from support.backends.etcd import TTL, check_ranges_and_stages, commit_waking, open_etcd, received

@@ -13,7 +13,7 @@ import pytest
 
 from distjob.store import Store
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.servers import EtcdNode, wait_for
 
 

@@ -21,7 +21,7 @@ from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Gone, Settled, Store, Versioned
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings
 from distjob_etcd.client.members import TXN
 from distjob_etcd.commit import Commit

@@ -19,8 +19,8 @@ from distjob._util import clock, deadline
 from distjob.hooks import RenewalFailed, Renewed, SessionLost
 from distjob.store import ABSENT, Committed, Store
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import LoopThread
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import AUTHENTICATE, KEEP_ALIVE, RANGE, STATUS, TXN

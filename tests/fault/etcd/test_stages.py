@@ -19,8 +19,8 @@ from distjob.errors import BackendUnavailable
 from distjob.ranges import Stage
 from distjob.testing.contract import committed, try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.ranges import RangeStore, put, with_ranges
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings, store_connection
 from support.backends.data_loss import open_after_data_loss
 from support.backends.etcd import open_etcd

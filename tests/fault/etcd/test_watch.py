@@ -18,7 +18,7 @@ import pytest
 from distjob.store import Ended, Missed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd.layout import lease_of
 from support.backends.data_loss import open_after_data_loss
 from support.backends.etcd import TTL, commit_waking, connection_of, ping, received, subscription_of

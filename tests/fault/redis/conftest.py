@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from distjob.store import Store
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisSettings
 from support.backends.redis import APIS, SECRET, TTL, URL_SECRET, Connect, open_store, shipped_rules
 from support.backends.redis_tls import OwnServer

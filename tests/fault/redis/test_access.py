@@ -16,7 +16,7 @@ import pytest
 from distjob import Client, Job
 from distjob.errors import ConfigError, DistjobError, LeaseLost
 from distjob.store import Store, Versioned, Woken
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import TTL, Connect, assert_password_hidden, commit_and_wake
 from support.servers import RedisServer
 

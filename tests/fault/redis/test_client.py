@@ -30,7 +30,7 @@ from distjob._util import clock
 from distjob.fencing import Guard
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import open_blocking_store
 from support.leases import keep
 from support.plugins.processes import started

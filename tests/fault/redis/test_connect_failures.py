@@ -25,7 +25,7 @@ import trustme
 import distjob
 import distjob.aio
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import SECRET, assert_password_hidden, run_command
 from support.backends.redis_tls import OwnServer
 from support.connect_errors import documented

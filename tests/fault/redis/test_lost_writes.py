@@ -24,8 +24,8 @@ from distjob.placement.host import Host
 from distjob.ranges import Stage
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
 from distjob.testing.contract import try_until
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import ProxyClient
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.layout import Layout
 from support.backends.redis import (

@@ -13,7 +13,7 @@ import pytest
 
 from distjob import Client, WrongHost
 from distjob.placement.host import Host
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisSettings
 from support.backends.redis import open_blocking_store
 from support.wait import until

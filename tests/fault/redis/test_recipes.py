@@ -17,7 +17,7 @@ from distjob.config import Settings
 from distjob.errors import ConfigError
 from distjob.store import ABSENT, Committed, Missed, Store, Woken
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, SentinelSettings
 from support.backends.redis import (
     SECRET,

@@ -17,7 +17,7 @@ from distjob.config import load
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Missed, Store, Woken
 from distjob.testing.contract import try_until
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from support.aio import EVENT_TIMEOUT
 from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer

@@ -11,7 +11,7 @@ import pytest
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Versioned, Woken
 from distjob.testing.contract import committed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisSettings, doctor
 from distjob_redis.layout import Layout
 from support.backends.redis import TTL, Connect, open_blocking_store, open_store

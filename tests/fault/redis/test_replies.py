@@ -13,7 +13,7 @@ from redis.retry import Retry
 
 from distjob.store import ABSENT, Committed, Store
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisRecipe
 from distjob_redis.faults import FaultKind, to_fault
 from support.backends.redis import TTL, Connect

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from distjob import Client
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisSettings
 from support.backends.redis import open_blocking_store
 

@@ -17,7 +17,7 @@ import pytest
 from distjob.backend.runtime import run_sync
 from distjob.store import ABSENT, Committed, Gone, Settled, Store, Versioned
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisSettings
 from distjob_redis.layout import COMMIT, SETTLE
 from support.backends.redis import (

@@ -19,7 +19,7 @@ from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Missed, Woken
 from distjob.testing.contract import committed, try_until
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
 from distjob_redis.client import batching
 from support.backends.redis import (

@@ -15,7 +15,7 @@ from redis._parsers import _AsyncRESP2Parser, _AsyncRESP3Parser
 from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
 from distjob_redis.client import wire
 from support.backends.redis import TTL, open_async_store

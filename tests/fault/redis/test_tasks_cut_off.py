@@ -16,7 +16,7 @@ from redis.credentials import CredentialProvider
 from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
 from distjob_redis.client import aio as aio_client
 from distjob_redis.client.aio import AsyncServer

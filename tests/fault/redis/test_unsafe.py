@@ -18,7 +18,7 @@ from distjob import Client, Job, LeaseLost
 from distjob.backend.findings import Finding
 from distjob.store import Store, Void
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisRecipe, RedisSettings, doctor, safety
 from support.backends.redis import SECRET, TTL, Connect, open_blocking_store, open_store
 from support.servers import RedisClock, RedisServer

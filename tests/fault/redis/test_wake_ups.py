@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from distjob import Client, Job
 from distjob.protocol.state import HOUSEKEEPING
 from distjob.store import Committed, Missed, Store, Woken
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis.client import blocking
 from support.backends.redis import TTL, Connect, commit_and_wake
 from support.wait import until

@@ -19,8 +19,8 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended, Event, Gone, Missed, Woken
 from distjob.testing.contract import committed, receive_woken, try_until
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, wait_until_ended
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import (
     TTL,

@@ -29,8 +29,8 @@ from distjob.config._own_client import with_client
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store
 from distjob.testing.contract import committed, try_until
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.sync_adapter import OnLoop
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper import backend
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import Open

@@ -19,7 +19,7 @@ from distjob._util.deadline import suspended, wait_until
 from distjob.backend.wrappers import OpenStore
 from distjob.store import ABSENT, Committed, Gone, Reply, Settled, Stale, Versioned
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper.client.requests import MAX_IN_FLIGHT
 from distjob_zookeeper.group import MAX_MEMBER_BYTES, MAX_MEMBERS
 from support.backends.zookeeper import connection_of

@@ -19,7 +19,7 @@ from distjob.errors import BackendUnavailable, ConfigError, RecordError
 from distjob.store import ABSENT, Committed, Store, Versioned
 from distjob.testing.contract import committed, try_until
 from distjob.testing.contract.faults.base import failed
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper import backend, connecting
 from distjob_zookeeper.layout import Layout
 from support.backends.data_loss import open_after_data_loss

@@ -22,8 +22,8 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import Committed, Versioned
 from distjob.testing.contract import committed, receive_woken, try_until
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
+from distjob.testing.tcp_proxy import Proxy
 from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
 from support.connect_errors import documented
 from support.servers import ZookeeperCluster, ZookeeperNode, wait_for

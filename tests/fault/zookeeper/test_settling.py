@@ -22,8 +22,8 @@ from distjob.backend.runtime import run_sync
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Settled
 from distjob.testing.contract import committed, try_until
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
+from distjob.testing.tcp_proxy import Proxy
 from support.backends.zookeeper import TTL, Open, connection_of, kazoo_of
 from support.servers import ZookeeperCluster, wait_for
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper.group import MAX_MEMBER_BYTES
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import TTL, connection_of, kazoo_of

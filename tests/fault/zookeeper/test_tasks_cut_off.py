@@ -15,7 +15,7 @@ import pytest
 
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Ended
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import TTL, kazoo_of
 from support.backends.zookeeper_aio import (

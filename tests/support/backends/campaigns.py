@@ -17,7 +17,7 @@ from redis.crc import key_slot
 
 from distjob.rules.shards import shard_of
 from distjob.testing.campaign.target import Injection, Target
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_redis.layout import Layout
 from distjob_redis.settings import SHARDS
 from support.fixtures.stores import settings_of

@@ -14,7 +14,7 @@ from kazoo.client import KazooClient
 
 from distjob.backend.wrappers import Blocking
 from distjob.config import backends
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper import ZookeeperRecipe
 from distjob_zookeeper.layout import Layout
 from distjob_zookeeper.store_connection import ZookeeperStoreConnection

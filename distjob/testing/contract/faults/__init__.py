@@ -11,12 +11,12 @@ The modules are:
 
     harness.py  the interface that a backend author implements to locate and disrupt a server
     base.py     fixtures and shared helpers
-    proxy.py    a TCP proxy that drops or delays traffic
     all others  the tests
 """
 
 from __future__ import annotations
 
+from distjob._util.moved import moved_modules
 from distjob.testing.contract.faults.burst import Burst
 from distjob.testing.contract.faults.cancelled import Cancellation
 from distjob.testing.contract.faults.forks import Forks
@@ -24,10 +24,12 @@ from distjob.testing.contract.faults.harness import At, Harness, Secured
 from distjob.testing.contract.faults.identities import Identities
 from distjob.testing.contract.faults.late import DelayedRequests
 from distjob.testing.contract.faults.listening import Listening
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.faults.races import Races
 from distjob.testing.contract.faults.replies import Replies
 from distjob.testing.contract.faults.servers import Servers
+from distjob.testing.tcp_proxy import Proxy
+
+__path__.append(moved_modules(__name__))  # deprecated import paths
 
 __all__ = ["At", "FaultContract", "Harness", "Proxy", "Secured"]
 

@@ -21,9 +21,9 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import AsyncStore, Committed, Event, Missed, Store, Woken
 from distjob.testing.contract.faults.harness import At, Harness
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, try_until
 from distjob.testing.sync_adapter import LoopThread, OnLoop
+from distjob.testing.tcp_proxy import Proxy
 
 TTL = 10.0
 """The TTL in seconds for sessions that must outlive their test."""

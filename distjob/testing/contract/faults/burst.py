@@ -13,7 +13,7 @@ from distjob.store import ABSENT, AsyncStore, Committed
 from distjob.testing.contract.faults.base import TTL, FaultFixtures, run_checked
 from distjob.testing.contract.faults.cancelled import Opened
 from distjob.testing.contract.faults.harness import Harness
-from distjob.testing.contract.faults.proxy import Proxy
+from distjob.testing.tcp_proxy import Proxy
 
 T = TypeVar("T")
 TASKS = 1000

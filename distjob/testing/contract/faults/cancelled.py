@@ -29,7 +29,7 @@ from distjob.testing.contract.faults.base import (
 from distjob.testing.contract.helpers import EVENT_TIMEOUT
 
 if TYPE_CHECKING:
-    from distjob.testing.contract.faults.proxy import Proxy
+    from distjob.testing.tcp_proxy import Proxy
 
 RECEIVE_STARTUP = 0.05
 """The seconds after which a `receive` has checked for events and is waiting."""

@@ -15,9 +15,9 @@ from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store
 from distjob.testing.contract.faults.base import TIMEOUT, TTL, FaultFixtures
 from distjob.testing.contract.faults.harness import At, Harness
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import try_until
 from distjob.testing.sync_adapter import OnLoop
+from distjob.testing.tcp_proxy import Proxy
 
 PATIENT = 3600.0
 """The seconds for which a client refuses a new identity: longer than any test."""

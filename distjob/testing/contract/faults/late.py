@@ -21,10 +21,10 @@ from distjob.testing.contract.faults.base import (
     commit_with_retry,
     failed,
 )
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.faults.replies import TARGET_VM, impatient
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, try_until
 from distjob.testing.contract.ranges import put, with_ranges
+from distjob.testing.tcp_proxy import Proxy
 
 
 class DelayedRequests(FaultFixtures):

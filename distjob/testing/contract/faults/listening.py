@@ -26,8 +26,8 @@ from distjob.testing.contract.faults.base import (
     woken_or_missed,
 )
 from distjob.testing.contract.faults.harness import Harness
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, Receiving, committed
+from distjob.testing.tcp_proxy import Proxy
 
 NOTIFY_TIMEOUT = 5.0
 """The upper bound in seconds for an immediate notification on a busy machine."""

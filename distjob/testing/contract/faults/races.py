@@ -22,9 +22,9 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Gone, Store
 from distjob.testing.contract.faults.base import TTL, Connect, FaultFixtures
 from distjob.testing.contract.faults.harness import Harness
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import EVENT_TIMEOUT, SHORT, try_until
 from distjob.testing.contract.ranges import with_ranges
+from distjob.testing.tcp_proxy import Proxy
 
 T = TypeVar("T")
 MAX_REQUESTS = 8

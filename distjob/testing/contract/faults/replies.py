@@ -25,8 +25,8 @@ from distjob.testing.contract.faults.base import (
     receive_until,
     woken_or_missed,
 )
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import try_until
+from distjob.testing.tcp_proxy import Proxy
 
 TARGET_VM = "lost-on-its-way"
 """A distinctive VM name by which the proxy recognizes the request to drop or delay."""

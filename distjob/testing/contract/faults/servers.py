@@ -29,8 +29,8 @@ from distjob.testing.contract.faults.base import (
     receive_until,
 )
 from distjob.testing.contract.faults.harness import Harness
-from distjob.testing.contract.faults.proxy import Proxy
 from distjob.testing.contract.helpers import committed, try_until
+from distjob.testing.tcp_proxy import Proxy
 
 FOREIGN_RESPONSES = (
     b"",
