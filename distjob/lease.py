@@ -233,7 +233,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
 
         Waiting requests that the new mask allows can start immediately. If this raises, the mask is
         unchanged, except after OutcomeUnknown. The libvirt equivalent is
-        ``virDomainObjSetAsyncJobMask``.
+        ``qemuDomainObjSetAsyncJobMask``.
 
         Args:
             *jobs: The sync jobs to allow. `Job.DESTROY` is always allowed. The default mask is

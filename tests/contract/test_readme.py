@@ -1,12 +1,14 @@
-"""The README's first example runs on each store that it names, and raises the error shown."""
+"""The README's example runs on each store that it names, and behaves as the README says."""
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Semaphore
 
 import pytest
 
 import distjob
-from distjob import fencing
+from distjob.hooks import Waiting
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
@@ -19,28 +21,72 @@ def without_numbers(text):
     return re.sub(r"\d+", "0", " ".join(text.split()))
 
 
-@pytest.mark.parametrize("store", ["redis", "etcd", "zookeeper"])
-def test_example_makes_its_change_or_names_the_holder(
-    store, request, tmp_path, fresh_namespace, monkeypatch, capsys
-):
-    server = request.getfixturevalue(f"{store}_server")
+@pytest.fixture(params=["redis", "etcd", "zookeeper"])
+def settings(request, tmp_path, fresh_namespace, monkeypatch):
+    """Save the README's settings for one store, with the test server's address."""
+    server = request.getfixturevalue(f"{request.param}_server")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("socket.gethostname", lambda: "host-a")
-    monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # tmp_path may be on tmpfs
-    section = re.search(rf"{store}: .*", first_block("yaml"))[0]
+    job, section = (
+        re.search(rf"{key}: .*", first_block("yaml"))[0] for key in ("job", request.param)
+    )
     section = re.sub(r"localhost:\d+", f"{server.host}:{server.port}", section)
     (file := Path("distjob.yaml")).write_text(
-        f"namespace: {fresh_namespace}\ncontroller: api-1\n{section}\n"
+        f"namespace: {fresh_namespace}\ncontroller: api-1\n{job}\n{section}\n"
     )
+    return file
 
-    exec(first_block("python"), first_run := {})
-    exec(first_block("python"), {})
-    assert capsys.readouterr().out == "attach the disk\n" * 2
-    with fencing.Guard("vm-42.db") as guard, pytest.raises(distjob.StaleToken):
-        guard.admit("vm-42", first_run["lease"].fence)
 
-    with distjob.connect(file) as jobs, jobs.begin("vm-42", "modify", api="resize"):
-        file.write_text(file.read_text() + "job: {wait: 0.2}\n")
+def test_each_job_of_the_example_blocks_what_its_output_says(settings):
+    allowed = []
+
+    def try_jobs(*_):
+        allowed.append([])
+        for job in "query", "modify":
+            if lease := other.try_begin("vm-42", job):
+                lease.end()
+                allowed[-1].append(job)
+
+    with distjob.connect(settings) as other:
+        exec(first_block("python"), {"print": try_jobs})
+        assert other.status("vm-42").idle
+    assert allowed == [[], ["query"], []]
+
+
+@pytest.mark.parametrize("interrupted", ["attach", "copy", "switch"])
+def test_interrupted_example_frees_its_vm(settings, interrupted):
+    def work(text, *_):
+        if text.startswith(interrupted):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        exec(first_block("python"), {"print": work})
+    with distjob.connect(settings) as jobs:
+        assert jobs.status("vm-42").idle
+
+
+def test_blocked_example_raises_the_error_shown(settings):
+    with distjob.connect(settings) as jobs, jobs.begin("vm-42", "modify", api="resize"):
+        settings.write_text(settings.read_text().replace("wait: 30", "wait: 0.2"))
         with pytest.raises(distjob.JobTimeout) as raised:
             exec(first_block("python"), {})
     assert without_numbers(raised.exconly()) == without_numbers(first_block("text"))
+
+
+def test_example_is_refused_if_the_vm_has_eight_jobs(settings):
+    waiting = Semaphore(0)
+
+    def count(event):
+        if isinstance(event, Waiting):
+            waiting.release()
+
+    with (
+        distjob.connect(settings, hooks=[count]) as jobs,
+        ThreadPoolExecutor(7) as threads,
+        jobs.begin("vm-42", "modify", api="resize"),
+    ):
+        for _ in range(7):
+            threads.submit(lambda: jobs.begin("vm-42", "query", wait=100).end())
+            assert waiting.acquire(timeout=60)
+        with pytest.raises(distjob.QueueFull, match=r"by api-1 .* api resize"):
+            exec(first_block("python"), {})
