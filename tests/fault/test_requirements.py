@@ -40,6 +40,11 @@ def test_project_with_the_requirement_runs_the_first_examples(requirement, tmp_p
     installer = tmp_path / "venv" / "bin" / "pip"
     subprocess.run([installer, "install", "-qr", "requirements.txt"], cwd=tmp_path, check=True)
 
+    [delete_pth_file] = re.findall(r"(?m)^rm .*\.pth.*", PAGE)
+    assert list(tmp_path.glob("venv/**/distjob-exec.pth"))
+    shell(f". venv/bin/activate && {delete_pth_file}", tmp_path)
+    assert not list(tmp_path.glob("venv/**/distjob-exec.pth"))
+
     assert shell("venv/bin/python first.py", tmp_path).stdout == first_block("text")
     shell("venv/bin/python -c 'import redis'", tmp_path)
     scripts = (ROOT / "docs" / "howto" / "other-systems.md").read_text()
