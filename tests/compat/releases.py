@@ -90,6 +90,8 @@ WITH_MARKERS = RELEASES[5:]
 """The releases that have the lock driver's markers, named jobs, managed saves and machines."""
 WITH_STEPS = RELEASES[6:]
 """The releases that have steps, job names in the history, pending starts and the pytest plugin."""
+WITH_CLEANUPS = RELEASES[7:]
+"""The releases that store marked cleanups, the latest step, and the cause of a failed start."""
 WITH_INTERNALS = RELEASES[:5]
 """The releases that also promise `hidden_members`, and the undocumented modules of the package
 `distjob.backend`. Its docstring supports their names if "an earlier release had" them."""

@@ -51,6 +51,8 @@ STARTS = {
     )
 }
 """The guests with a pending start, in the order of their refusals."""
+REPLICAS = {"delegating": ("first replica", "second replica"), "undeleted": ("failed replica",)}
+"""The VMs to which the cleanup "delete" of a VM delegates."""
 
 
 class Controller:
@@ -433,6 +435,139 @@ class Controller:
                     files[str(file.relative_to(state))] = file.read_text()
             refusals = {name: pending.Start(state, vm).read() for name, vm in STARTS.items()}
             return {"files": files, "refusals": refusals}
+
+    def write_cleanups(self):
+        """Leave jobs of `Service` that use each field which 0.8.0 has added to their steps."""
+        sys.path.insert(0, str(Path(distjob.__file__).parents[1] / "tests"))
+        from distjob import worker
+        from distjob.rules import codec
+        from distjob.worker import parts, results
+        from support import workers
+
+        client, tickets, blocked = self.client, {}, set()
+        stops_in = {
+            **dict.fromkeys(("finishing", "rolling back", "aborted"), "thaw"),
+            **dict.fromkeys(REPLICAS["delegating"], "purge"),
+            "rolled back": "log",
+            "stopping": "stop",
+            "skipping": "start",
+            "polling": "start",
+        }
+        aborted_in = {
+            "aborted": "copy",
+            "delegating": "copy",
+            "skipping": "stop",
+            "polling": "start",
+        }
+        errors = {
+            ("rolling back", "copy"): subprocess.CalledProcessError(1, "cp", stderr=b"full \xff"),
+            ("rolled back", "copy"): worker.JobFailed("the pool is full"),
+            ("aborted", "copy"): worker.JobFailed("the copy was stopped"),
+            ("delegating", "copy"): worker.JobFailed("the copy was stopped"),
+            ("frozen", "thaw"): worker.JobFailed("the agent does not answer"),
+            ("failed replica", "purge"): worker.JobFailed("the image is in use"),
+        }
+
+        def work(job, name):
+            tickets[job.vm] = job.accepted.ticket
+            if aborted_in.get(job.vm) == name:
+                client.abort(job.vm, reason="a mistake")
+                job.wait_abort()
+            if stops_in.get(job.vm) == name:
+                blocked.add(job.vm)
+                threading.Event().wait()
+            if (job.vm, name) in errors:
+                raise errors[job.vm, name]
+            if name == "delete" and job.vm in REPLICAS:
+                worker.delegate(job, "save", dict.fromkeys(REPLICAS[job.vm]), name="purge")
+
+        def is_given_up(vm):
+            return (job := client.status(vm).long).accepted.given_up and job.left
+
+        names = {"stopping": "resize", "skipping": "resize", "polling": "reboot"}
+        vms = ["finishing", "rolling back", "rolled back", "aborted", "frozen", *REPLICAS, *names]
+        for vm in vms:
+            worker.accept(client, vm, "maintenance", name=names.get(vm, "nightly"))
+        handlers = Service(workers, work).handlers()
+        workers.Worker("blocking", self.settings, handlers, attempts=1, concurrency=20)
+        wait_until(lambda: blocked == stops_in.keys())
+        wait_until(lambda: is_given_up("frozen") and is_given_up("undeleted"))
+        wait_until(lambda: client.status("delegating").long.progress)
+
+        self.open_store()
+        stored = {vm: self.store.read(vm) for vm in vms}
+        more = {
+            vm: codec.decode(vm, one.version, one.value).async_.more for vm, one in stored.items()
+        }
+        return msgspec.to_builtins(
+            {
+                "outcomes": {vm: worker.outcome(client, vm, one) for vm, one in tickets.items()},
+                "steps": {vm: results.decode(more[vm]) for vm in vms},
+                "calls": parts.decode(more["delegating"]),
+            }
+        )
+
+    def write_notes(self):
+        """Leave the note of 0.8.0 for a failed start with each cause, and for one without."""
+        from distjob.hypervisor import kept_off, pending
+        from distjob.placement.host import Host
+
+        Host(self.client, "host-b").start(STARTS["moved"], "moved")
+        causes = {
+            **dict.fromkeys(("once", "moved"), pending.ONCE),
+            **dict.fromkeys(("saved", "unsaved"), pending.SAVED),
+            **dict.fromkeys(("autostart", "disabled"), pending.AUTOSTART),
+            "held": None,
+        }
+        with tempfile.TemporaryDirectory() as folder:
+            for name, cause in causes.items():
+                kept_off.note(state := Path(folder), name, "its disk is missing", cause)
+            files = sorted(state.glob("*/*"))
+            return {"files": {str(file.relative_to(state)): file.read_text() for file in files}}
+
+
+class Service:
+    """Handlers that one release begins, and a later one continues.
+
+    ``workers`` is the release's `support.workers`. ``work(job, name)`` does the work of each step.
+    """
+
+    def __init__(self, workers, work):
+        self.workers, self.work = workers, work
+
+    def handlers(self):
+        return {name: getattr(self, name) for name in ("nightly", "resize", "reboot", "purge")}
+
+    def step(self, job, name, **options):
+        return self.workers.step(job, name, self.work, job, name, **options)
+
+    async def nightly(self, job):
+        await self.step(job, "snapshot")
+        try:
+            await self.step(job, "freeze")
+            try:
+                await self.step(job, "copy")
+            finally:
+                await self.step(job, "thaw", cleanup=True)
+        finally:
+            await self.step(job, "delete", cleanup=True)
+            await self.workers.do(self.work(job, "log"))
+
+    async def resize(self, job):
+        await self.step(job, "stop")
+        if not job.abort_requested:
+            await self.step(job, "resize")
+        await self.step(job, "start")
+
+    async def reboot(self, job):
+        await self.step(job, "stop")
+        for _ in range(150):  # more checks than `replay.EXTRA_CHECKS`
+            if job.abort_requested:
+                raise distjob.JobFailed("the guest stays off")
+        await self.step(job, "start")
+
+    async def purge(self, job):
+        await self.workers.do(self.work(job, "purge"))
 
 
 class Machine:

@@ -13,6 +13,8 @@ Add ``-k VERSION`` to record only a new release. It writes these files beside th
     VERSION/STORE-markers.json    the lock driver's markers and their tokens; needs a C compiler
     VERSION/STORE-steps.json      steps and cleanups, and histories with the names of jobs
     VERSION/STORE-starts.json     a host's pending starts, and the claims and jobs of their guests
+    VERSION/STORE-cleanups.json   marked cleanups, latest steps and abort checks
+    VERSION/STORE-notes.json      a host's notes of failed starts, and the claims of their guests
 """
 
 from __future__ import annotations
@@ -23,7 +25,14 @@ import pytest
 
 from compat.data.stores import STORES, dump, dump_file
 from compat.data.support import HISTORY, OldController, identity_of, recording_path
-from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_STEPS, WITH_WORKERS
+from compat.releases import (
+    RELEASES,
+    WITH_CLEANUPS,
+    WITH_FEATURES,
+    WITH_MARKERS,
+    WITH_STEPS,
+    WITH_WORKERS,
+)
 from support.fixtures.stores import settings_of
 
 PARTS = {
@@ -36,6 +45,8 @@ PARTS = {
     "markers": WITH_MARKERS,
     "steps": WITH_STEPS,
     "starts": WITH_STEPS,
+    "cleanups": WITH_CLEANUPS,
+    "notes": WITH_CLEANUPS,
 }
 
 
@@ -53,7 +64,7 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     root.mkdir()
     release.check_out(root)
     settings = settings_of(store, request, tmp_path, fresh_namespace)
-    if part in ("features", "workers", "named", "steps"):
+    if part in ("features", "workers", "named", "steps", "cleanups"):
         settings["history"] = HISTORY
     controller = OldController(start, root, settings, guard)
     assert controller.call("connect") is None
