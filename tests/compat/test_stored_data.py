@@ -14,7 +14,14 @@ import distjob
 from compat.data.controller import CHILDREN, EXPORTS, AgentHost
 from compat.data.stores import Settings
 from compat.data.support import HISTORY, check_jobs, each_recording, load_recording
-from compat.releases import RELEASES, WITH_FEATURES, WITH_MARKERS, WITH_STEPS, WITH_WORKERS
+from compat.releases import (
+    RELEASES,
+    WITH_CLEANUPS,
+    WITH_FEATURES,
+    WITH_MARKERS,
+    WITH_STEPS,
+    WITH_WORKERS,
+)
 from distjob import worker
 from distjob._internal import run_on_shard_of
 from distjob.config import load, open_backend_async
@@ -32,6 +39,7 @@ with_features = each_recording(WITH_FEATURES)
 with_workers = each_recording(WITH_WORKERS)
 with_markers = each_recording(WITH_MARKERS)
 with_steps = each_recording(WITH_STEPS)
+with_cleanups = each_recording(WITH_CLEANUPS)
 CHANGING = frozenset({"version", "seconds", "progress_seconds", "alive", "left", "needs_owner"})
 """The fields of a status that change with the time, or when the recorded session ends."""
 

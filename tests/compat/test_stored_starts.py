@@ -1,4 +1,4 @@
-"""An upgraded host repeats the pending starts of its earlier release."""
+"""An upgraded host repeats the pending starts of its earlier release, and reports the failed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import distjob
 from compat.data.controller import STARTS
 from compat.data.support import load_recording
-from compat.test_stored_data import assert_same, with_steps
+from compat.test_stored_data import assert_same, with_cleanups, with_steps
 from distjob.hypervisor import boot, kept_off, late_starts, pending
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
@@ -35,6 +35,14 @@ def conn(tmp_path):
         yield conn
 
 
+def restore_files(state, files):
+    """Write the recorded files of a host, each with a later time than the one before."""
+    for time, (name, text) in enumerate(files.items()):
+        (file := state / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        os.utime(file, (time, time))
+
+
 @with_steps
 def test_recorded_starts_are_repeated_in_order_unless_cancelled_moved_or_held(
     release, store, conn, request, tmp_path, fresh_namespace, monkeypatch
@@ -42,10 +50,7 @@ def test_recorded_starts_are_repeated_in_order_unless_cancelled_moved_or_held(
     monkeypatch.setattr(boot, "is_shutting_down", lambda: False)
     settings, state = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "state"
     recorded = load_recording(release.version, settings, tmp_path / "guard.db", "starts")
-    for time, (name, text) in enumerate(recorded["files"].items()):
-        (file := state / name).parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(text)
-        os.utime(file, (time, time))
+    restore_files(state, recorded["files"])
     starts = {name: pending.Start(state, vm) for name, vm in STARTS.items()}
     assert_same(recorded["refusals"], {name: start.read() for name, start in starts.items()})
     assert all(kept_off.has_note(state, name) for name in STARTS)
@@ -62,3 +67,22 @@ def test_recorded_starts_are_repeated_in_order_unless_cancelled_moved_or_held(
         assert repeat() == ["held", "admitted"]
     off = {domain.name() for domain in conn.listAllDomains() if not domain.isActive()}
     assert (off, pending.find(state)) == ({"disabled", "unsaved", "moved"}, [])
+
+
+@with_cleanups
+def test_recorded_failed_starts_are_reported_while_their_cause_remains(
+    release, store, conn, request, tmp_path, fresh_namespace
+):
+    settings, state = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "state"
+    recorded = load_recording(release.version, settings, tmp_path / "guard.db", "notes")
+    restore_files(state, recorded["files"])
+    for name in ("moved", "held"):  # autostart would report a note whatever its cause
+        conn.lookupByName(name).setAutostart(False)
+    with distjob.connect(settings) as client:
+        guests = kept_off.find_in(state, Host(client, "host-a"), conn)
+        assert {text: is_fault for text, _, is_fault in guests} == {
+            "guest 'once' was kept off (its disk is missing)": True,
+            "guest 'saved' was kept off (its disk is missing)": True,
+            "autostart guest 'autostart' was kept off (its disk is missing)": True,
+            "guest 'moved' was not started, because it is on host 'host-b'": False,
+        }

@@ -12,10 +12,27 @@ from contextlib import closing
 import pytest
 
 import distjob
-from compat.releases import RELEASES, WITH_MARKERS, WITH_STEPS, WITH_WORKERS, environment_for
+from compat.releases import (
+    RELEASES,
+    WITH_CLEANUPS,
+    WITH_MARKERS,
+    WITH_STEPS,
+    WITH_WORKERS,
+    environment_for,
+)
 from distjob import worker
 from support.wait import until
-from support.workers import Worker, do, ending, module_for, nothing, running, step, until_aborted
+from support.workers import (
+    Worker,
+    do,
+    ending,
+    module_for,
+    nothing,
+    retry,
+    running,
+    step,
+    until_aborted,
+)
 
 with_0_5_0 = pytest.mark.parametrize("version", ["0.5.0"], indirect=True)
 
@@ -281,6 +298,39 @@ def test_job_of_an_old_worker_keeps_its_vm_if_the_new_handler_misses_its_step(se
         with Worker("blocking", settings, handlers, attempts=1):
             state, _, reason = ending(jobs, "vm", ticket)
     assert (state, reason.endswith("has not reached its step 'stop'")) == ("given up", True)
+
+
+@with_each(WITH_CLEANUPS)
+def test_old_worker_repeats_only_the_marked_cleanup_that_has_failed_in_a_new_one(settings, old):
+    def thaw():
+        raise distjob.JobFailed("the agent does not answer")
+
+    async def handler(job):
+        try:
+            await step(job, "copy", nothing, job)
+            await step(job, "thaw", thaw, cleanup=True)
+        finally:
+            await step(job, "delete", nothing, job, cleanup=True)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": handler}):
+            assert ending(jobs, "vm", ticket)[0] == "given up"
+        retry(jobs, "vm")
+        old(f"""{OLD_WORKER}
+            calls = []
+            def handler(job):
+                try:
+                    worker.step(job, "copy", calls.append, "copy")
+                    worker.step(job, "thaw", calls.append, "thaw", cleanup=True)
+                finally:
+                    worker.step(job, "delete", calls.append, "delete", cleanup=True)
+            def is_over():
+                return worker.outcome(jobs, "vm", {ticket!r}).state not in ("waiting", "running")
+            worker.run(jobs, dict(backup=handler), stop=when(is_over))
+            assert calls == ["thaw"], calls
+        """)
+        assert ending(jobs, "vm", ticket)[0] == "done"
 
 
 @pytest.mark.third_tier  # it checks released code, which cannot change
