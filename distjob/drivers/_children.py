@@ -10,12 +10,14 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
 from distjob.backend.greenlets import patched_by
 
 _THREAD_NAME = "distjob-exit"
+_POLL_INTERVAL = 0.01
 
 
 class ChildExit:
@@ -57,7 +59,7 @@ class ChildExit:
         # The lowest priority, because the program's own finalizers may need a client.
         util.Finalize(None, self._finalize, exitpriority=-sys.maxsize)
         # It may be too late for a finalizer. From Python 3.13 on, a main thread that runs
-        # finalizers counts as ended: a join would not wait for its jobs.
+        # finalizers counts as ended, so a new thread would not wait for its jobs.
         if util.is_exiting() and _waits_for_threads() and threading.current_thread().is_alive():
             self._call_after_threads()
 
@@ -66,7 +68,7 @@ class ChildExit:
         if not self._is_needed():
             return
         if _waits_for_threads() and _program_threads() - {threading.current_thread()}:
-            # A join could hang here: an executor stops its threads only after the finalizers.
+            # A wait could hang here: an executor stops its threads only after the finalizers.
             self._call_after_threads()
         else:
             self._handler()
@@ -74,24 +76,23 @@ class ChildExit:
     def _call_after_threads(self) -> None:
         """Call the handler in a thread that outlives the others, and for which the child waits."""
 
-        def join_and_call() -> None:
-            joined: set[threading.Thread] = set()
-            while (threads := _program_threads()) != joined:  # a thread can start another
-                for thread in threads:
-                    if thread.is_alive():
-                        thread.join()
-                joined = threads
+        def wait_and_call() -> None:
+            ended: set[threading.Thread] = set()
+            while (threads := _program_threads()) != ended:  # a thread can start another
+                # A join would block all greenlets if the thread is older than the monkey patches.
+                while any(thread.is_alive() for thread in threads):
+                    time.sleep(_POLL_INTERVAL)
+                ended = threads
             self._handler()
 
         with suppress(RuntimeError):  # too many threads; the sessions then expire
-            threading.Thread(target=join_and_call, name=_THREAD_NAME, daemon=False).start()
+            threading.Thread(target=wait_and_call, name=_THREAD_NAME, daemon=False).start()
 
 
 def _waits_for_threads() -> bool:
     """Return whether this process waits for its non-daemon threads at exit.
 
-    Under eventlet it waits for none. There, a join of the main thread would also block the whole
-    process, because that thread's lock is older than the monkey patches.
+    Under eventlet it waits for none, so a handler in a new thread would never finish.
     """
     return not patched_by("eventlet")
 

@@ -100,3 +100,30 @@ def test_child_with_green_threads_exits_and_writes_its_history(run, kind, hub):
     outcomes = {f"process:{task}": ["ended"] for task in tasks}
     outcomes |= {"process:no_client": [], "process:held_job": ["lost"]}
     assert run(kind, "fork", outcomes, hub) == outcomes
+
+
+PATCH_IN_CHILD = """
+import multiprocessing, sys
+
+kept = []
+
+def work():
+    from gevent import monkey; monkey.patch_all()
+    import time, distjob
+    from concurrent.futures import ThreadPoolExecutor
+
+    kept.extend([distjob.connect({"sqlite": {"path": sys.argv[1]}}), ThreadPoolExecutor()])
+    kept[-1].submit(time.sleep, 0.2)
+
+child = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+child.start()
+child.join(60)
+code = child.exitcode
+child.kill()
+sys.exit(code != 0)
+"""
+
+
+def test_child_that_applies_the_monkey_patches_itself_exits(tmp_path):
+    for _ in range(5):  # a join of the main thread would block in about half of the runs
+        subprocess.run([sys.executable, "-c", PATCH_IN_CHILD, tmp_path / "jobs.db"], check=True)
