@@ -218,7 +218,7 @@ class BaseLease:
         if held not in self._runner.state.holdings.dropped:
             held.end_note = "its lease was garbage-collected"
         if self._drop():
-            lease = f"{type(self).__name__} {self.job} of {held.key}, token {self.token},"
+            lease = f"{type(self).__name__} {held.title} of {held.key}, token {self.token},"
             outcome = "detached" if held.detaches else "ended"
             message = (
                 f"{lease} was garbage-collected and was never ended: its job is {outcome} in the"
@@ -342,7 +342,7 @@ class BaseLease:
         if not self._granted:  # in the frames of a begin that has failed
             return f"<{type(self).__name__} not granted>"
         status = "ended" if self.ended else "lost" if self.lost else f"{self.remaining:.1f} s left"
-        name = f"{type(self).__name__} {self.job} of {self._held.key}"
+        name = f"{type(self).__name__} {self._held.title} of {self._held.key}"
         return f"<{name}, token {self.token}, {status}>"
 
 

@@ -112,7 +112,7 @@ class Lease(BaseLease):
             LeaseLost: The job was lost before or during the block.
             NotOwner: The job was ended before the block.
         """
-        return CancelIfLost(self, f"the lease of {self.job}")
+        return CancelIfLost(self, f"the lease of {self._held.title}")
 
     @copy_doc(blocking.Lease.__enter__)
     async def __aenter__(self) -> Self:

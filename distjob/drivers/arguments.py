@@ -238,7 +238,7 @@ def _detaches_on_error(vm: str, on_error: object) -> bool | None:
 def nested_request(parent: HeldJob, api: str) -> JobRequest:
     """Describe a nested job of the async job ``parent``."""
     kind = parent.ticket.kind
-    api = check_label("api", api or f"{kind} step")
+    api = check_label("api", api or f"nested job of {kind}")
     return JobRequest(
         api,
         job=Job.ASYNC_NESTED,
