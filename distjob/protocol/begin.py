@@ -133,8 +133,8 @@ class _Stage(Enum):
 class _Attempt:
     """The life of one ticket, from its request to a grant, a refusal or its withdrawal.
 
-    Invariant: if `run` raises, the ticket leaves the record, or was never in it. The `stage` says
-    what the record may contain, and so decides the cleanup::
+    Invariant: if `run` raises, the ticket neither holds nor waits once its cleanup has run. The
+    `stage` says what the record may contain, and so decides that cleanup::
 
         state       the attempt                            next state
         REQUESTING  sends its ticket (`submit`)            QUEUED, CONFIRMING or DECIDED
@@ -146,11 +146,14 @@ class _Attempt:
     CONFIRMING. If the store has lost the ticket, the attempt sends it again, but its state never
     goes back. Before DECIDED, an exception has these effects on the ticket::
 
-        state       error of the store          timeout, ended session or close  cancellation
-        REQUESTING  withdrawn if it may be in   already withdrawn, or ends with  withdrawn
-                    the record                  its session
-        QUEUED      withdrawn                   as in REQUESTING                 withdrawn
-        CONFIRMING  withdrawn                   withdrawn in the background      withdrawn
+        state       error of the store     ended session or close       any other, or cancellation
+        REQUESTING  withdrawn if it may    ends with its session        withdrawn
+                    be in the record
+        QUEUED      withdrawn              ends with its session        withdrawn
+        CONFIRMING  withdrawn              withdrawn in the background  withdrawn
+
+    A timeout is raised only after `withdraw_on_timeout` has withdrawn the ticket, or has left that
+    to housekeeping. To withdraw an adoption means to detach its job again.
 
     If an outage makes the attempt withdraw its ticket, the caller gets `OutcomeUnknown`.
     """
@@ -214,7 +217,7 @@ class _Attempt:
         self.no_room = False
         """The store has refused the record with this ticket in its queue as too large."""
 
-        # What the hooks and the extensions are told. These fields decide no grant and no cleanup.
+        # What the hooks and the extensions are told.
         self.queued = False
         """The ticket has waited in the queue."""
         self.outcome_event_due = False
