@@ -11,6 +11,7 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
+from distjob._base import extensions
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.limits.announcements import ANNOUNCEMENT
 from distjob.limits.arguments import permit_items, permit_request
@@ -42,7 +43,15 @@ DURABLE = replace(BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
 ADOPT = AdoptRequest("test", kind=AsyncJob.BACKUP)
 POOL, ANNOUNCED = Key(RESOURCE, "pool"), Key(ANNOUNCEMENT, "vm")
 
-_LOCAL = (Wait, effects.Interrupt, effects.Spawn, effects.Call, effects.Report, effects.OnShard)
+LOCAL_EFFECTS = (
+    Wait,
+    effects.Interrupt,
+    effects.Spawn,
+    effects.Call,
+    effects.Report,
+    effects.OnShard,
+)
+"""The effects that send no request to the store."""
 
 
 class Cancelled(BaseException):
@@ -174,6 +183,15 @@ class Call:
     def lose_reply(self):
         return self.answer(BackendUnavailable("no reply", unanswered=True))
 
+    def lose_two_replies(self, kind):
+        """Let the store execute the next two requests of this type, and lose both replies.
+
+        The second failure takes longer than any call retries.
+        """
+        self.after(kind).lose_reply().after(kind)
+        self.peer.store.now += WAIT
+        return self.lose_reply()
+
     def until_waiting(self):
         """Run until the call would sleep."""
         while True:
@@ -220,7 +238,7 @@ def _matches(effect, kind, key):
 class Peer:
     """A client. A second peer in the same call stands for its connection to another shard."""
 
-    def __init__(self, server, name):
+    def __init__(self, server, name, *, history=False):
         self.store = server
         self.state = client_state(
             owner=Owner(name, "host", 1),
@@ -230,6 +248,7 @@ class Peer:
             pauses=True,
             has_ranges=True,
             reports_ends=True,
+            extensions=extensions(history),
         )
         self.reconnect()
         self.run(open_session)
@@ -243,7 +262,7 @@ class Peer:
         return self.start(operation, *args, **options).finish()
 
     def perform(self, effect):
-        if not isinstance(effect, _LOCAL) and _matches(effect, *self._refused):
+        if not isinstance(effect, LOCAL_EFFECTS) and _matches(effect, *self._refused):
             return BackendUnavailable("connection refused", full=self._full)
         try:
             return effect.perform(self)
