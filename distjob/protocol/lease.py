@@ -208,7 +208,13 @@ def _confirm_release(state: ClientState, held: HeldJob, update: UpdateResult[boo
     if maybe_ended and not may_remain:
         return
     # The record cannot show why the job is gone, so check that the session is still alive.
-    if not (yield from perform(KeepAlive(held.session.id))):
+    try:
+        is_alive = yield from perform(KeepAlive(held.session.id))
+    except BackendUnavailable as error:
+        if maybe_ended:  # this error would tell the caller that the job has not ended
+            raise OutcomeUnknown(f"{held.key}: {error}", **held.key.fields) from error
+        raise
+    if not is_alive:
         raise SessionEnded
     if not maybe_ended:
         held.ended = False
