@@ -18,6 +18,7 @@ from typing import TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown
 from distjob.protocol import ranges
 from distjob.protocol.effects import Op
 from distjob.protocol.retry import with_session
@@ -70,7 +71,7 @@ def _without(old: Saves, owner: str) -> Saves:
 
 def update(state: ClientState, vm: str, edit: Callable[[Saves], Saves]) -> Op[Saves]:
     """Apply ``edit`` atomically, and return its result. Raises as `protocol.update`."""
-    key, new = RangeKey(_RANGE, vm), Saves()
+    key, new, maybe_written = RangeKey(_RANGE, vm), Saves(), False
 
     def edit_value(stored: Versioned) -> bytes | None:
         nonlocal new
@@ -82,12 +83,20 @@ def update(state: ClientState, vm: str, edit: Callable[[Saves], Saves]) -> Op[Sa
         return replicated(state, msgspec.json.encode(new)) if new else None
 
     def attempt(session: Session) -> Op[Saves]:
+        nonlocal maybe_written
         if (yield from ranges.current_stage(state, session)) >= Stage.RANGES:
             try:
                 yield from rewrite(session, key, edit_value)
-            except BaseException:  # a late commit must not record an image after the next start
+            except BaseException as error:
+                # A late commit must not record an image after the next start.
                 session.mark_in_doubt(key)
+                maybe_written |= isinstance(error, BackendUnavailable) and error.unanswered
                 raise
         return new
 
-    return with_session(state, attempt)
+    try:
+        return (yield from with_session(state, attempt))
+    except (BackendUnavailable, ClientClosed) as error:
+        if maybe_written:
+            raise OutcomeUnknown(f"VM {vm!r}: {error}", vm=vm) from error
+        raise
