@@ -275,6 +275,29 @@ def test_renewal_gets_no_time_beyond_the_sessions_deadline(a, store, time_left):
     assert store.now + time_left() == a.state.session.deadline
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "cause"),
+    [
+        ({}, {}, "first"),
+        ({"unanswered": True}, {}, "first"),
+        ({"unanswered": True}, {"unanswered": True}, "first"),
+        ({}, {"unanswered": True}, "second"),  # the first text may deny any change
+        ({"unanswered": True}, {"refused": True}, "second"),
+    ],
+)
+def test_retry_without_time_gets_the_first_cause_but_keeps_its_own_doubt(a, first, second, cause):
+    def commit_twice(state):
+        with suppress(BackendUnavailable):
+            yield from commit_value(state.session, vm_key("vm"), 0, b"value")
+        yield from commit_value(state.session, vm_key("vm"), 0, b"value")
+
+    a.state.time_left = lambda: 0.0
+    call = start(a, commit_twice).answer(BackendUnavailable("first", **first))
+    with pytest.raises(BackendUnavailable, match=cause) as caught:
+        call.answer(BackendUnavailable("second", **second))
+    assert caught.value.unanswered == ("unanswered" in second)
+
+
 def test_long_waits_are_counted_and_logged_once(a, caplog):
     fill(a)
     for _ in range(3):

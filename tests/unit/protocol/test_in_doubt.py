@@ -14,13 +14,18 @@ runs whose commit got no reply, and after which the version changed.
 from __future__ import annotations
 
 import re
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Literal
 
 import pytest
 from msgspec.structs import replace
 
 from distjob._util import clock
-from distjob.errors import BackendUnavailable, OutcomeUnknown
+from distjob.backend.connection import StoreError
+from distjob.backend.runtime import run_sync
+from distjob.backend.wrappers import translate_errors
+from distjob.drivers.common import translate_error
+from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown
 from distjob.protocol.admin import evict
 from distjob.protocol.begin import begin
 from distjob.protocol.effects import (
@@ -175,6 +180,36 @@ def test_retry_after_the_deadline_does_not_hide_why_the_commit_is_in_doubt(
     stepper.answer(BackendUnavailable("the replicas lag behind", unanswered=True))
     with pytest.raises(OutcomeUnknown, match="the replicas lag behind"):
         stepper.answer(BackendUnavailable("no reply within 0.0 s"))
+
+
+def test_commit_stays_in_doubt_if_the_error_blames_contention(
+    state: ClientState, session: Session
+) -> None:
+    stepper, _ = start_request(state, session, timeout=0.0)
+    now = clock.monotonic()
+    state.clock = SimpleNamespace(monotonic=lambda: now, wall=clock.wall)
+    for version in 1, 2, 3:
+        stepper.answer(Stale(version, None))
+    stepper.answer(UNANSWERED)
+    with pytest.raises(OutcomeUnknown, match="other clients kept changing"):
+        stepper.answer(REFUSED)
+
+
+def test_closed_store_does_not_hide_that_a_commit_is_in_doubt(state: ClientState) -> None:
+    state.store_closed = True
+    assert translate_error(state, Settle("mine"), UNANSWERED) is UNANSWERED
+    assert isinstance(translate_error(state, Settle("mine"), REFUSED), ClientClosed)
+
+
+@pytest.mark.parametrize("applied", ["no", "unknown"])
+def test_backends_error_keeps_its_doubt_and_its_cause(applied: Literal["no", "unknown"]) -> None:
+    async def commit() -> None:
+        raise StoreError("failed", applied=applied) from cause
+
+    cause = OSError()
+    with pytest.raises(BackendUnavailable) as caught:
+        run_sync(translate_errors(commit()))
+    assert (caught.value.unanswered, caught.value.__cause__) == (applied == "unknown", cause)
 
 
 def test_read_that_fails_after_a_settle_raises_outcome_unknown(
