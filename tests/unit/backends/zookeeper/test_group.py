@@ -1,0 +1,48 @@
+"""Each member of a group commit learns whether it may have been applied."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from distjob.backend.connection import StoreError
+from distjob_zookeeper.group import Author, Groups
+
+
+def send_two(request):
+    """Send two commits in a group, and return what each member gets.
+
+    ``request`` stands for the server. It gets a function that sends the multi.
+    """
+
+    async def main():
+        async def send(multi, **_):
+            return await request(lambda: multi(Mock()))
+
+        groups = Groups(SimpleNamespace(request=send, timeout=60.0, where="here:1"))
+        commits = [Mock(path=path, wake=(), size=1) for path in ("a", "b")]
+        members = [groups.send(commit, Author("session", 1)) for commit in commits]
+        return await asyncio.gather(*members, return_exceptions=True)
+
+    return [getattr(result, "applied", result) for result in asyncio.run(main())]
+
+
+@pytest.mark.parametrize(("applied", "result"), [("unknown", "unknown"), ("no", None)])
+def test_members_are_sent_again_alone_only_if_the_group_was_not_applied(applied, result):
+    async def fail(_send):
+        raise StoreError("failed", applied=applied)
+
+    assert send_two(fail) == [result, result]
+
+
+@pytest.mark.parametrize(("is_sent", "applied"), [(True, "unknown"), (False, "no")])
+def test_members_of_a_cancelled_group_are_in_doubt_if_it_was_sent(is_sent, applied):
+    async def cancel(send):
+        if is_sent:
+            send()
+        raise asyncio.CancelledError
+
+    assert send_two(cancel) == [applied, applied]
