@@ -12,10 +12,24 @@ import pytest
 
 import distjob
 from distjob import JobFailed, worker
-from distjob.worker import aio, loop, stop
+from distjob.rules.labels import CALL, with_own_labels
+from distjob.worker import aio, attempt, loop, protocol, stop
+from distjob.worker.delegation import Delegation
+from distjob.worker.replay import Caller
 from support.store_requests import raises
 from support.wait import until
-from support.workers import TIMEOUT, do, ending, module_for, nothing, running, step, until_aborted
+from support.workers import (
+    TIMEOUT,
+    do,
+    ending,
+    in_thread,
+    is_stopping,
+    module_for,
+    nothing,
+    running,
+    step,
+    until_aborted,
+)
 
 on_asyncio = pytest.mark.parametrize("start", ["asyncio"], indirect=True)
 
@@ -102,9 +116,124 @@ def test_last_error_after_the_replayed_steps_runs_the_cleanup(start, end):
     assert (end()[0], backup.calls) == ("failed", ["snapshot", "copy", "delete"])
 
 
-def test_error_of_the_store_in_the_last_attempt_runs_no_cleanup(start, end):
-    start({"backup": (backup := Backup(copy=[distjob.BackendUnavailable("down")]))}, attempts=1)
+@pytest.mark.parametrize("error", [distjob.BackendUnavailable, distjob.OutcomeUnknown])
+def test_error_of_the_store_in_the_last_attempt_runs_no_cleanup(start, end, error):
+    start({"backup": (backup := Backup(copy=[error("down")]))}, attempts=1)
     assert (end()[0], backup.calls) == ("given up", ["snapshot", "copy"])
+
+
+def test_last_error_in_the_handlers_own_phase_runs_no_cleanup(start, end):
+    backup = Backup()
+
+    async def handler(job):
+        try:
+            await do(job.set_phase("copy"))
+            raise OSError
+        finally:
+            await backup.step(job, "delete")
+
+    start({"backup": handler}, attempts=1)
+    assert (end()[0], backup.calls) == ("given up", [])
+
+
+def test_last_error_during_a_libvirt_call_runs_no_cleanup(start, end):
+    async def begin_call(job):
+        await do(job.set_labels(with_own_labels({}, {CALL: "virDomainBackupBegin"})))
+        raise OSError
+
+    start({"backup": (backup := Backup(after_copy=[begin_call]))}, attempts=1)
+    assert (end()[0], backup.calls) == ("given up", ["snapshot", "copy"])
+
+
+def test_no_cleanup_starts_after_a_stop_that_has_interrupted_nothing(start, end, monkeypatch):
+    async def work(job):
+        backup.is_parked.set()
+        await in_thread(job, until, lambda: is_stopping(job))
+
+    monkeypatch.setattr(stop, "STEP_GRACE", TIMEOUT)
+    with start({"backup": (backup := Backup(copy=[work]))}):
+        assert backup.is_parked.wait(TIMEOUT)
+    assert backup.calls == ["snapshot", "copy"]
+    start({"backup": backup})
+    assert (end()[0], backup.calls[2:]) == ("done", ["delete"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "writes"),
+    [("no abort", 3), ("work", 1), ("marked", 3), ("other caller", 3), ("resumed", 1)],
+)
+def test_after_an_abort_only_a_new_cleanup_waits_for_the_replicas(
+    start, end, monkeypatch, kind, writes
+):
+    """The replicas fail to confirm two writes in a row. A fail-over could lose such a write."""
+    store_steps, phases, seen = Delegation.store_steps, [], []
+
+    def unconfirmed_twice(*arguments, phase, **options):
+        yield from store_steps(*arguments, phase=phase, **options)
+        phases.append(phase)
+        if phase and len(phases) <= 2:
+            raise distjob.OutcomeUnknown("the replicas lag behind")
+
+    async def handler(job):
+        if kind == "resumed":
+            await do(job.set_phase("step"))
+        if kind != "no abort":
+            await do(job._parent.abort("vm"))
+            await do(job.wait_abort())
+        caller = Caller(None, kind != "other caller", is_marked=kind in ("marked", "resumed"))
+        await job._attempt.steps.run("step", lambda: do(seen.append(len(phases))), caller)
+
+    monkeypatch.setattr(attempt, "RETRY_INTERVAL", 0.0)
+    monkeypatch.setattr(Delegation, "store_steps", unconfirmed_twice)
+    start({"backup": handler})
+    assert (end()[0], seen) == ("done", [writes])
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_step_delegates_only_once_the_replicas_know_of_it(start, end, monkeypatch, is_aborted):
+    update, accept, writes, seen = protocol.update, protocol.accept_unless_found, [], []
+
+    def unconfirmed_twice(*arguments, **fields):
+        yield from update(*arguments, **fields)
+        if "delegated" in fields:
+            writes.append(fields)
+            if len(writes) <= 2:
+                raise distjob.OutcomeUnknown("the replicas lag behind")
+
+    async def handler(job):
+        if is_aborted:
+            await do(job._parent.abort("vm"))
+            await do(job.wait_abort())
+        delegate = partial(module_for(job).delegate, job, "start", {"guest": None})
+        await step(job, "start all", delegate, cleanup=is_aborted)
+
+    monkeypatch.setattr(protocol, "update", unconfirmed_twice)
+    monkeypatch.setattr(
+        protocol, "accept_unless_found", lambda *a: seen.append(len(writes)) or accept(*a)
+    )
+    start({"backup": handler, "start": nothing})
+    assert (end()[0], seen[0]) == ("done", 3)
+
+
+@on_asyncio
+@pytest.mark.parametrize(("error", "state"), [(JobFailed, "failed"), (OSError, "given up")])
+def test_no_cleanup_runs_beside_a_delegated_job(jobs, start, end, error, state):
+    """A failure aborts that job first. After another error it goes on, so no cleanup starts."""
+    seen = []
+
+    async def handler(job):
+        await step(job, "snapshot", list)
+        call = asyncio.create_task(aio.delegate(job, "start", {"guest": None}))
+        try:
+            await asyncio.to_thread(until, lambda: "guest" in running(jobs))
+            raise error
+        finally:
+            call.cancel()
+            await asyncio.wait([call])
+            await step(job, "delete", asyncio.to_thread, lambda: seen.append(running(jobs)))
+
+    start({"backup": handler, "start": until_aborted}, attempts=1)
+    assert (end()[0], seen) == (state, [[]] if state == "failed" else [])
 
 
 def test_abort_retries_a_cleanup_that_has_failed(jobs, start, end):

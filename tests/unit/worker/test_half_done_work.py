@@ -167,6 +167,18 @@ def test_new_check_gives_the_job_up_and_the_old_handler_ends_it(case, errors, st
     assert (case.retry(old)[0], case.calls) == (state, ["change", "start"])
 
 
+def test_failure_before_the_latest_step_uses_all_attempts(case):
+    attempts = []
+
+    async def new(job):
+        attempts.append(job.accepted.attempts)
+        await case.step(job, "check")
+
+    case.errors = {"check": [JobFailed]}
+    case.run_until_parked(lambda job: step(job, "stop", case.park, job))
+    assert (case.run(new)[0], attempts) == ("given up", [1, 2])
+
+
 def test_new_check_does_not_roll_back_work_on_which_later_steps_rely(case):
     async def handler(job):
         with suppress(JobFailed):
@@ -424,6 +436,16 @@ def test_caught_failure_of_a_cleanup_does_not_keep_the_vm(case):
 
     case.errors = {"delete": [JobFailed]}
     assert case.run(handler) == ("failed", "full")
+
+
+@pytest.mark.parametrize("error", [JobFailed, OSError])
+def test_return_after_a_caught_error_of_a_cleanup_ends_the_job(case, error):
+    async def handler(job):
+        with suppress(error):
+            await case.cleanup(job, "delete")
+
+    case.errors = {"delete": [error]}
+    assert (case.run(handler)[0], case.calls) == ("done", ["delete"])
 
 
 @on_asyncio
