@@ -11,6 +11,7 @@ the handler. Otherwise it is given up, and says why. Five rules ensure that:
 2. No attempt continues work that a cleanup may have undone. So an error is stored before its
    cleanup starts, and a later attempt gets it in place of any new step before that cleanup. A step
    in another task or thread cannot see the handler's error, and counts as a cleanup for this rule.
+   A cleanup that follows no error stores none, so a step that a deploy adds before it runs late.
 3. A replay sees what the first run saw. An error has the same class. Between steps, an abort
    request shows from the check that first saw it, or once the replay has caught up.
 4. An attempt that has missed the latest started step, or whose cleanup was refused, cannot end the
