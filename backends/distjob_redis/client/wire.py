@@ -1,4 +1,4 @@
-"""Low-level access to redis-py connections. Only this module and `dialing` use private names.
+"""Low-level access to redis-py connections, through their private attributes.
 
 redis-py waits for each write and parses one reply at a time. So `StreamWire` writes to the
 connection's stream directly and reads it with its own hiredis parser. On the public API, a begin
@@ -9,7 +9,8 @@ A thread that waits on a subscription needs the socket. Polling instead costs a 
 of CPU time a minute, not 0.05. ``_re_auth_token`` is not for speed: it reveals new credentials.
 
 tests/unit/backends/test_private_names.py checks each private name. If one is missing,
-`PublicApiWire` is used instead, and `socket_of` returns None.
+`PublicApiWire` is used instead, and `socket_of` returns None. `dialing` and `tls` also override
+private methods, and have no such fallback.
 
 redis-py still sets up the connection (settings, TLS, credentials), and authenticates.
 """

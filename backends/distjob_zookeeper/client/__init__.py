@@ -7,6 +7,7 @@
 - `probes`: queries single servers, and finds out why a connection failed.
 - `factory`: creates kazoo clients from the settings or with the user's factory.
 
-Only kazoo's documented interfaces are used: the client, the handler, results and transactions. This
-package knows nothing about distjob's nodes.
+Besides kazoo's public client, handler, results and transactions, `factory` and `requests` use
+private names, for which there is no fallback. tests/unit/backends/test_private_names.py checks each
+of them. This package knows nothing about distjob's nodes.
 """
