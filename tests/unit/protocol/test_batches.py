@@ -71,6 +71,21 @@ def test_work_is_completed_after_an_error(store, a, unfinished, successes, error
     assert unfinished() == 0
 
 
+def test_same_loop_completes_the_work_after_two_failed_rounds(store, a, unfinished):
+    a.disconnect()
+    loop = a.start(housekeeping_loop)
+    for _ in range(2):
+        loop.before(Read | Commit).before(Wait)
+        while loop.effect.signal is not a.state.cleanup.housekeeping_wakeup:  # a retry's backoff
+            loop.step().before(Wait)
+    assert unfinished() == JOBS
+
+    a.reconnect()
+    store.now += TTL / 10
+    loop.before(Receive)
+    assert unfinished() == 0
+
+
 def test_work_is_completed_after_the_batch_itself_has_failed(store, a, unfinished, batch):
     with pytest.raises(MemoryError):
         batch.before(Spawn).answer(MemoryError())

@@ -132,6 +132,19 @@ def test_timeout_names_the_last_error_of_the_store(a):
     assert not error.unanswered
 
 
+def test_begin_without_a_place_names_its_vm_and_the_last_of_two_errors(store, a):
+    first, second, *others = fill(a)
+    first.answer(BackendUnavailable("no route to host"))
+    second.answer(BackendUnavailable("no reply", unanswered=True))
+    call = start(a, begin, "vm", MODIFY, WAIT)
+    error = call.raises(BackendUnavailable, "^VM 'vm': .*not sent.*is busy: no reply")
+    assert not error.unanswered  # the commit in doubt is another call's
+    for other in first, second, *others:
+        other.close()
+    assert a.holds(start(a, begin, "vm", MODIFY, WAIT).finish())
+    assert store.holders() == ["a"]
+
+
 @pytest.mark.parametrize("arguments", [(status, "vm"), (wait_idle, "vm", 1)])
 def test_retry_without_a_place_keeps_the_first_cause(a, arguments):
     call = start(a, *arguments).answer(BackendUnavailable("bad password", refused=True))
