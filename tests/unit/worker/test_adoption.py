@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from contextvars import copy_context
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from distjob import BackendUnavailable, ClientClosed, worker
+from distjob import BackendUnavailable, ClientClosed, OutcomeUnknown, worker
 from distjob.backend.runtime import run_sync
 from distjob.worker import blocking, loop, protocol, scan
 from support.store_requests import begin_closing, fail_once, intercepted, raises
@@ -150,6 +151,53 @@ def test_job_is_adopted_after_an_outage_or_a_lack_of_threads(jobs, stepped, monk
         until(lambda: jobs.status("vm").long.awaits_worker)
         stepped.scan()
         assert stepped.adopt() == adopted
+
+
+def test_each_run_of_failed_scans_is_logged_once(stepped, monkeypatch, caplog):
+    for outages in 1, 2:
+        with monkeypatch.context() as patch:
+            patch.setattr(scan, "scan", raises(BackendUnavailable("down")))
+            for _ in range(2):
+                stepped.scan()
+                assert stepped.adopt() == 0
+        assert caplog.text.count("cannot look for jobs, and keeps trying: down") == outages
+        stepped.scan()
+    assert stepped.adopt() == 1
+
+
+def test_jobs_are_adopted_after_two_failed_adoptions(jobs, stepped, monkeypatch):
+    worker.accept(jobs, "second", "backup")
+    stepped.scan()
+    with monkeypatch.context() as patch:
+        check = Mock(side_effect=[BackendUnavailable("down"), OutcomeUnknown("no reply")])
+        patch.setattr(protocol, "is_unchanged", check)
+        assert (stepped.adopt(), check.call_count) == (0, 2)
+    stepped.scan()
+    assert stepped.adopt() == 2
+
+
+@pytest.fixture
+def failing(stepped):
+    """Provide two hung attempts whose parents have ended, and whose first writes fail."""
+    attempts = [Mock(is_hung=True, is_finished=False) for _ in range(2)]
+    for attempt, error in zip(attempts, (BackendUnavailable, OutcomeUnknown), strict=True):
+        attempt.report_timeout = AsyncMock(side_effect=error("down"))
+        attempt.abort_if_unwanted = AsyncMock(side_effect=[error("down"), None])
+        stepped._worker._running[attempt] = error.__name__
+    stepped._worker._last_scan = Mock(has_lost_parent=lambda _: True)
+    return attempts
+
+
+def test_hung_handlers_leave_their_pool_although_two_reports_fail(stepped, failing):
+    run_sync(stepped._worker._release_hung())
+    for attempt in failing:
+        attempt.pool.remove.assert_called_once_with(attempt)
+
+
+def test_two_failed_aborts_of_unwanted_jobs_are_repeated(stepped, failing):
+    for rounds in 1, 2:
+        run_sync(stepped._worker._abort_unwanted())
+        assert [attempt.abort_if_unwanted.await_count for attempt in failing] == [rounds, rounds]
 
 
 @pytest.mark.parametrize("step", ["scan", "adopt"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -100,3 +101,32 @@ def test_released_claims_are_returned_despite_a_later_outage(placed, release, mo
     monkeypatch.setattr(given_up, "status", fail)
     assert release()
     assert "repeat the release" in caplog.text
+
+
+def test_two_jobs_that_cannot_be_ended_are_named_and_end_at_the_next_release(
+    jobs, other, monkeypatch, caplog
+):
+    for vm in "first", "second":
+        Host(jobs, "a").start(vm, f"guest-{vm}")
+        store_job(jobs, vm, given_up=True, labels=with_own_labels({}, {PLACED: "a"}))
+    errors = [distjob.OutcomeUnknown("no reply"), distjob.BackendUnavailable("down")]
+    with monkeypatch.context() as patch:
+        patch.setattr(given_up.admin, "discard", Mock(side_effect=errors))
+        assert len(other.release_claims("a", powered_off=True)) == 2
+    for error in errors:
+        assert f"may not have been ended ({error})" in caplog.text
+    assert len(jobs.list()) == 2
+    other.release_claims("a", powered_off=True)
+    assert jobs.list() == []
+
+
+def test_job_is_ended_by_the_release_after_two_failed_searches(jobs, release, monkeypatch, caplog):
+    store_job(jobs, "vm", labels=with_own_labels({}, {PLACED: "a"}), **GIVEN_UP)
+    with monkeypatch.context() as patch:
+        for name in "scan", "status":
+            patch.setattr(given_up, name, Mock(side_effect=distjob.BackendUnavailable("down")))
+        release()
+        release()
+    assert caplog.text.count("repeat the release: down") == 2
+    release()
+    assert jobs.status("vm").idle
