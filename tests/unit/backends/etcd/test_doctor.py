@@ -1,15 +1,18 @@
-"""The doctor's warnings about specific etcd releases, and about slow elections."""
+"""The doctor's warnings about specific etcd releases, slow elections and failed requests."""
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
+from distjob.backend.connection import StoreError
 from distjob.backend.threads import Threads
 from distjob_etcd import EtcdSettings
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.cluster import Cluster
 from distjob_etcd.client.members import Member
-from distjob_etcd.doctor import _check_election, _check_version
+from distjob_etcd.doctor import _check_alarms, _check_election, _check_version
 
 
 @pytest.fixture
@@ -51,3 +54,13 @@ def test_election_timeout_is_derived_from_the_shortest_ttl():
     assert finding.level == "warning"
     assert "raise session.ttl to 26" in finding.advice
     assert _check_election(8.0, timeout=2.0, ttl=26.0).level == "ok"
+
+
+def test_each_failure_to_read_the_alarms_is_a_warning_with_its_cause():
+    replies = [StoreError("reset"), StoreError("no leader"), rpc.AlarmResponse()]
+    cluster = Mock(request=AsyncMock(side_effect=replies))
+    for cause in "reset", "no leader":
+        [finding] = _check_alarms(cluster)
+        assert finding.level == "warning"
+        assert finding.what.endswith(f": {cause}")
+    assert list(_check_alarms(cluster)) == []

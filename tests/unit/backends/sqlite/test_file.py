@@ -298,6 +298,35 @@ def test_failed_commit_is_unanswered_only_if_it_was_applied(
     assert (store.read("vm").version != ABSENT) is applied
 
 
+@pytest.mark.parametrize("code", [sqlite3.SQLITE_BUSY, sqlite3.SQLITE_FULL])
+def test_failed_rollback_keeps_the_first_error_and_unlocks_the_file(
+    connect: Connect, code: int
+) -> None:
+    store: Any = connect()
+    session = store.open_session(10.0, "me")
+    file = store.operations.connection.database
+    sql, failed = file._conn, []
+
+    class FailingConnection:
+        def __getattr__(self, name: str) -> Any:
+            return getattr(sql, name)
+
+        def execute(self, text: str, *values: Any) -> sqlite3.Cursor:
+            if text not in ("COMMIT", "ROLLBACK"):
+                return sql.execute(text, *values)
+            failed.append(text)
+            error = sqlite3.OperationalError(f"{text} has failed")
+            error.sqlite_errorcode = code if text == "COMMIT" else sqlite3.SQLITE_IOERR
+            raise error
+
+    file._conn = FailingConnection()
+    with pytest.raises(BackendUnavailable, match="COMMIT has failed") as caught:
+        store.commit("vm", ABSENT, b"x", session, ())
+    assert failed == ["COMMIT", "ROLLBACK"]
+    assert not caught.value.unanswered
+    assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
+
+
 def test_all_operations_fail_after_close(connect: Connect) -> None:
     store = connect()
     session = store.open_session(10.0, "me")
