@@ -23,7 +23,7 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 TESTS = (
-    *("tests/unit", "tests/sim", "tests/contract", "-m", "not third_tier"),
+    *("tests/unit", "tests/sim", "tests/contract", "-m", "not third_tier and not dev_extra"),
     *("--part=stores", "--part=other", "--ignore=tests/unit/project"),
 )
 """Every store and API, without clusters and without the tests that need the ``dev`` extra."""

@@ -7,6 +7,9 @@
 A test has the tier that tiers.toml gives its file, unless it is marked ``second_tier`` or
 ``third_tier``. Its repetitions on further stores, APIs and clusters come later; see `tier_of`.
 A run that names files or folders, or uses ``-k``, selects from all tiers.
+
+``.ci/matrix.py`` also runs later tiers, with only the ``test`` extra. It omits the tests that are
+marked ``dev_extra``.
 """
 
 from __future__ import annotations
@@ -45,6 +48,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="the tier of tests to run (default: 1, or all if paths or -k are given)",
     )
     parser.addoption("--part", action="append", choices=PARTS, help="run only these parts")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "dev_extra: needs more than the extra test")
 
 
 @functools.cache

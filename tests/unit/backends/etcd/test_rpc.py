@@ -86,6 +86,7 @@ def test_generated_code_matches_the_proto_file() -> None:
 
 
 @pytest.mark.second_tier
+@pytest.mark.dev_extra
 def test_fields_match_the_upstream_etcd_messages() -> None:
     """Compares with pyetcd, a fork of python-etcd3, which is imported in a separate process."""
     script = (
