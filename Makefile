@@ -101,8 +101,8 @@ programs:  ## install the programs of other projects that the libvirt tests run,
 	$(BIN)/pip --python /usr/bin/python3 install -q --no-compile --upgrade --target build/programs/debian .
 	tests/scripts/download_suites.sh build/programs
 
-matrix:  ## test the oldest and newest client libraries on the installed Pythons
-	$(PYTHON) .ci/matrix.py
+matrix:  ## test the oldest and newest client libraries on each Python; installs Docker and Pythons if they are missing
+	.ci/run matrix
 
 newest:  ## run the contract and fault tests on server images built from Debian testing
 	SUITE=testing TAG=testing deploy/build-images.sh

@@ -48,9 +48,7 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: make venv
-      - run: make worlds COUNT=20000
-      - run: make limits-worlds COUNT=300
+      - run: .ci/run worlds
 
   campaigns:
     runs-on: ubuntu-24.04
@@ -64,9 +62,7 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: make venv
-      - run: make campaign STORE=${{ matrix.store }} SECONDS=1200 SEED=${{ github.run_number }}
-      - run: make limits-campaign STORE=${{ matrix.store }} SECONDS=600 SEED=${{ github.run_number }}
+      - run: env "DISTJOB_TEST_SEED=$GITHUB_RUN_NUMBER" .ci/run campaigns ${{ matrix.store }}
       - uses: actions/upload-artifact@v4
         if: always()
         with: {name: "campaign-${{ matrix.store }}", path: build/campaigns}
@@ -79,5 +75,4 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: make venv
-      - run: make links
+      - run: .ci/run links

@@ -24,9 +24,7 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: make venv
-      - run: make docs
-      - run: make package TAG=${{ github.ref_name }}
+      - run: .ci/run package "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist, if-no-files-found: error}
 

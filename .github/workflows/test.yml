@@ -15,11 +15,7 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: make venv
-      - run: make lint
-      - run: make types
-      - run: make docs
-      - run: make fast
+      - run: .ci/run fast
 
   gate:
     runs-on: ubuntu-24.04
@@ -31,18 +27,18 @@ jobs:
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
       - run: sudo env "PATH=$PATH" .ci/run  # the tests of the libvirt hook need root
 
-  matrix:  # oldest and newest client libraries on each Python
+  matrix:  # the oldest client libraries, and the newest on each Python
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        entry: [oldest, "3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
-        with: {persist-credentials: false}
+        with: {persist-credentials: false, fetch-depth: 0}
       - uses: actions/setup-python@v5
-        with:
-          python-version: |
-            3.11
-            3.12
-            3.13
-            3.14
-            3.15
-      - run: make matrix
+        with: {python-version: "3.12"}
+      - uses: mamba-org/setup-micromamba@v2  # for the other Pythons
+        with: {init-shell: none}
+      - run: sudo env "PATH=$PATH" .ci/run matrix ${{ matrix.entry }}
