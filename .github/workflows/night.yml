@@ -15,14 +15,14 @@ jobs:
       matrix:
         part: [gate, stores, clusters, production, libvirt, hosts, other, versions]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with: {init-shell: none}
       - run: sudo env "PATH=$PATH" "DISTJOB_TEST_SEED=$GITHUB_RUN_NUMBER" .ci/run full ${{ matrix.part }}  # the tests of the libvirt hook and of stock hosts need root
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with: {name: "results-${{ matrix.part }}", path: build/results.tsv}
 
@@ -32,11 +32,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: {pattern: results-*, path: build/parts}
       - run: sudo env "PATH=$PATH" .ci/run check build/parts/*/results.tsv
 
@@ -44,9 +44,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
       - run: .ci/run worlds
 
@@ -58,12 +58,12 @@ jobs:
       matrix:
         store: [sqlite, redis, redis-sentinel, redis-cluster, etcd, etcd-cluster, zookeeper, zookeeper-cluster]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
       - run: env "DISTJOB_TEST_SEED=$GITHUB_RUN_NUMBER" .ci/run campaigns ${{ matrix.store }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with: {name: "campaign-${{ matrix.store }}", path: build/campaigns}
 
@@ -71,8 +71,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
       - run: .ci/run links

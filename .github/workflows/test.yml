@@ -11,9 +11,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
       - run: .ci/run fast
 
@@ -21,9 +21,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}  # the upgrade tests run the released commits
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}  # must match the host's apt packages, from which images are built
       - run: sudo env "PATH=$PATH" .ci/run  # the tests of the libvirt hook need root
 
@@ -35,10 +35,10 @@ jobs:
       matrix:
         entry: [oldest, "3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false, fetch-depth: 0}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
-      - uses: mamba-org/setup-micromamba@v2  # for the other Pythons
+      - uses: mamba-org/setup-micromamba@v3  # for the other Pythons
         with: {init-shell: none}
       - run: sudo env "PATH=$PATH" .ci/run matrix ${{ matrix.entry }}

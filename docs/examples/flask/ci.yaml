@@ -15,7 +15,7 @@ jobs:
       zookeeper:
         image: zookeeper:3.9
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: |
           python3 -m venv .venv
           . .venv/bin/activate
