@@ -25,7 +25,7 @@ lint:  ## run ruff and import-linter
 types:  ## run mypy --strict
 	$(BIN)/mypy
 
-fast:  ## run the library's short unit tests (a minute, no server)
+fast:  ## run the library's short unit tests (a minute and a half, no server)
 	$(BIN)/python -m pytest --tier 1 tests/unit \
 	$(addprefix --ignore=tests/unit/,bench cli project support testing)
 
