@@ -174,6 +174,7 @@ def test_existing_client_supplies_neither_timeouts_nor_the_database(module, seco
 
 
 @pytest.mark.second_tier
+@pytest.mark.dev_extra
 def test_proxy_of_a_client_is_not_taken_for_a_factory():
     from werkzeug.local import LocalProxy
 
