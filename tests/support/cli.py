@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import subprocess
 import sys
 from typing import Any
@@ -11,9 +12,21 @@ from click.testing import CliRunner, Result
 from distjob.cli.app import cli
 
 
+class _ResultOfClick81(Result):
+    """A result whose ``output`` has both streams, as from click 8.2 on, but not interleaved."""
+
+    @property
+    def output(self) -> str:
+        return self.stdout + self.stderr
+
+
 def invoke(*args: object) -> Result:
-    """Run ``distjob`` with the given arguments in this process."""
-    return CliRunner().invoke(cli, [str(arg) for arg in args])
+    """Run ``distjob`` with the given arguments in this process, and capture each stream."""
+    words = [str(arg) for arg in args]
+    if "mix_stderr" not in inspect.signature(CliRunner).parameters:
+        return CliRunner().invoke(cli, words)
+    # By default, click 8.1 writes stderr into stdout.
+    return _ResultOfClick81(**vars(CliRunner(mix_stderr=False).invoke(cli, words)))
 
 
 def python(script: str) -> subprocess.CompletedProcess[str]:

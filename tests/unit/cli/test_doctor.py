@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 import sqlite3
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from click.testing import CliRunner, Result
 
-from distjob.cli.app import cli
 from distjob.config import load, open_backend
+from support.cli import invoke
+
+if TYPE_CHECKING:
+    from click.testing import Result
 
 
 def doctor(*arguments: object) -> Result:
-    return CliRunner().invoke(cli, ["doctor", *map(str, arguments)])
+    return invoke("doctor", *arguments)
 
 
 @pytest.fixture(autouse=True)

@@ -19,13 +19,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from distjob.cli.app import cli
 from distjob.client import connect
 from distjob.config import json_schema, load
 from distjob.errors import ConfigError
 from distjob_sqlite import paths
+from support.cli import invoke
 
 pytestmark = pytest.mark.second_tier
 NOBODY = 65534
@@ -159,7 +158,7 @@ def test_xdg_state_home_is_ignored_unless_absolute(
     monkeypatch.setenv("XDG_STATE_HOME", state)
     path = user / ".local" / "state" / "distjob" / "jobs.db"
     assert load().section.path == str(path)
-    stdout = CliRunner().invoke(cli, ["config", "path"]).output
+    stdout = invoke("config", "path").output
     reason = "XDG_STATE_HOME is not an absolute path" if state else "XDG_STATE_HOME is not set"
     assert reason in stdout
 
@@ -324,7 +323,7 @@ def test_config_path_shows_the_store_and_how_it_was_selected(
     path = user / ".local" / "state" / "distjob" / "jobs.db"
 
     def lines(*options: str) -> list[str]:
-        result = CliRunner().invoke(cli, ["config", "path", *options])
+        result = invoke("config", "path", *options)
         assert (result.exit_code, result.stderr) == (0, "")
         return result.stdout.splitlines()
 
@@ -348,11 +347,11 @@ def test_config_path_shows_the_store_and_how_it_was_selected(
     file.write_text("{backend: redis, redis: {url: 'redis://:hunter2@redis1:6379/0'}}")
     assert lines()[2].startswith("store: redis RedisSettings(url='redis://:***@redis1:6379/0'")
     file.write_text("backend: nothing")
-    assert CliRunner().invoke(cli, ["config", "path"]).exit_code == 78
+    assert invoke("config", "path").exit_code == 78
 
 
 def test_config_path_shows_the_default_for_root(root: Path) -> None:
-    stdout = CliRunner().invoke(cli, ["config", "path"]).output
+    stdout = invoke("config", "path").output
     assert f"store: sqlite {root / 'jobs.db'}\n  sqlite.path is not set; this is root's" in stdout
 
 
