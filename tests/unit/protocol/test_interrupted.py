@@ -183,6 +183,7 @@ def begin_and_end(jobs: Client, kind: str) -> None:
             pass
 
 
+@pytest.mark.timeout(600)  # "limits" computes for 35 s on Python 3.15, and shares its core
 @pytest.mark.parametrize("kind", ["orphan", "many", "limits"])
 def test_interrupted_begin_or_end_leaves_nothing_held(
     kind: str, server: MemoryServer, other: Client
