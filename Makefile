@@ -1,6 +1,7 @@
 # Run `make venv` first. PYTHON selects its interpreter.
 PYTHON ?= python3
 COUNT ?= 1000
+FIRST ?= 0
 DEPTH ?= 1
 SECONDS ?= 600
 OPERATIONS ?= 200
@@ -57,11 +58,11 @@ evacuation:  ## with the same delays, run PLAN (small or large) with migrations 
 region:  ## measure HOSTS hosts and ten workers for SECONDS on STORE (redis, etcd or zookeeper); needs the libvirt extra
 	PYTHONPATH=tests $(BIN)/python -m support.region.run $(or $(STORE),redis) --hosts $(HOSTS) --seconds $(SECONDS)
 
-worlds:  ## run COUNT simulations of each profile
-	$(BIN)/python -m distjob.testing.sim.world --count $(COUNT)
+worlds:  ## run COUNT simulations of each profile, from the seed FIRST
+	$(BIN)/python -m distjob.testing.sim.world --seed $(FIRST) --count $(COUNT)
 
 limits-worlds:  ## run COUNT simulations of limits and shared locks for each profile
-	$(BIN)/python -m distjob.testing.sim.world --limits --count $(COUNT)
+	$(BIN)/python -m distjob.testing.sim.world --limits --seed $(FIRST) --count $(COUNT)
 
 explore:  ## explore all schedules of short scripts with DEPTH deviations (above 1, only the four main scripts)
 	$(BIN)/python -m distjob.testing.explore --depth $(DEPTH) $(if $(filter-out 1,$(DEPTH)),--main)

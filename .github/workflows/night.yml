@@ -40,15 +40,19 @@ jobs:
         with: {pattern: results-*, path: build/parts}
       - run: sudo env "PATH=$PATH" .ci/run check build/parts/*/results.tsv
 
-  worlds:
+  worlds:  # 20,000 seeds; one job would exceed its time limit
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        first: ["0", "4000", "8000", "12000", "16000"]
     steps:
       - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - uses: actions/setup-python@v7
         with: {python-version: "3.12"}
-      - run: .ci/run worlds
+      - run: env "DISTJOB_TEST_SEED=${{ matrix.first }}" .ci/run worlds
 
   campaigns:
     runs-on: ubuntu-24.04
