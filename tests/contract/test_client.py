@@ -276,7 +276,7 @@ def test_waiting_nested_job_fails_when_its_async_job_ends(clients, pool):
     step = pool.submit(migration.nested)
     until(lambda: queued_controllers(b, "vm") == ["a"])
     migration.end()
-    with pytest.raises(NotOwner, match=r"'vm'.*step of save"):
+    with pytest.raises(NotOwner, match=r"'vm'.*nested job of save"):
         step.result(EVENT_TIMEOUT)
     query.end()
     assert a.list() == []

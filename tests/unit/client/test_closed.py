@@ -223,11 +223,11 @@ def test_call_on_a_lease_of_a_closed_client_raises_client_closed(client: Any, na
     step = job.nested()
     other = client.begin("other", "modify", agent="query")
     client.close()
-    for lease in (job, step, other):
+    for lease, title in (job, job.job), (step, "nested job of save"), (other, other.job):
         if name in public_methods(type(getattr(lease, "_target", lease))):
             error = error_from(LEASE_CALLS[name], lease)
             assert type(error) is ClientClosed
-            assert f"VM {lease.vm!r}: {lease.job} (token {lease.token})" in str(error)
+            assert f"VM {lease.vm!r}: {title} (token {lease.token})" in str(error)
 
 
 @pytest.mark.parametrize("name", LOCAL_LEASE_CALLS)
