@@ -38,7 +38,7 @@ class Fault(Enum):
 
 
 class Aftermath(Enum):
-    """What follows the second failure."""
+    """The store's behaviour after the second failure."""
 
     RECOVERY = auto()
     LATE_RECOVERY = auto()
@@ -66,7 +66,7 @@ class Case(NamedTuple):
     is_applied: Callable[[], object]
     """Returns whether the store shows the change."""
     after_error: Literal["undone", "finished"] | None = None
-    """What the background work must make of the change after an error, if that is defined."""
+    """The expected result of the background cleanup after an error, if there is one."""
     denies: Callable[[DistjobError], bool] = denies_change
     errors: tuple[type[DistjobError], ...] = (BackendUnavailable, OutcomeUnknown)
 

@@ -1,4 +1,4 @@
-"""What `Listening` tells its receiver when a subscription fails twice in a row."""
+"""Test the errors and events of `Listening` when a subscription fails twice in a row."""
 
 from __future__ import annotations
 
