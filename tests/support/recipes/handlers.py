@@ -1,0 +1,4 @@
+"""The rows for the handlers of workers."""
+
+RECIPES = []
+NO_RECIPES = []

@@ -1,0 +1,4 @@
+"""The rows for shell commands and scripts."""
+
+RECIPES = []
+NO_RECIPES = []
