@@ -42,7 +42,7 @@ from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
-from distjob.protocol.requests import JobRequest, Request
+from distjob.protocol.requests import AdoptRequest, JobRequest, Request
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
@@ -475,11 +475,12 @@ class Client(BaseClient):
             WrongJob: No async job is running, or it has another type or ticket.
             DistjobError: Any other error of `begin`.
         """
+        return self._adopt(vm, arguments.adopt_request(vm, kind, ticket, api, on_error, hold=hold))
+
+    def _adopt(self, vm: str, request: AdoptRequest) -> AsyncJobLease:
         connection = self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
-        request = arguments.adopt_request(
-            vm, kind, ticket, api, on_error, hold=hold
-        ).with_on_granted(lease._attach)
+        request = request.with_on_granted(lease._attach)
         return lease._acquire(limits_ops.adopt(connection.state, check_vm(vm), request))
 
     def abort(

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 import click
 
+from distjob._internal import adopt_orphaning
 from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import (
     EnumChoice,
@@ -25,15 +26,18 @@ from distjob.cli.options import (
 )
 from distjob.cli.output import exit_on_signals, print_message, quiet_on_success
 from distjob.cli.run.execute import (
+    discard_command,
     inherited_descriptors,
     open_client,
     require_linux,
     run_under_lease,
 )
 from distjob.cli.run.watchdog import Policy
+from distjob.client import Client
 from distjob.config import load
 from distjob.errors import DistjobError
 from distjob.lease import AsyncJobLease
+from distjob.placement.twins import discard_twin
 from distjob.rules.jobs import AsyncJob
 
 
@@ -66,8 +70,9 @@ def adopt(
     It also gets DISTJOB_PHASE and DISTJOB_PROGRESS, as last set by the previous owner, and
     DISTJOB_ABORT, the reason of a pending abort request.
 
-    If COMMAND exits with 0, the job ends. Otherwise the job is detached again, and keeps its phase.
-    The job's permits in resources pass to COMMAND, and stay taken until the job ends.
+    If COMMAND exits with 0, the job ends, even if it was a manual hold. Otherwise the job is
+    detached again, and keeps its phase. It also stays if this process is killed. The job's permits
+    in resources pass to COMMAND, and stay taken until the job ends.
 
     Exit codes: as for "distjob run"; 1 if there is no such job, --ticket names another job, or
     the job still has an owner.
@@ -77,28 +82,35 @@ def adopt(
     settings = load(source)
     with quiet_on_success(), exit_on_signals(), open_client(settings) as client:
         vm = resolve(client, vm)
+        before = client.status(vm).long
         with advising_uuid(client, vm):
-            lease = client.adopt(vm, AsyncJob(kind), ticket=ticket, api=api)
+            lease = adopt_orphaning(client, vm, AsyncJob(kind), ticket, api)
         with _detach_on_exit(lease):
+            if before is not None and before.on_hold:
+                print_message(
+                    f'VM {vm!r}: this ends the manual hold "{lease.phase}". If the command'
+                    " succeeds, the VM is free. To put it on hold again, use distjob hold"
+                )
             progress, abort = lease.progress, lease.abort_requested
-            code = run_under_lease(
+            result = run_under_lease(
                 client,
                 lease,
                 command,
                 settings=settings,
-                finish=lambda code: _finish(lease, code),
+                finish=lambda result: _finish(client, lease, result.code),
                 policy=Policy(max_hold, kill_after, leave_running),
                 descriptors=descriptors,
                 DISTJOB_PHASE=lease.phase,
                 DISTJOB_PROGRESS="" if progress is None else f"{progress.done:.12g}",
                 DISTJOB_ABORT="" if abort is None else abort.reason or "no reason given",
             )
-        sys.exit(code)
+        sys.exit(result.code)
 
 
-def _finish(lease: AsyncJobLease, code: int) -> None:
+def _finish(client: Client, lease: AsyncJobLease, code: int) -> None:
     if code == 0:
         lease.end()
+        discard_twin(client, lease.vm, lease.labels)
     else:
         _detach(lease, f"the command exited with {code}")
 
@@ -119,4 +131,5 @@ def _detach_on_exit(lease: AsyncJobLease) -> Iterator[None]:
 def _detach(lease: AsyncJobLease, reason: str) -> None:
     lease.detach()
     text = f"VM {lease.vm!r}: {lease.job} (token {lease.token}) is detached again: {reason}"
-    print_message(f"{text}. Adopt or discard it")
+    discard = discard_command(lease.vm, lease.ticket)
+    print_message(f"{text}. Adopt it again, or check the VM and run {discard}")

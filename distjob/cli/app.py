@@ -112,15 +112,16 @@ def cli(obj: object) -> None:
     \b
         distjob demo
 
-    Run a script only while it holds the VM's modify job:
+    Run a command only while it holds the VM's modify job:
 
     \b
-        distjob run vm-42 --job modify -- ./attach-disk.sh
+        distjob run vm-42 --job modify -- virsh attach-disk vm-42 /dev/sdb vdb
 
-    Run at most two backups at a time, on all hosts together:
+    Run at most two backups at a time, and keep the VM locked if its backup fails:
 
     \b
-        distjob run vm-42 --async backup --limit backups=2 -- ./backup.sh
+        distjob run vm-42 --async backup --on-owner-loss orphan \\
+            --limit backups=2 -- ./backup.sh
 
     Show the holders and waiters of a VM, or watch all VMs:
 

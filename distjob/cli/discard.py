@@ -13,8 +13,9 @@ from distjob.cli.output import (
     print_result,
 )
 from distjob.cli.output.rows import describe_job
-from distjob.client import Client, connect
-from distjob.rules.labels import TWIN, as_label
+from distjob.client import connect
+from distjob.placement.twins import discard_twin
+from distjob.rules.labels import TWIN
 from distjob.rules.status import JobStatus
 
 
@@ -41,15 +42,8 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
         with advising_uuid(client, vm):
             discarded = client.discard(vm, ticket=ticket)
         _report_discarded(vm, discarded)
-        if twin := discarded.labels.get(TWIN):
-            _discard_twin(client, twin, vm)
-
-
-def _discard_twin(client: Client, twin: str, vm: str) -> None:
-    """Discard the job on ``twin`` if it has no owner and was begun together with that on ``vm``."""
-    job = client.status(twin).long
-    if job is not None and job.left and job.labels.get(TWIN) == as_label(vm):
-        _report_discarded(twin, client.discard(twin, ticket=job.ticket))
+        if twin := discard_twin(client, vm, discarded.labels):
+            _report_discarded(discarded.labels[TWIN], twin)
 
 
 def _report_discarded(vm: str, job: JobStatus) -> None:

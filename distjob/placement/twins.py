@@ -25,6 +25,7 @@ from distjob.placement.names import find_named, is_uuid
 from distjob.protocol.begin_many import Item
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
 from distjob.rules.labels import TWIN, as_label
+from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
 
@@ -116,6 +117,18 @@ def begin_async_jobs(
         )
     leases = begin_items(client, items, wait, limits)
     return {vm: cast("AsyncJobLease", leases[vm]) for vm in labels}
+
+
+def discard_twin(client: Client, vm: str, labels: Mapping[str, str]) -> JobStatus | None:
+    """Discard the twin of the job with these ``labels``, which has ended on ``vm``.
+
+    Return the twin, or None if there is none or it has an owner.
+    """
+    if twin := labels.get(TWIN):
+        job = client.status(twin).long
+        if job is not None and job.left and job.labels.get(TWIN) == as_label(vm):
+            return client.discard(twin, ticket=job.ticket)
+    return None
 
 
 def _has_twin(client: Client, guest: str, name: str) -> bool:

@@ -161,10 +161,14 @@ class AdoptRequest(Request, frozen=True, gc=False):
     kind: AsyncJob | None = None
     last_ticket: str = ""
     """Adopt only the job that this ticket id selects (see `tickets_of`). Empty means any."""
+    on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE
+    """ORPHAN replaces the job's policy. RELEASE leaves it as it is."""
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         ticket = super().ticket(session, owner, wall)
-        return msgspec.structs.replace(ticket, job=self.job, kind=self.kind)
+        return msgspec.structs.replace(
+            ticket, job=self.job, kind=self.kind, on_owner_loss=self.on_owner_loss
+        )
 
     def edit(
         self,

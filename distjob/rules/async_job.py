@@ -124,7 +124,8 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
         return Verdict.NOT_OWNER, record
     if record.paused:  # the store refuses grants for now, and an adoption is a grant
         return Verdict.BUSY, record
-    policy = running.ticket.on_owner_loss
+    # The new owner can ask that the job outlive it, but cannot withdraw an earlier owner's request.
+    policy = ticket.on_owner_loss if ticket.stays else running.ticket.on_owner_loss
     more = copy_labels(running.ticket.more, ticket.more)
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=more)
     earlier = [*_earlier_tickets(running), running.ticket.id]

@@ -29,6 +29,8 @@ from distjob.cli.options import (
 )
 from distjob.cli.output import EX_LOST, exit_on_signals, print_message, quiet_on_success
 from distjob.cli.run.execute import (
+    Result,
+    discard_command,
     inherited_descriptors,
     open_client,
     require_linux,
@@ -68,7 +70,7 @@ from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label, with
 @click.option(
     "--on-owner-loss",
     type=EnumChoice(OnOwnerLoss),
-    help="Whether the async job stays if COMMAND is killed. Default: orphan for migration-out.",
+    help="Whether the async job stays if COMMAND fails. Default: orphan for migration-out.",
 )
 @permit_options
 @click.option("--wait", type=Seconds(), metavar="S", help="How long to wait, in total.")
@@ -99,12 +101,15 @@ def run(
 
     \b
         distjob run vm-42 --job modify -- virsh attach-disk vm-42 /dev/sdb vdb
-        distjob run vm-42 --async backup --wait 600 -- ./backup.sh vm-42
-        distjob run vm-42 vm-43 --job modify -- ./swap-disks.sh
-        distjob run vm-42 --job modify --shared template-7 -- ./clone.sh
+        distjob run vm-42 --async backup --on-owner-loss orphan -- ./backup.sh
+        distjob run vm-42 vm-43 --job query -- ./compare-disks.sh
+        distjob run vm-42 --async maintenance --on-owner-loss orphan \\
+            --shared template-7 -- ./clone.sh
         distjob run --limit host-a/builds=10 -- ./build.sh
 
-    With a VM, give --job, --agent (or both), or --async.
+    With a VM, give --job, --agent (or both), or --async. For work of several steps, and for work
+    that continues without COMMAND, give --async and --on-owner-loss orphan. Otherwise the job ends
+    even if COMMAND is stopped halfway.
 
     --limit, --shared and --exclusive can be repeated, and need no VM. COMMAND starts when all jobs
     and permits are held, and is stopped if one of them is lost. The permits end with the job, and
@@ -123,7 +128,7 @@ def run(
     give --leave-running. "distjob abort" sends SIGTERM to all processes of COMMAND.
 
     With --on-owner-loss orphan, the job stays without an owner if this process or COMMAND is killed
-    or stopped, or COMMAND fails, because its work may continue. "distjob discard" ends it. For a
+    or stopped, or COMMAND fails. Check the VM, and then end the job with "distjob discard". For a
     migration out of one VM this is the default, but after a failure only if the guest's placement
     or LIBVIRT_DEFAULT_URI shows the source. "distjob libvirt sync" then ends the job, too.
 
@@ -168,16 +173,20 @@ def run(
             requests = dict.fromkeys(labels, _job_type(job, agent, kind))
             leases = client.begin_many(requests, api=api, labels=labels, wait=wait, limits=permits)
 
-        def finish(code: int) -> None:
-            if migrates and code and any(each.abort_requested for each in jobs.values()):
+        stays = orphans  # if the lease is lost, the job's policy decides
+
+        def finish(result: Result) -> None:
+            nonlocal stays
+            if migrates and result.code and any(each.abort_requested for each in jobs.values()):
                 advise_domjobabort(lease.vm, lease.labels, command)
-            if orphans:
-                _end_or_detach(lease, code, explicit=on_owner_loss is not None, permits=permits)
+            stays = orphans and _may_continue(lease, result, explicit=on_owner_loss is not None)
+            if stays:
+                lease.detach()
             if not leases.ended:
                 leases.end()
 
         policy = Policy(max_hold, kill_after, leave_running)
-        code = run_under_lease(
+        result = run_under_lease(
             client,
             leases,
             command,
@@ -187,7 +196,11 @@ def run(
             descriptors=descriptors,
             vms=vms,
         )
-        sys.exit(code)
+        if stays:
+            _report_orphan(lease, permits)
+        elif kind and result.was_stopped and on_owner_loss != OnOwnerLoss.ORPHAN:
+            _report_unfinished(vms, AsyncJob(kind))
+        sys.exit(result.code)
 
 
 def _check_async_options(
@@ -225,32 +238,44 @@ def _record_source(client: Client, lease: AsyncJobLease, program: str) -> None:
         raise
 
 
-def _end_or_detach(lease: AsyncJobLease, code: int, *, explicit: bool, permits: Permits) -> None:
-    """End an orphaning job, or detach it if its work may continue.
+def _may_continue(lease: AsyncJobLease, result: Result, *, explicit: bool) -> bool:
+    """Return whether an orphaning job must stay, because its work may be unfinished or continue.
 
     ``explicit`` is whether the user gave ``--on-owner-loss orphan``.
     """
-    source_known = SOURCE in lease.labels
-    if code == EX_LOST or code > 128:
-        stays = True
-    elif code in (0, 126, 127):  # the command has succeeded, or has not run
-        stays = False
-    elif SOURCE_ID in lease.labels:
+    if result.code == 0 or not result.has_run:
+        return False
+    if result.code == EX_LOST or result.code > 128:
+        return True
+    if result.code in (126, 127) and not explicit:
+        # A shell has not found virsh. Any other script may have done some steps before that.
+        return False
+    if SOURCE_ID in lease.labels:
         from distjob.cli.libvirt import idle_host_of
 
-        stays = (host := idle_host_of(lease.vm)) is None or host[1] != lease.labels[SOURCE_ID]
-    else:
-        # No sync could end a job without a source, so by default a failure must not leave one.
-        stays = source_known or explicit
-    if not stays:
-        lease.end()
-        return
-    lease.detach()
-    sync = "distjob libvirt sync or " if source_known else ""
+        return (host := idle_host_of(lease.vm)) is None or host[1] != lease.labels[SOURCE_ID]
+    # No sync could end a job without a source, so by default a failure must not leave one.
+    return SOURCE in lease.labels or explicit
+
+
+def _report_orphan(lease: AsyncJobLease, permits: Permits) -> None:
+    unless = ", unless it was evicted" if lease.lost else ""
     taken = f" Its permits in {', '.join(map(repr, permits))} stay taken." if permits else ""
+    sync = "distjob libvirt sync or " if SOURCE in lease.labels else ""
     print_message(
-        f"VM {lease.vm!r}: {lease.job} stays without an owner, because its work may continue."
-        f"{taken} When it is over, run {sync}distjob discard"
+        f"VM {lease.vm!r}: {lease.job} stays without an owner{unless}, because its work may be"
+        f" unfinished or may continue.{taken} When the work is over and you have checked the VM,"
+        f" run {sync}{discard_command(lease.vm, lease.ticket)}"
+    )
+
+
+def _report_unfinished(vms: tuple[str, ...], kind: AsyncJob) -> None:
+    """Warn that the async jobs of a stopped command do not stay."""
+    subject = f"VM {vms[0]!r}" if len(vms) == 1 else f"VMs {', '.join(map(repr, vms))}"
+    each = "" if len(vms) == 1 else ", in a separate run for each VM"
+    print_message(
+        f"{subject}: the command was stopped, so its work may be unfinished, but async {kind} does"
+        f" not stay. To keep the VM locked in this case, use --on-owner-loss orphan{each}"
     )
 
 

@@ -15,13 +15,16 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from shlex import quote
+from typing import NamedTuple
 
 from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, fail, print_message
+from distjob.cli.run.enclosing import enclosing_advice
 from distjob.cli.run.supervise import RENEWAL_INTERVAL, Outcome, supervise
 from distjob.cli.run.watchdog import Policy, restore_locale
 from distjob.client import Client, connect
 from distjob.config import Settings
-from distjob.errors import DistjobError, LeaseLost
+from distjob.errors import DistjobError, JobTimeout, LeaseLost
 from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
@@ -35,6 +38,17 @@ _JOB_VARIABLES = re.compile(
 _PERMIT_VARIABLES = re.compile(r"DISTJOB_RESOURCE(_TOKEN|_FENCE)?")
 _EXEC_EXIT_CODES = {errno.ENOENT: 127, errno.ENOTDIR: 127}
 """As in shells: 127 if the program is not found. Any other failure of exec gives 126."""
+
+
+class Result(NamedTuple):
+    """How a command has ended."""
+
+    code: int
+    """The exit code of ``run`` or ``adopt``."""
+    has_run: bool
+    """Whether the command was started. A script that has run can also exit with 126 or 127."""
+    was_stopped: bool
+    """Whether a signal, an abort, the time limit or the loss of the lease has cut it short."""
 
 
 def require_linux() -> None:
@@ -62,12 +76,12 @@ def run_under_lease(
     command: tuple[str, ...],
     *,
     settings: Settings,
-    finish: Callable[[int], None],
+    finish: Callable[[Result], None],
     policy: Policy,
     descriptors: Sequence[int],
     vms: Sequence[str] = (),
     **extra_env: str,
-) -> int:
+) -> Result:
     """Run ``command`` while ``lease`` is held.
 
     An abort request stops the command, unless the command was started with that request in
@@ -78,15 +92,15 @@ def run_under_lease(
         lease: The lease, or the leases on several VMs or resources.
         command: The program and its arguments.
         settings: The client's settings, for the session TTL.
-        finish: Called with the exit code to end or detach the job.
+        finish: Called to end or detach the job, unless the lease is lost.
         policy: When and how to stop the command.
         descriptors: Open files that the command inherits.
         vms: The VMs whose jobs the command's variables describe. The default is all of them.
         **extra_env: Additional environment variables for the command.
 
     Returns:
-        The exit code. It is 0 only if the store has confirmed that the job was held until the
-        command ended.
+        The result. Its exit code is 0 only if the store has confirmed that the job was held until
+        the command ended.
     """
     leases = [lease] if isinstance(lease, Lease) else list(lease.values())
     abortable = [item for item in leases if isinstance(item, AsyncJobLease)]
@@ -114,18 +128,38 @@ def run_under_lease(
     code = _exit_code(outcome, command[0])
     for item in leases if code else ():
         item._held.error = _describe_failure(outcome, code)  # noqa: SLF001  for the history
+    result = _result(outcome, code)
     if lease_expiring and lease.lost:
         # A lost lease cannot be ended or detached, and its loss was reported above.
-        return code
+        return result
     try:
         lease.check()
-        finish(code)
+        finish(result)
     except DistjobError as error:
         print_message(str(error))
         if code == 0:
             print_message("the command exited with 0, but the job may have been lost before that")
-            return EX_LOST
-    return code
+            return result._replace(code=EX_LOST)
+    return result
+
+
+def discard_command(vm: str, ticket: str) -> str:
+    """Return the command that ends this job once it has no owner, and never a later job."""
+    return f"distjob discard {quote(vm)} --ticket {quote(ticket)}"
+
+
+def _result(outcome: Outcome, code: int) -> Result:
+    has_run = not (outcome.not_started or outcome.exec_errno)
+    causes = (
+        outcome.aborted,
+        outcome.timed_out,
+        outcome.lease_lost,
+        outcome.watchdog_killed,
+        outcome.background_stopped,
+        outcome.signalled,  # a script with a trap exits with a code of its own choice
+        code > 128,
+    )
+    return Result(code, has_run, was_stopped=has_run and code != 0 and any(causes))
 
 
 def _environment(leases: Sequence[Lease]) -> dict[str, str]:
@@ -266,6 +300,8 @@ def _report_waiting(event: Event) -> None:
             f"{'resource' if event.resource else 'VM'} {event.vm!r}: {event.job} waits for"
             f" {'; '.join(blockers) or 'earlier requests'}"
         )
+        if advice := enclosing_advice(job.owner for job in event.blockers):
+            print_message(advice)
 
 
 @contextmanager
@@ -274,6 +310,10 @@ def open_client(settings: Settings) -> Iterator[Client]:
     client = connect(settings, hooks=[LogHook(), _report_waiting])
     try:
         yield client
+    except JobTimeout as error:
+        if advice := enclosing_advice(holder.ticket.owner for holder in error.blockers):
+            error.add_note(advice)
+        raise
     finally:
         try:
             client.close()

@@ -68,6 +68,8 @@ class Outcome(NamedTuple):
     """The command was stopped because of a request to abort the job."""
     background_stopped: bool = False
     """The command's background processes were stopped after a signal."""
+    signalled: bool = False
+    """This process has received a signal that asks the command to stop."""
     overdue: bool = False
     """The command could not be stopped before the lease's local deadline."""
     watchdog_killed: bool = False
@@ -200,6 +202,8 @@ class _Supervision:
                 self.send_message("resume 0")
             elif number in FORWARDED_SIGNALS:
                 self.send_message(f"signal {number}")
+                if number not in (signal.SIGUSR1, signal.SIGUSR2):
+                    self.outcome = self.outcome._replace(signalled=True)
         return True
 
     def receive(self) -> bool:

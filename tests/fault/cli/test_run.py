@@ -22,7 +22,7 @@ import pytest
 from distjob import Fence, Slot
 from distjob._util import clock
 from distjob.cli.demo.processes import freeze
-from support.run_command import TTL, RunHarness, wait_for_exit
+from support.run_command import DISTJOB, TTL, RunHarness, wait_for_exit
 
 
 def child_of(pid: int) -> int:
@@ -444,7 +444,8 @@ def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: Run
         (("--async", "migration-out"), "kill -KILL $$", True),
         (("--async", "migration-out"), "exit 1", False),
         (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 1", True),
-        (("--async", "migration-out", "--on-owner-loss", "orphan"), "no-such-command", False),
+        (("--async", "migration-out"), "no-such-command", False),
+        (("--async", "migration-out", "--on-owner-loss", "orphan"), "true; no-such-command", True),
         (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 0", False),
         (("--async", "migration-out", "--on-owner-loss", "release"), "kill -KILL $$", False),
         (("--async", "backup", "--on-owner-loss", "orphan"), "kill -KILL $$", True),
@@ -459,6 +460,62 @@ def test_orphaning_job_stays_if_its_work_may_continue(
         # `long` is the VM's async job: a long job, such as a migration.
         assert (client.status("vm").long is not None) == stays == ("stays without an owner" in err)
     assert "libvirt sync" not in err  # it cannot end a job whose host is unknown
+
+
+def test_orphaning_job_ends_if_the_command_cannot_be_started(harness: RunHarness) -> None:
+    options = ("--async", "backup", "--on-owner-loss", "orphan")
+    assert wait_for_exit(harness.run("no-such-command", options=options))[0] == 127
+    with harness.client() as client:
+        assert client.status("vm").idle
+
+
+@pytest.mark.parametrize("stop", ["abort", "hold", "signal", "eviction"])
+@pytest.mark.parametrize("policy", [(), ("--on-owner-loss", "orphan")], ids=["default", "orphan"])
+def test_stopped_command_is_reported_as_unfinished(harness: RunHarness, stop, policy) -> None:
+    options = ("--async", "backup", *policy, *(("--hold", "1") if stop == "hold" else ()))
+    script = "trap 'exit 1' TERM; echo ready; while :; do sleep 0.1; done"
+    run = harness.run("sh", "-c", script, options=options)
+    run.stdout.readline()
+    with harness.client() as client:
+        if stop == "abort":
+            client.abort("vm")
+        elif stop == "signal":
+            run.terminate()
+        elif stop == "eviction":
+            client.evict("vm", [client.status("vm").long.ticket])
+        last_line = wait_for_exit(run)[2].splitlines()[-1]
+        job = client.status("vm").long
+
+    assert "work may be unfinished" in last_line
+    assert last_line.endswith("use --on-owner-loss orphan") == (not policy)
+    assert (job is not None) == (bool(policy) and stop != "eviction")
+    assert job is None or last_line.endswith(f"distjob discard vm --ticket {job.ticket}")
+
+
+@pytest.mark.parametrize(
+    ("options", "script"), [(("--async", "backup"), "exit 1"), (("--job", "modify"), "kill $$")]
+)
+def test_own_failure_or_a_sync_job_gets_no_advice_to_keep_the_vm(harness, options, script) -> None:
+    code, _, err = wait_for_exit(harness.run("sh", "-c", script, options=options))
+    assert code != 0
+    assert "--on-owner-loss" not in err
+
+
+def test_inner_run_names_the_enclosing_run_but_no_other_holder(harness: RunHarness) -> None:
+    def run(vm: str) -> tuple[str, ...]:
+        return (*DISTJOB, "run", vm, "--job=modify", "--wait=0", f"--config={harness.config}", "--")
+
+    outer = harness.run(*run("between"), *run("vm"), "true")
+    code, _, err = wait_for_exit(outer)
+    assert code == 75
+    assert f"(pid {outer.pid}) is a parent of this process, such as an enclosing" in err
+
+    other = harness.run("cat", stdin=subprocess.PIPE)
+    with harness.client() as client:
+        harness.until(lambda: client.status("vm").holders)
+    code, _, err = wait_for_exit(harness.run("true", options=("--job=modify", "--wait=0")))
+    assert (code, "enclosing" in err) == (75, False)
+    assert wait_for_exit(other)[0] == 0
 
 
 def test_on_owner_loss_without_an_async_job_is_refused(harness: RunHarness) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -11,7 +12,7 @@ from distjob import errors
 from distjob.cli.app import cli
 from distjob.client import Client
 from distjob.rules.jobs import AsyncJob
-from support.cli import invoke
+from support.cli import invoke, process
 
 
 def test_release_hint_quotes_the_vm_name(config: Path) -> None:
@@ -127,3 +128,17 @@ def test_until_accepts_the_time_that_hold_prints(config: Path) -> None:
     printed = first.partition("until ")[2].partition('"')[0]
     assert printed.startswith("2099-07-01 12:00 ")
     assert f'until {printed}"' in invoke("hold", "vm-2", *options, printed).stdout
+
+
+@pytest.mark.parametrize("is_hold", [True, False])
+def test_adopt_says_that_it_ends_a_hold(config: Path, client: Client, is_hold) -> None:
+    if is_hold:
+        invoke("hold", "vm", "--reason", "new disk", "--config", config)
+    else:
+        client.begin_async("vm", "maintenance", labels={"_exclusive": "yes"}).detach()
+
+    adopted = process("adopt", "vm", "maintenance", "--config", config, "--", "true", stderr=PIPE)
+
+    assert adopted.returncode == 0
+    assert ('this ends the manual hold "new disk"' in adopted.stderr) == is_hold
+    assert client.status("vm").idle

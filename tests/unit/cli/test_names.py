@@ -54,6 +54,12 @@ def test_a_hold_by_name_holds_name_and_uuid_and_one_discard_ends_both(client, ho
     assert busy(client) == []
 
 
+def test_adopt_ends_a_hold_by_name_on_both_name_and_uuid(client: Client, host: Host) -> None:
+    invoke("hold", "web-1", "--reason", "new disk")
+    assert process("adopt", "web-1", "maintenance", "--", "true").returncode == 0
+    assert busy(client) == []
+
+
 def test_discard_leaves_a_separate_hold_on_the_name(client: Client, host: Host) -> None:
     invoke("hold", "web-1", "--reason", "new disk")
     client.discard("web-1")
