@@ -19,7 +19,7 @@ const work = async (fence, lost) => {
   await Promise.race([once(process.stdin, "data"), once(lost, "abort")]);
   return "done";
 };
-console.log(await withJob("vm", "modify", work).catch((error) => error.message));
+console.log(await withJob("vm", oneStep, work).catch((error) => error.message));
 process.exit();
 """
 
@@ -38,7 +38,7 @@ def test_program_holds_a_job_through_the_command(start, tmp_path, event):
         first = node.stdout.readline().decode()
         other.end()
         if event == "busy":
-            assert first == "modify of vm was not granted: exit code 75\n"
+            assert first == "the job on vm was not granted: exit code 75\n"
             return
         [holder] = jobs.status("vm").holders
         assert f"sync={holder.token}" in first
@@ -46,7 +46,7 @@ def test_program_holds_a_job_through_the_command(start, tmp_path, event):
             assert node.communicate(b"\n", timeout=60)[0] == b"done\n"
         elif event == "evicted":
             jobs.evict("vm", [holder.ticket])
-            assert node.stdout.readline() == b"modify of vm was lost\n"
+            assert node.stdout.readline() == b"the job on vm was lost\n"
         else:
             node.kill()
         jobs.wait_idle("vm", wait=60)

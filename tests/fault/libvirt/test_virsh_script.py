@@ -1,4 +1,4 @@
-"""The guide's backup script, with virsh and a real guest."""
+"""The guide's backup script, with a real guest. test_interrupted_recipes.py interrupts it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from pathlib import Path
 import pytest
 
 import distjob
+from support.recipes.backup_script import BackupOfRunningGuest
+from support.recipes.recipe import run_undisturbed
+from support.recipes.scene import new_scene
 from support.under_exec import environment, started_host, write_settings
 from support.wait import until
 
@@ -51,3 +54,42 @@ def test_one_job_covers_all_steps_of_the_backup_script(tmp_path, start) -> None:
         subprocess.run(["qemu-img", "check", "-q", tmp_path / "web-1.qcow2"], check=True)
         assert not jobs.list()
         guest.destroy()
+
+
+@pytest.fixture
+def backup(tmp_path):
+    """Provide the recipe with its process, which stands in the middle of its copy."""
+    with new_scene(tmp_path / "scene") as scene:
+        recipe = BackupOfRunningGuest(scene)
+        scene.variables["STOP_AT"] = "during the copy"
+        assert scene.await_point(recipe.start())
+        yield recipe
+
+
+def test_backup_refuses_a_leftover_overlay_after_the_job_was_discarded(backup) -> None:
+    backup.process.kill_all()
+    backup.scene.go_on()
+    backup.finish(backup.process)
+    backup.discard()
+    earlier_copy = backup.copy.read_bytes()
+
+    assert not backup.finish(backup.start())
+
+    assert "run merge.sh first" in backup.process.output
+    assert backup.copy.read_bytes() == earlier_copy
+    assert backup.is_locked()
+    backup.follow_advice()
+    run_undisturbed(backup)
+
+
+def test_guest_that_is_powered_off_during_the_backup_stays_locked_until_the_merge(backup) -> None:
+    with backup.scene.jobs.begin(backup.vm, "destroy"):
+        backup.guest.destroy()
+    backup.scene.go_on()
+
+    assert not backup.finish(backup.process)
+
+    assert backup.is_locked()
+    backup.scene.run(re.search(r"start it first with `(.*?)`", GUIDE.read_text())[1])
+    backup.follow_advice()
+    run_undisturbed(backup)

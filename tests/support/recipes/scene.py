@@ -34,6 +34,8 @@ class Process:
 
     def __init__(self, popen, log):
         self.popen, self._log = popen, log
+        self.pids = {popen.pid}
+        """Its own id, and those of the descendants that were killed with it."""
 
     @property
     def output(self):
@@ -57,6 +59,7 @@ class Process:
         for pid in reversed(family):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+        self.pids.update(family)
         self.wait()
 
 
@@ -130,7 +133,7 @@ class Scene:
     def expire_sessions_of(self, process):
         """End the sessions of a dead process, as the store does after the TTL."""
         jobs = [job for vm in self.jobs.list() for job in (*vm.holders, *vm.waiters)]
-        sessions = {job.session for job in jobs if job.alive and job.pid == process.popen.pid}
+        sessions = {job.session for job in jobs if job.alive and job.pid in process.pids}
         with closing(open_backend(load(self.config))) as store:
             for session in sessions:
                 store.close_session(session)

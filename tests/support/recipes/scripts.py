@@ -1,4 +1,192 @@
-"""The rows for shell commands and scripts."""
+"""The rows for shell commands and scripts. backup_script.py has the one with a real guest."""
 
-RECIPES = []
-NO_RECIPES = []
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+
+from support.recipes.backup_script import BackupOfRunningGuest, BackupOfStoppedGuest, Merge
+from support.recipes.command import Command
+from support.recipes.examples import examples
+from support.recipes.recipe import ABORT, FAILURE, SIGKILL, SIGTERM, NoRecipe
+from support.recipes.scene import TIMEOUT
+from support.servers.plan import skip_missing
+from support.wait import until
+
+OTHER_SYSTEMS, CLI = "docs/howto/other-systems.md", "docs/reference/cli.md"
+RUNBOOKS = "docs/howto/runbooks.md"
+TWO_STEPS = """#!/bin/sh
+point "before the first step" || exit 1
+rm -f finished; touch unfinished
+point "between the steps" || exit {code}
+rm unfinished; touch finished
+point "after the last step" || exit 1
+"""
+KUBECTL = """#!/bin/sh
+if [ "$1" = create ]; then
+    point "before create" || exit 1
+    grep -q "vmiName: vm-42" || exit 1
+    rm -f finished polled; touch unfinished
+    point "after create" || exit 1
+    echo virtualmachineinstancemigration.kubevirt.io/vm-42-x
+elif [ ! -e polled ]; then
+    point "before the first poll" || exit 1
+    touch polled; printf Running
+else
+    point "before the last poll" || exit 1
+    rm -f unfinished; touch finished; printf Succeeded
+fi
+"""
+
+
+class OnStub(Command):
+    """A command whose work is recorded in the files "unfinished" and "finished"."""
+
+    def is_whole(self):
+        return not (self.scene.folder / "unfinished").exists()
+
+    def follow_advice(self):
+        (self.scene.folder / "unfinished").unlink(missing_ok=True)  # the platform or the operator
+        self.discard()
+
+    def check_result(self):
+        assert (self.scene.folder / "finished").exists(), "the work has not been done"
+
+
+class OpenStack(OnStub):
+    name, platform, vm = "OpenStack", "a stub of openstack", "0c5f3a62-77a1-4d7e-9a51-6f1f0e0d2b11"
+    sources = ((OTHER_SYSTEMS, "openstack server migrate"),)
+
+    def __init__(self, scene):
+        super().__init__(scene)
+        scene.variables["SERVER_ID"] = self.vm
+        scene.write("bin/openstack", TWO_STEPS.format(code=1))
+
+
+class Proxmox(OnStub):
+    name, platform, vm = "Proxmox", "a stub of vzdump", "101"
+    sources = ((OTHER_SYSTEMS, "vzdump"),)
+
+    def __init__(self, scene):
+        super().__init__(scene)
+        scene.write("bin/vzdump", TWO_STEPS.format(code=255))
+
+
+class KubeVirt(OnStub):
+    name, platform, vm = "KubeVirt", "a stub of kubectl", "prod/vm-42"
+    sources = ((OTHER_SYSTEMS, "./migrate.sh"), (OTHER_SYSTEMS, "kubectl create"))
+
+    def __init__(self, scene):
+        super().__init__(scene)
+        scene.write("migrate.sh", self.texts[1])
+        scene.write("bin/kubectl", KUBECTL)
+        scene.write("bin/sleep", "#!/bin/sh\ncommand -p sleep 0.02\n")
+
+
+class ReadersScript(OnStub):
+    """A command that runs a script which the reader writes. One step calls a missing program."""
+
+    platform, vm = "a stub of the reader's script", "vm-42"
+
+    def __init__(self, scene):
+        super().__init__(scene)
+        [script] = re.findall(r"-- \./(\S+)", self.line)
+        scene.write(script, TWO_STEPS.format(code=127))
+        scene.variables["VM"] = self.vm
+        limits = {"cluster/migrations": 5}
+        scene.config.write_text(f'{scene.config.read_text()[:-1]}, "limits": {limits}}}')
+
+    def start(self, *, time_limit=False):
+        _, command, _vm, kind, *_ = shlex.split(self.line)
+        if command == "adopt":  # the job has the default policy, which ends it with its owner
+            lease = self.scene.jobs.begin_async(self.vm, kind.replace("-", " "))
+            lease.detach()
+            self.scene.variables["TICKET"] = lease.ticket
+        return super().start(time_limit=time_limit)
+
+
+def readers_script(*sources):
+    """Return a row for the same command on one or more pages."""
+    page, words = sources[0]
+    name = words if page in (CLI, RUNBOOKS) else f"{words} in the help of {page}"
+    return type("Row", (ReadersScript,), {"name": name, "sources": sources})
+
+
+class Node(OnStub):
+    name, platform, vm = "Node.js", "a stub of the reader's work", "vm-42"
+    sources = ((OTHER_SYSTEMS, "withJob"),)
+    interruptions = (ABORT, SIGTERM, SIGKILL, FAILURE)  # the recipe sets no time limit
+    PROGRAM = """
+    import { execFile } from "node:child_process";
+    import { promisify } from "node:util";
+    await withJob("vm-42", severalSteps, (_, signal) => promisify(execFile)("./work", { signal }));
+    """
+
+    def __init__(self, scene):
+        if not shutil.which("node"):
+            skip_missing("node is not installed")
+        super().__init__(scene)
+        scene.write("main.mjs", self.texts[0] + self.PROGRAM)
+        scene.write("work", TWO_STEPS.format(code=1))
+        self.line = "node main.mjs"
+
+    def finish(self, process):
+        has_succeeded = super().finish(process)
+        # After SIGTERM, `distjob run` outlives the program for a moment.
+        until(lambda: not any(job.alive for job in self.holders()), TIMEOUT)
+        return has_succeeded
+
+    def check_that_it_says_so(self, how, process):
+        if how != SIGKILL:
+            until(lambda: "distjob discard" in process.output, TIMEOUT)
+        super().check_that_it_says_so(how, process)
+
+    def holders(self):
+        return self.scene.jobs.status(self.vm).holders
+
+
+RECIPES = [
+    BackupOfRunningGuest,
+    BackupOfStoppedGuest,
+    Merge,
+    OpenStack,
+    Proxmox,
+    KubeVirt,
+    Node,
+    readers_script((CLI, "backup.sh vm-42")),
+    readers_script((CLI, "migrate.sh")),
+    readers_script((CLI, "clone.sh")),
+    readers_script((CLI, "finish-migration.sh"), ("distjob adopt", "finish-migration.sh")),
+    readers_script((RUNBOOKS, "clean-up.sh")),
+    readers_script(("distjob", "./backup.sh")),
+    readers_script(("distjob", "finish-backup.sh")),
+    readers_script(("distjob run", "backup.sh")),
+    readers_script(("distjob run", "clone.sh")),
+]
+
+ONE_CALL = "The command makes one call of libvirt, which is atomic."
+NO_WORK = "The command changes no VM."
+UNCHANGED_PROGRAM = "Each libvirt call of the program has its own job."
+NO_RECIPES = [
+    NoRecipe(OTHER_SYSTEMS, "resizing", NO_WORK),
+    NoRecipe(OTHER_SYSTEMS, "virsh setmem", ONE_CALL),
+    NoRecipe(OTHER_SYSTEMS, "guard admit", ONE_CALL),
+    NoRecipe("docs/howto/libvirt.md", "distjob.yaml -- sushy-emulator", UNCHANGED_PROGRAM),
+    NoRecipe("docs/howto/libvirt.md", "1,3 -- sushy-emulator", UNCHANGED_PROGRAM),
+    NoRecipe("docs/howto/libvirt.md", "virt-xml", UNCHANGED_PROGRAM),
+    NoRecipe("distjob libvirt exec", "virt-xml", UNCHANGED_PROGRAM),
+    NoRecipe(CLI, "virsh attach-disk", ONE_CALL),
+    NoRecipe(CLI, "build.sh", "The command holds a permit, and no VM."),
+    NoRecipe(CLI, "qemu-system", "The command starts one process."),
+    NoRecipe(CLI, "--job abort", NO_WORK),
+    NoRecipe("distjob", "virsh attach-disk", ONE_CALL),
+    NoRecipe("distjob run", "virsh attach-disk", ONE_CALL),
+    NoRecipe("distjob run", "compare-disks.sh", NO_WORK),
+    NoRecipe("distjob run", "build.sh", "The command holds a permit, and no VM."),
+    *(  # the checks at the end of a procedure
+        NoRecipe(*each, NO_WORK)
+        for each in examples()
+        if re.search(r"-- (echo ok|printenv DISTJOB_TOKEN\) &&)$", each.text)
+    ),
+]

@@ -98,7 +98,7 @@ COMMANDS = [
     pytest.param(args, id=f"{block}: {shlex.join(args)}")
     for block in [*_blocks_of_kind("console", "sh"), *_INDENTED]
     for command in _commands(block)
-    for part in re.split(r"&&|\|\||[;|]", command)
+    for part in re.findall(r"""(?:'[^']*'|"[^"]*"|[^;|])+""", command.replace("&&", ";"))
     if (args := shlex.split(re.sub(r"\s\d?[<>].*", "", part), comments=True))
 ]
 DISTJOB_COMMANDS = [case for case in COMMANDS if Path(case.values[0][0]).name == "distjob"]
