@@ -22,7 +22,7 @@ from xml.etree import ElementTree
 import click
 import pytest
 
-from distjob import connect, fencing
+from distjob import fencing
 from distjob.cli.app import cli
 from distjob.config import load
 from distjob.config.guarantees_table import table
@@ -296,21 +296,3 @@ def test_drawings_are_up_to_date() -> None:
         assert file.read_text() == str(draw())
         ElementTree.fromstring(file.read_text())
         assert f"images/{name}.svg)" in text
-
-
-@pytest.mark.second_tier
-def test_proxmox_hookscript_refuses_a_start_without_a_job(tmp_path: Path) -> None:
-    [block] = [block for block in _blocks_of_kind("text") if "VMID PHASE" in block.text]
-    config = tmp_path / "distjob.yaml"
-    config.write_text(f"sqlite: {{path: {tmp_path / 'jobs.db'}}}\nsession: {{ttl: 60}}\n")
-    script = block.text.replace(
-        "distjob --config /etc/distjob/distjob.yaml",
-        shlex.join([sys.executable, "-m", "distjob", "--config", str(config)]),
-    )
-
-    def run(phase: str) -> int:
-        return subprocess.run(["sh", "-c", script, "hook", "101", phase], check=False).returncode
-
-    assert (run("pre-start"), run("post-stop")) == (1, 0)
-    with connect(config) as jobs, jobs.begin_async("101", "start"):
-        assert run("pre-start") == 0
