@@ -32,11 +32,12 @@ def test_each_example_that_uses_a_job_is_in_the_table():
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("row", "how"), list(cases()))
-def test_interrupted_recipe_leaves_its_vm_whole_or_locked(row, how, tmp_path):
+def test_interrupted_recipe_leaves_its_vm_whole_or_locked(row, how, tmp_path, request):
     folders, failures = (tmp_path / str(number) for number in itertools.count()), []
 
     def attempt(run, *arguments):
         with new_scene(next(folders)) as scene:
+            scene.fixture = request.getfixturevalue  # for servers that outlive a scene
             try:
                 run(row(scene), *arguments)
             except AssertionError as error:
