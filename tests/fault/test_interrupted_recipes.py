@@ -48,7 +48,7 @@ def test_interrupted_recipe_leaves_its_vm_whole_or_locked(row, how, tmp_path, re
 
     points = attempt(run_undisturbed)
     assert len(points) > 1 or failures, "the recipe has reported no steps"
-    for point in points:
+    for point in row.points_for(how, points):
         attempt(run_interrupted, how, point)
 
     assert not failures, "\n".join(failures)

@@ -42,6 +42,11 @@ class Recipe:
         self.scene = scene
         self.texts = [find(*source).text for source in self.sources]
 
+    @classmethod
+    def points_for(cls, how, points):
+        """Return the points at which ``how`` is tried. A row can omit those that repeat a state."""
+        return points
+
     def start(self, *, time_limit=False):
         """Start the recipe, and return its `Process`. It is also called for the second run."""
         raise NotImplementedError
