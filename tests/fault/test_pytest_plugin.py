@@ -424,5 +424,5 @@ def test_flask_example_passes_on_all_stores_as_its_readme_says(projects, wheel, 
     monkeypatch.chdir(shutil.copytree(EXAMPLE, "example", ignore=shutil.ignore_patterns(".*")))
     monkeypatch.setenv("DISTJOB_SOURCE", str(wheel))
     (commands,) = blocks(EXAMPLE / "README.md", "sh")
-    assert re.findall(r"= (\d+) passed in ", run("sh", "-ec", commands)) == ["4", "16"]
+    assert re.findall(r"= (\d+) passed in ", run("sh", "-ec", commands)) == ["5", "20"]
     assert sorted(projects.started().values()) == sorted(KINDS)

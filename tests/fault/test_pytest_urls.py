@@ -172,4 +172,4 @@ def test_ci_job_passes_in_a_container_without_docker(wheel):
             *("sh", "-ec", "command -v docker && exit 1\n" + JOB["steps"][-1]["run"]),
         )
     assert "2 workers" in report
-    assert "= 12 passed in " in report
+    assert "= 15 passed in " in report

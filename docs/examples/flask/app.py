@@ -16,14 +16,26 @@ jobs = distjob.connect()  # reads DISTJOB_CONFIG; each forked worker opens its o
 guard = Guard(DISKS / "marks.db", volatile=True)  # on tmpfs, the disks vanish with the marks
 
 
+def replace_file(path: Path, data: bytes) -> None:
+    """Replace the file in one step, so that a crash leaves either the old data or the new."""
+    part = path.with_suffix(".part")
+    with part.open("wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    part.replace(path)
+
+
 @app.put("/vms/<uuid:vm>/disk")
 def replace_disk(vm: UUID) -> tuple[str, int]:
     name = str(vm)
     # The wait must be shorter than gunicorn's timeout of 30 s, which kills the worker.
     with jobs.begin(name, distjob.Job.MODIFY, api="replace_disk", wait=5) as lease:
         image = request.get_data()  # the job can be lost during a slow upload
+        if len(image) < (request.content_length or 0):  # gunicorn does not check this
+            return "incomplete: the upload was interrupted", 400
         with guard.exclusively(name, lease.fence):
-            (DISKS / name).write_bytes(image)
+            replace_file(DISKS / name, image)
     return "written", 200
 
 

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import time
 from contextlib import closing
 from http.client import HTTPConnection
@@ -30,6 +31,15 @@ def test_busy_vm_is_not_changed(port, tmp_path):
     with distjob.connect() as jobs, jobs.begin(VM, distjob.Job.MODIFY):
         assert put_disk(port, b"image").startswith("busy")
     assert not (tmp_path / VM).exists()
+
+
+def test_interrupted_upload_is_not_written(port, tmp_path):
+    assert put_disk(port, b"before") == "written"
+    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("PUT", f"/vms/{VM}/disk", b"half", {"Content-Length": "8"})
+        connection.sock.shutdown(socket.SHUT_WR)
+        assert connection.getresponse().status == 400
+    assert (tmp_path / VM).read_bytes() == b"before"
 
 
 def test_lost_lease_is_reported(port, distjob_store):
