@@ -54,15 +54,14 @@ def compose() -> Iterator[Compose]:
         compose("down", "-v", "-t", "0")
 
 
-def test_no_change_is_lost_and_the_next_holder_recovers_from_a_killed_controller(
+def test_no_change_is_lost_and_the_others_continue_after_a_killed_controller(
     compose: Compose,
 ) -> None:
     result = compose("run", "--rm", "summary")
     output = f"{result.stdout}{result.stderr}{compose('logs', '--tail', '20').stdout}"
     assert result.returncode == 0, output
     for line in (
-        "b: killed in round 5 with the VM suspended; responds: False",
-        "resumed by the next holder: 1 time",
+        "b: killed in round 5 while it held the job; responds: False",
         "the VM grew by 45056 KiB in 44 rounds of 1024 KiB; running: True",
         "left in the store: nothing",
     ):

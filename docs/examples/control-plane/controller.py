@@ -1,6 +1,6 @@
-"""A controller that adds 1 MiB to the VM in each round, with four calls under one job.
+"""A controller that adds 1 MiB to the VM in each round, with a read and a change under one job.
 
-If DIES_IN_ROUND is set, it kills itself in that round, between suspending and changing the VM.
+If DIES_IN_ROUND is set, it kills itself in that round, between the read and the change.
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ def wait_for_other_controllers() -> None:
 
 def main() -> None:
     rounds = Counter("control_plane_rounds", "Completed rounds")
-    resumed = Counter("control_plane_resumed", "Rounds that found the VM suspended")
     dies_in = int(os.environ.get("DIES_IN_ROUND", "0"))
     start_http_server(9464)
     vm = libvirt.open(os.environ["LIBVIRT_URI"]).lookupByName("test")
@@ -47,15 +46,11 @@ def main() -> None:
         dom = Domains(jobs, guard=guard).domain(vm)
         wait_for_other_controllers()
         for number in range(1, ROUNDS + 1):
-            with dom.job("modify", api=f"grow, round {number}") as held:
-                if held.state[0] == libvirt.VIR_DOMAIN_PAUSED:
-                    resumed.inc()
-                    dom.resume()
-                dom.suspend()
+            with dom.job("modify", api=f"grow, round {number}"):
+                memory = dom.info()[2]
                 if number == dies_in:
                     os.kill(os.getpid(), signal.SIGKILL)
-                dom.setMemory(dom.info()[2] + KIB_PER_ROUND)
-                dom.resume()
+                dom.setMemory(memory + KIB_PER_ROUND)
             rounds.inc()
         signal.pause()  # keep serving metrics
 

@@ -49,28 +49,26 @@ def main() -> int:
     vm = libvirt.open(os.environ["LIBVIRT_URI"]).lookupByName("test")
     killed, dies_in = os.environ["KILLED"], int(os.environ["DIES_IN_ROUND"])
     deadline = time.monotonic() + TIMEOUT
-    rounds, resumed, alive = dies_in - 1, 0, [name for name in sys.argv[1:] if name != killed]
+    rounds, alive = dies_in - 1, [name for name in sys.argv[1:] if name != killed]
     for name in alive:
         values = wait_for_rounds(name, deadline)
         done = int(values.get("control_plane_rounds_total", 0))
         rounds += done
-        resumed += int(values.get("control_plane_resumed_total", 0))
         waited = values.get("distjob_wait_seconds_sum", 0.0)
         print(f"{name}: {done} rounds, waited {waited:.1f} s in total")
     responds = bool(metrics(killed))
-    print(f"{killed}: killed in round {dies_in} with the VM suspended; responds: {responds}")
+    print(f"{killed}: killed in round {dies_in} while it held the job; responds: {responds}")
     with distjob.connect("distjob.yaml") as jobs, Guard(MARKS / "marks.db") as guard:
         left = [status.vm for status in jobs.list()]
         mark = guard.highest(vm.UUIDString(), Slot.SYNC)
     state, _, memory, *_ = vm.info()
     running = state == libvirt.VIR_DOMAIN_RUNNING
-    print(f"resumed by the next holder: {resumed} time")
     growth = memory - INITIAL_KIB
     print(
         f"the VM grew by {growth} KiB in {rounds} rounds of {KIB_PER_ROUND} KiB; running: {running}"
     )
     print(f"left in the store: {left or 'nothing'}; the guard's highest token: {mark}")
-    grown = growth == rounds * KIB_PER_ROUND and running and resumed == 1
+    grown = growth == rounds * KIB_PER_ROUND and running
     passed = grown and mark > 0 and not (left or responds)
     print("all checks passed" if passed else "FAILED")
     return 0 if passed else 1
