@@ -53,16 +53,18 @@ def test_each_job_of_the_example_blocks_what_its_output_says(settings):
     assert allowed == [[], ["query"], []]
 
 
+@pytest.mark.parametrize("error", [KeyboardInterrupt, OSError])
 @pytest.mark.parametrize("interrupted", ["attach", "copy", "switch"])
-def test_interrupted_example_frees_its_vm(settings, interrupted):
+def test_interrupted_example_keeps_only_a_half_migrated_vm(settings, interrupted, error):
     def work(text, *_):
         if text.startswith(interrupted):
-            raise KeyboardInterrupt
+            raise error
 
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.raises(error):
         exec(first_block("python"), {"print": work})
     with distjob.connect(settings) as jobs:
-        assert jobs.status("vm-42").idle
+        left = [(job.job, job.alive) for job in jobs.status("vm-42").holders]
+    assert left == ([] if interrupted == "attach" else [("async migration out", False)])
 
 
 def test_blocked_example_raises_the_error_shown(settings):
