@@ -1,4 +1,70 @@
-"""The rows for Python programs that hold a job themselves."""
+"""The rows for Python programs that hold a job themselves.
 
-RECIPES = []
-NO_RECIPES = []
+program.py            the base class, with the time limit and the operator's runbook
+plain_programs.py     the examples that work on files, or that only print their steps
+libvirt_programs.py   the examples that call libvirt
+instruments.py        adds points to an example, in the example's process
+"""
+
+from support.recipes import libvirt_programs, plain_programs
+from support.recipes.recipe import NoRecipe
+
+RECIPES = [
+    plain_programs.ReadmeMigration,
+    plain_programs.SnapshotAndCopy,
+    plain_programs.MigrationWithMask,
+    plain_programs.HandOver,
+    plain_programs.MigrationWithLimits,
+    plain_programs.TutorialController,
+    plain_programs.FlaskService,
+    plain_programs.HandlerUnderTest,
+    libvirt_programs.Grow,
+    libvirt_programs.GrowOnAsyncio,
+    libvirt_programs.ControlPlane,
+    libvirt_programs.Resize,
+    libvirt_programs.Save,
+    libvirt_programs.BackUp,
+    libvirt_programs.MigrationHandOver,
+]
+
+ONE_STEP = "each job has one step"
+NO_WORK = "it shows how jobs are granted or reported, and does no work on a VM"
+A_TEST = "it is a test, which does no work on a VM"
+
+NO_RECIPES = [
+    NoRecipe("docs/examples/flask/test_app.py", "put_disk", "it tests app.py, which has a row"),
+    NoRecipe("docs/explanation/fencing.md", "def write_disk", ONE_STEP),
+    NoRecipe("docs/explanation/fencing.md", "def add_memory", "its work is one transaction"),
+    NoRecipe("docs/howto/async-jobs.md", "wait_abort", "it reports the progress of one step"),
+    NoRecipe("docs/howto/async-jobs.md", "jobs.orphans()", NO_WORK),
+    NoRecipe("docs/howto/asyncio.md", "cancel_if_lost", ONE_STEP),
+    NoRecipe("docs/howto/coming-from.md", "old_lock", ONE_STEP),
+    NoRecipe("docs/howto/errors.md", "def resize", ONE_STEP),
+    NoRecipe("docs/howto/history.md", "jobs.history(", NO_WORK),
+    NoRecipe("docs/howto/history.md", "audit_hook", NO_WORK),
+    NoRecipe("docs/howto/jobs.md", "held for", ONE_STEP),
+    NoRecipe("docs/howto/jobs.md", "try_begin", NO_WORK),
+    NoRecipe("docs/howto/jobs.md", "begin_many", NO_WORK),
+    NoRecipe("docs/howto/libvirt.md", "distjob.libvirt.install(", "it makes one change"),
+    NoRecipe("docs/howto/limits.md", "template-7", ONE_STEP),
+    NoRecipe("docs/howto/limits.md", "two holders", NO_WORK),
+    NoRecipe("docs/howto/metrics.md", "generate_latest", NO_WORK),
+    NoRecipe("docs/howto/metrics.md", "Spans", NO_WORK),
+    NoRecipe("docs/howto/metrics.md", "LogHook", NO_WORK),
+    NoRecipe("docs/howto/metrics.md", "def alert", NO_WORK),
+    NoRecipe("docs/howto/quickstart.md", "holding", NO_WORK),
+    NoRecipe("docs/howto/services.md", "FastAPI(", ONE_STEP),
+    NoRecipe("docs/howto/services.md", "django", ONE_STEP),
+    NoRecipe("docs/howto/services.md", "def attach", ONE_STEP),
+    NoRecipe("docs/howto/services.md", "Celery(", ONE_STEP),
+    NoRecipe("docs/howto/services.md", "signal.signal", ONE_STEP),
+    NoRecipe("docs/howto/testing.md", "test_busy_vm", A_TEST),
+    NoRecipe("docs/howto/testing.md", "test_service_uses", A_TEST),
+    NoRecipe("docs/howto/testing.md", "test_on_asyncio", A_TEST),
+    NoRecipe("docs/howto/testing.md", "test_backup_is_adopted", A_TEST),
+    NoRecipe("docs/howto/tooz.md", "get_lock", NO_WORK),
+    NoRecipe("docs/index.md", "attach the disk", ONE_STEP),
+    NoRecipe("docs/reference/memory-store.md", "other.evict", A_TEST),
+    NoRecipe("docs/reference/memory-store.md", "outage", A_TEST),
+    NoRecipe("docs/reference/semantics.md", "begin_agent", NO_WORK),
+]
