@@ -59,7 +59,9 @@ from distjob.rules.ticket import Left
 
 log = logging.getLogger("distjob")
 
-_FOR_A_WORKER = "a worker will continue it; if there is none, run distjob discard"
+_FOR_A_WORKER = (
+    "a worker will continue it; if there is none, check the guest and run distjob discard"
+)
 _HALF_DONE = "its owner's work may be half done; check the guest, then adopt or discard the job"
 
 

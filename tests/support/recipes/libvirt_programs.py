@@ -57,7 +57,9 @@ dom = domains.domain(raw)
         has_succeeded = super().finish(process)
         if self.scene.jobs.status(self.vm).long:
             until(lambda: not self.is_working(), TIMEOUT)
-            import_module("distjob.libvirt").Domains(self.scene.jobs).reconcile(*self.conns)
+            domains = import_module("distjob.libvirt").Domains(self.scene.jobs)
+            for orphan in domains.reconcile(*self.conns):
+                assert orphan.ended or "check the guest" in orphan.reason, orphan.reason
         return has_succeeded
 
     def copies(self):
