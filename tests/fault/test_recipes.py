@@ -106,9 +106,9 @@ def serving(heading, code, *, without=""):
         skip_missing(f"no {name}: pip install {name}")
     Path("web.py").write_text(code)
 
-    def reboot(vm):
+    def resume(vm):
         with closing(HTTPConnection("127.0.0.1", port, timeout=100)) as connection:
-            connection.request("POST", f"/vms/{vm}/reboot")
+            connection.request("POST", f"/vms/{vm}/resume")
             response = connection.getresponse()
             return response.status, response.read().decode()
 
@@ -116,7 +116,7 @@ def serving(heading, code, *, without=""):
     with subprocess.Popen([program, *options], env=os.environ | home, process_group=0) as server:
         try:
             until(lambda: is_listening(port), 60)
-            yield reboot
+            yield resume
             server.terminate()
             assert server.wait(60) == 0
         finally:
@@ -143,11 +143,11 @@ def test_each_worker_of_the_django_example_has_its_own_session(store, heading, w
     with (
         distjob.connect(store) as jobs,
         ThreadPoolExecutor(4) as pool,
-        serving(heading, code, without=without) as reboot,
+        serving(heading, code, without=without) as resume,
     ):
-        assert reboot("other/vm")[0] == 200
+        assert resume("other/vm")[0] == 200
         with jobs.begin("vm", Job.MODIFY):
-            requests = [pool.submit(reboot, "vm") for _ in range(4)]
+            requests = [pool.submit(resume, "vm") for _ in range(4)]
             until(lambda: len(jobs.status("vm").waiters) == 4, 60)
             waiters = jobs.status("vm").waiters
         assert len({one.pid for one in waiters}) == len({one.session for one in waiters}) == 4
@@ -159,19 +159,19 @@ def test_each_worker_of_the_django_example_has_its_own_session(store, heading, w
 def test_web_example_refuses_a_busy_vm_without_naming_hosts(settings, server, framework):
     with (
         distjob.connect(settings) as jobs,
-        serving(server, _example_containing(framework)) as reboot,
+        serving(server, _example_containing(framework)) as resume,
     ):
         with jobs.begin("vm", Job.MODIFY):
             [holder] = jobs.status("vm").holders
-            status, body = reboot("vm")
+            status, body = resume("vm")
         assert status == 409
         [blocker] = json.loads(body)["jobs"]
         assert blocker.keys() == holder.public().keys()
         assert "modify" in blocker.values()
         assert holder.host not in blocker.values()
 
-        status, body = reboot("vm")
-        assert (status, json.loads(body)) == (200, {"rebooted": "vm"})
+        status, body = resume("vm")
+        assert (status, json.loads(body)) == (200, {"resumed": "vm"})
 
 
 def test_sigterm_example_finishes_its_change_and_cancels_a_wait(settings):
