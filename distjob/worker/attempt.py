@@ -1,8 +1,8 @@
 """Carry out one job that a worker has adopted.
 
 The attempt is counted in the job before the handler starts, so that a crash counts too. It is taken
-back after a stop or an outage, and for the time of a wait for permits.
-`rules.after_attempt` decides the outcome.
+back after a stop or an outage, and for the time of a wait for permits. The count starts again with
+each cleanup. `rules.after_attempt` decides the outcome.
 
 This is written once, as coroutines. With a blocking client they never suspend.
 """
@@ -306,6 +306,10 @@ class Attempt:
         # The handler's own timeout has aborted its work, which no attempt could then continue.
         decision, _ = self._decide(ending, is_last=is_cancellation(error))
         return decision in ("fail", "abort")
+
+    def count_as_first(self) -> None:
+        """Make this attempt the first one of a cleanup that starts."""
+        self._number = 1
 
     async def show_step(self, name: str) -> None:
         """Make ``name`` the phase, which also keeps other workers from ending the job."""

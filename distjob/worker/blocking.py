@@ -128,8 +128,9 @@ def run(
             `delegate`. At least as many may wait in ``add_limits``, and clean up at once after an
             abort. A further one is interrupted there as by a stop, and is started again later
             with a new ``wait``.
-        attempts: How often a job is tried. An attempt that a stop or an outage ends is free, and
-            so is a crash during a wait for permits. A blocked event loop is no outage.
+        attempts: How often a job is tried. Each cleanup has as many attempts of its own: the count
+            returns to 1 when the cleanup first starts. An attempt that a stop or an outage ends is
+            free, and so is a crash during a wait for permits. A blocked event loop is no outage.
         hold: The time limit of an attempt, in seconds or as a timedelta. Waits in ``add_limits``
             and `delegate` do not count. At the limit the lease is lost, and the attempt counts as a
             crash does. The next one can start while a thread of the last one still runs. On
@@ -193,6 +194,10 @@ def step(
     starts after a stop, or after an error that will be retried. So a step in ``finally`` or in
     ``except Exception`` runs at the job's end: after a failure, an abort or the last attempt's
     error. To go on after a step, catch only `JobFailed`, or an `asyncio.timeout` that encloses it.
+
+    A step can fail after it has had its effect, as when a reply is lost. So put each step that
+    changes the VM inside the ``try`` whose cleanup undoes it. The worker finishes the rollback that
+    you wrote, and cannot know of a missing one.
 
     Args:
         job: The handler's job.

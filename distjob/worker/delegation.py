@@ -176,18 +176,24 @@ class Delegation:
                 yield from self._run(call)
 
     def store_steps(
-        self, steps: str, ended: Container[str], *, ends_call: bool, phase: str
+        self, steps: str, ended: Container[str], *, ends_call: bool, phase: str, new_cleanup: int
     ) -> Op[None]:
-        """Store the field ``steps``, and remove the calls of the ``ended`` steps in that write."""
+        """Store the field ``steps``, and remove the calls of the ``ended`` steps in that write.
+
+        ``new_cleanup`` is the position of a cleanup that gets its own attempts, or 0. They begin in
+        the write that stores the error before the cleanup, so the failed work cannot use them.
+        """
         yield from self._start_saving()
         try:
-            fields = {"steps": steps}
+            accepted, fields = _accepted(self._held), dict[str, object](steps=steps)
+            if new_cleanup:
+                accepted, fields["last_cleanup"] = replace(accepted, attempts=1), new_cleanup
             if answered := [call for call in self._calls if call.step in ended]:
                 kept = [call for call in self._calls if call.parts and call not in answered]
                 fields["delegated"] = parts.encode(kept)
             state, held = self._state, self._held
             yield from protocol.update(
-                state, held, _accepted(held), ends_call=ends_call, phase=phase, **fields
+                state, held, accepted, ends_call=ends_call, phase=phase, **fields
             )
             for call in answered:
                 self._calls.remove(call)

@@ -227,6 +227,16 @@ class Replay:
         self._started.append(name)
         self.has_caught_up = True
 
+    def position_of_new_cleanup(self, name: str) -> int:
+        """Return the position of a step that starts, if it gets its own attempts, or else 0.
+
+        Cleanups are told apart by their position among the handler's steps. A name could differ in
+        each attempt, and the job would then be retried without end.
+        """
+        position = len(self._reached)
+        is_new = position > results.last_cleanup(self._more)
+        return position if is_new and self._reached[name].is_cleanup else 0
+
     def _reason_not_to_start(self, name: str) -> Failure | None:
         """Return why a step that follows no error must not start, or None."""
         stored = self.stored

@@ -1,6 +1,8 @@
 """Encode and decode the results of a job's steps, without I/O.
 
 The field ``steps`` of the job's extension data has the `Results` as JSON, zlib and then base64.
+The field ``last_cleanup`` has the position of the latest cleanup that has got its own attempts. It
+is not part of ``steps``, because a worker of 0.8.0 would drop it from there.
 """
 
 from __future__ import annotations
@@ -88,6 +90,12 @@ def value_of(result: str) -> Any:
 
 class _Extension(msgspec.Struct):
     steps: str | None = None
+    last_cleanup: int = 0
+
+
+def last_cleanup(more: msgspec.Raw) -> int:
+    """Return the field ``last_cleanup`` of extension data that `decode` has accepted."""
+    return msgspec.json.decode(more, type=_Extension).last_cleanup
 
 
 def decode(more: msgspec.Raw) -> Results:

@@ -44,7 +44,8 @@ def retry(state: ClientState, vm: str, ticket: str | None = None) -> Op[JobStatu
         holder = find_async_job(record, job.ticket)
         if holder is None or not (accepted := acceptance_of(holder.more)) or not accepted.given_up:
             return record, False
-        more = with_acceptance(holder.more, _renewed(accepted))
+        # Each cleanup that runs after the retry has its own attempts again.
+        more = with_acceptance(holder.more, _renewed(accepted), last_cleanup=0)
         return record.with_async_holder(holder, replace(holder, more=more)), True
 
     update = yield from update_with_any_session(state, Key(VM, vm), edit)

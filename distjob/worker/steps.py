@@ -4,8 +4,9 @@ Each attempt starts at the top of the handler. A stored step returns its value o
 failure, and the first step without a result runs. A *cleanup* is a step that may undo earlier ones:
 it starts after an error, or is *marked* with ``cleanup=True``.
 
-A job frees its VM only when its work or its rollback has finished, as in one uninterrupted run of
-the handler. Otherwise it is given up, and says why. Five rules ensure that:
+A job frees its VM only when its work or the rollback in its handler has finished, as in one
+uninterrupted run of that handler. Otherwise it is given up, and says why. A worker cannot know of a
+rollback that the handler lacks. These are the rules:
 
 1. A cleanup does not start after a stop, or after an error that will be retried.
 2. No attempt continues work that a cleanup may have undone. So an error is stored before its
@@ -18,6 +19,7 @@ the handler. Otherwise it is given up, and says why. Five rules ensure that:
    job. Only a plain return is believed, where a removed or renamed step explains it.
 5. A job that would end through the error of a marked cleanup is given up, and a retry runs that
    step again. An abort does not apply to that step's delegated jobs, and hides no step's error.
+6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.
 
 replay.py makes these decisions. This module calls the steps, and writes to the store.
 
@@ -81,6 +83,8 @@ class Steps:
         """The latest step that has seen the abort request."""
         self._has_unsaved_results = False
         self._has_ended_call = False
+        self._new_cleanup = 0
+        """The position of a cleanup whose own attempts the next write stores, or 0."""
 
     def check_abort(self) -> AbortRequest | None:
         """Return the abort request, if the handler sees it at this point."""
@@ -161,6 +165,7 @@ class Steps:
         replay.start(name)
         if name != self._held.phase and (caller.is_cleanup or not caller.is_handler):
             self._has_unsaved_results = True  # that a cleanup starts is as important as a result
+        self._new_cleanup = replay.position_of_new_cleanup(name) or self._new_cleanup
 
     async def _admit_cleanup(self, name: str, error: BaseException) -> None:
         await self._attempt.work.after_error(error)
@@ -239,7 +244,11 @@ class Steps:
             delegation, steps = self._attempt.delegation, self.replay.stored
             try:
                 yield from delegation.store_steps(
-                    steps.encode(), steps.ended, ends_call=self._has_ended_call, phase=next_step
+                    steps.encode(),
+                    steps.ended,
+                    ends_call=self._has_ended_call,
+                    phase=next_step,
+                    new_cleanup=self._new_cleanup,
                 )
             except OutcomeUnknown:
                 # An aborted job must end without the replicas, but only they make a cleanup safe.
@@ -247,6 +256,9 @@ class Steps:
                     raise
             else:
                 self._has_unsaved_results = self._has_ended_call = False
+                if self._new_cleanup:
+                    self._new_cleanup = 0
+                    self._attempt.count_as_first()
 
         if self._has_unsaved_results or next_step:
             with self._attempt.stop.short_call():

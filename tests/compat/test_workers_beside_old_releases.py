@@ -333,6 +333,49 @@ def test_old_worker_repeats_only_the_marked_cleanup_that_has_failed_in_a_new_one
         assert ending(jobs, "vm", ticket)[0] == "done"
 
 
+@with_each(WITH_CLEANUPS[-1:])
+def test_rollback_of_an_old_worker_gets_its_own_attempts_only_once(settings, old):
+    tries = []
+
+    def run_old_worker():
+        """Start the rollback or continue it, and stop there."""
+        old(f"""{OLD_WORKER}
+            calls = []
+            def handler(job):
+                try:
+                    worker.step(job, "change", int, "no number")
+                except Exception:
+                    worker.step(job, "undo", lambda: calls.append(1) or job.check(), cleanup=True)
+                    raise
+            class Stop:
+                is_set = lambda _: bool(calls)
+            worker.stop.STEP_GRACE = 0
+            worker.run(jobs, dict(backup=handler), attempts=1 + {len(tries)}, stop=Stop())
+        """)
+
+    async def undo(job):
+        tries.append(job.accepted.attempts)
+        raise ConnectionError
+
+    async def handler(job):
+        try:
+            await step(job, "change", pytest.fail, "the work was repeated")
+        except Exception:
+            await step(job, "undo", undo, job, cleanup=True)
+            raise
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        run_old_worker()
+        with Worker("blocking", settings, {"backup": handler}, attempts=2):
+            until(lambda: jobs.status("vm").long.accepted.error)
+        if len(tries) == 1:  # on a slow machine, the backoff can end before the worker stops
+            run_old_worker()
+        with Worker("blocking", settings, {"backup": handler}, attempts=2):
+            assert ending(jobs, "vm", ticket)[0] == "given up"
+    assert tries == [1, 2]
+
+
 @pytest.mark.third_tier  # it checks released code, which cannot change
 @with_each(WITH_MARKERS)
 def test_old_release_keeps_a_new_field_only_where_the_codec_says(settings, old):
