@@ -272,7 +272,7 @@ class Attempt:
         if decision == "run":
             await self._store(accepted)
         elif decision == "done":
-            await self._end(Outcome.ENDED)
+            await self._end(Outcome.ENDED, reason=self._report_early_return())
         elif decision == "abort":
             abort = cast("AbortRequest", self._held.abort)
             why = error_fields(accepted.error) if keeps_error else {"reason": abort.reason or None}
@@ -290,6 +290,19 @@ class Attempt:
                 accepted.attempts,
                 accepted.error,
             )
+
+    def _report_early_return(self) -> str | None:
+        """Warn if the handler has returned before its latest step, and return that reason."""
+        if not self._replay.unreached:
+            return None
+        reason = f"the handler has returned without reaching its step {self._replay.unreached!r}"
+        log.warning(
+            "%s is done, but %s, which an earlier attempt has started. Check the VM, unless a"
+            " deploy has removed or renamed that step",
+            self._name,
+            reason,
+        )
+        return reason
 
     # -- steps ---------------------------------------------------------------------------------
 

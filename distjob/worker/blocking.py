@@ -104,7 +104,8 @@ def run(
     The worker adopts new and interrupted jobs, and survives outages of the store. A handler gets
     the job's lease, and need not end it. Each attempt starts at its first line; see `step`.
 
-    - If the handler returns, the job is done, even after an abort request.
+    - If the handler returns, the job is done, even after an abort request. If it has not reached
+      a step that an earlier attempt has started, the outcome's ``reason`` names that step.
     - If it raises `JobFailed`, the job has failed. After an abort request, `JobFailed` and
       `~distjob.JobEvicted` mean that the job is aborted.
     - After another exception or a crash, the job is tried again in 1, 4, 16 and then 60 seconds.

@@ -53,6 +53,8 @@ class Replay:
         """The stop or the error because of which no further step starts, and the job cannot end."""
         self.difference = ""
         """How this attempt differs from the earlier ones, if that keeps the job from ending."""
+        self.unreached = ""
+        """The started step that the handler has not reached, if its return is believed anyway."""
         self._absent: Failure | None = None
         """An error that has not occurred again, although a cleanup had started after it."""
         self.errors: dict[str, BaseException] = {}
@@ -333,6 +335,8 @@ class Replay:
             self.difference = f"the handler has not reached its step {missed[0]!r}"
             early_return = Failure("invalid", "the handler has returned early")
             self.refuse(self.stored.cleanups.get(missed[0], early_return).exception())
+        elif missed:
+            self.unreached = missed[0]
 
     def _is_explained_by_deploy(self, missed: list[str]) -> bool:
         """Return whether a handler that has returned may only have lost or renamed a step."""

@@ -53,7 +53,11 @@ class JobOutcome(msgspec.Struct, frozen=True, kw_only=True):
     An aborted job has one if a step has failed for another reason, or a cleanup was aborted.
     """
     reason: str | None = None
-    """The text of that exception, or the reason that was given for the abort."""
+    """The text of that exception, or the reason that was given for the abort.
+
+    A job that is "done" has one only if its handler has returned without reaching a step that an
+    earlier attempt has started. The text names that step, and the VM may be half changed.
+    """
     by: Owner | None = None
     """The controller that aborted, discarded or evicted the job."""
     status: JobStatus | None = None
@@ -334,7 +338,8 @@ def past_outcome(vm: str, entry: HistoryEntry, others: Sequence[HistoryEntry]) -
             vm=vm, ticket=entry.ticket, state="failed", **_error_attributes(last.error, last.reason)
         )
     if last.outcome is Outcome.ENDED and last.by is None:
-        return JobOutcome(vm=vm, ticket=entry.ticket, state="done")
+        reason = entry.reason if last is entry else None  # only a worker's reason names a step
+        return JobOutcome(vm=vm, ticket=entry.ticket, state="done", reason=reason)
     details = _error_attributes(last.error, last.reason)
     return JobOutcome(vm=vm, ticket=entry.ticket, state="aborted", by=last.by, **details)
 

@@ -16,7 +16,8 @@ rollback that the handler lacks. These are the rules:
 3. A replay sees what the first run saw. An error has the same class. Between steps, an abort
    request shows from the check that first saw it, or once the replay has caught up.
 4. An attempt that has missed the latest started step, or whose cleanup was refused, cannot end the
-   job. Only a plain return is believed, where a removed or renamed step explains it.
+   job. Only a plain return is believed, where a removed or renamed step explains it. The
+   outcome and a warning then name the missed step.
 5. A job that would end through the error of a marked cleanup is given up, and a retry runs that
    step again. An abort does not apply to that step's delegated jobs, and hides no step's error.
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.

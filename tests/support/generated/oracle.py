@@ -74,6 +74,8 @@ def judge(job, outcome):
         runs = [run for run in runs if run.is_done == (outcome.state == "done")]
         assert runs, "half-done work has freed its VM"
         assert not all(run.failed_cleanups for run in runs), "a failed cleanup has freed its VM"
+        if outcome.state == "done" and "new" not in job.started:
+            assert outcome.reason is None, "an unchanged handler is said to have missed a step"
         return "ended"
     if job.was_killed_last:
         return "killed"

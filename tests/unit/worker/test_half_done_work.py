@@ -217,6 +217,35 @@ def test_return_is_believed_if_a_harmless_change_explains_it(case, names, state)
     assert case.run(lambda job: handler(job, names))[0] == state
 
 
+@pytest.mark.parametrize("has_new_step", [False, True])
+def test_outcome_and_a_warning_name_the_step_that_a_return_has_missed(case, caplog, has_new_step):
+    async def old(job):
+        await case.step(job, "stop")
+        await step(job, "change", case.park, job)
+
+    async def new(job):
+        await case.step(job, "is on" if has_new_step else "stop")
+
+    case.run_until_parked(old)
+    reason = "the handler has returned without reaching its step 'change'"
+    assert case.run(new) == ("done", reason)
+    assert f"is done, but {reason}" in caplog.text
+    assert worker.outcome(case.jobs, "vm", case.ticket).public()["reason"] is None
+
+
+def test_handler_that_reaches_its_latest_step_gets_no_warning(case, caplog):
+    async def handler(job):
+        with suppress(JobFailed):
+            await case.step(job, "check")
+        await step(job, "change", case.park, job)
+        await case.cleanup(job, "start")
+
+    case.errors = {"check": [JobFailed], "start": [OSError]}
+    case.run_until_parked(handler)
+    assert case.run(handler) == ("done", None)
+    assert "is done, but" not in caplog.text
+
+
 @pytest.mark.parametrize(
     ("name", "function", "cleanup", "text"),
     [
