@@ -284,10 +284,9 @@ class Attempt:
         else:
             await self._store(accepted := rules.given_up(accepted))
             log.error(
-                "%s is given up after %d attempts (%s). It is kept, because it may be half done:"
+                "%s is given up (%s). It is kept, because it may be half done:"
                 " check the VM, and then run 'distjob retry' or 'distjob discard'",
                 self._name,
-                accepted.attempts,
                 accepted.error,
             )
 
