@@ -50,6 +50,12 @@ async def memory_of(dom: AsyncDomain) -> int:
     return int(ElementTree.fromstring(text).findtext("currentMemory"))  # noqa: S314
 
 
+async def restore_size(dom: AsyncDomain, old: int) -> None:
+    if await memory_of(dom) != old:
+        await power_off(dom)  # a start whose reply was lost has used the new size
+        await dom.setMemoryFlags(old, CONFIG)
+
+
 async def resize(jobs: AsyncClient, job: AsyncJobLease) -> None:
     dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, job.labels["host"]))
     async with dom.job(job):
@@ -61,7 +67,7 @@ async def resize(jobs: AsyncClient, job: AsyncJobLease) -> None:
             if was_running:
                 await worker.step(job, "start", dom.create)
         except Exception:
-            await worker.step(job, "undo change", dom.setMemoryFlags, old, CONFIG, cleanup=True)
+            await worker.step(job, "undo change", restore_size, dom, old, cleanup=True)
             if was_running:
                 await worker.step(job, "undo stop", power_on, dom, cleanup=True)
             raise
@@ -71,6 +77,12 @@ async def disk_of(dom: AsyncDomain) -> str:
     """Return the file to which the guest writes."""
     xml = ElementTree.fromstring(await dom.XMLDesc())  # noqa: S314  libvirt has written it
     return xml.find("devices/disk/target[@dev='vda']/../source").get("file")
+
+
+async def find_disk(dom: AsyncDomain) -> str:
+    if (disk := await disk_of(dom)).endswith(".overlay"):  # its copy would lack most of the data
+        raise JobFailed("the guest is on the overlay of a discarded backup; merge that first")
+    return disk
 
 
 async def add_overlay(dom: AsyncDomain, overlay: str) -> None:
@@ -91,7 +103,7 @@ async def merge(dom: AsyncDomain, overlay: str) -> None:
 async def back_up(jobs: AsyncClient, job: AsyncJobLease) -> None:
     dom = AsyncDomains(jobs).domain(await asyncio.to_thread(find, job.vm, job.labels["host"]))
     async with dom.job(job):
-        disk = await worker.step(job, "find disk", disk_of, dom)
+        disk = await worker.step(job, "find disk", find_disk, dom)
         overlay, copy = f"{disk}.overlay", job.labels["file"]
         try:
             await worker.step(job, "snapshot", add_overlay, dom, overlay)
@@ -132,10 +144,13 @@ async def recover(jobs: AsyncClient, job: AsyncJobLease) -> None:
 async def release(jobs: AsyncClient, vm: str, source: str) -> bool:
     """Release the dead host's claim, and return whether the guest needs a start."""
     await jobs.release_claim(vm, source, powered_off=True)
-    hosts = (await jobs.placement(vm)).hosts  # one remains if it was migrating
+    return not (await jobs.placement(vm)).hosts  # one remains if it was migrating
+
+
+async def check_copy(jobs: AsyncClient, vm: str) -> None:
+    hosts = (await jobs.placement(vm)).hosts
     if hosts and vm not in await asyncio.to_thread(guests_of, hosts[0], RUNNING):
         raise RuntimeError(f"check the copy on {hosts[0]}")
-    return not hosts
 
 
 async def start(jobs: AsyncClient, job: AsyncJobLease, host: str) -> None:
@@ -148,8 +163,11 @@ async def restart(jobs: AsyncClient, job: AsyncJobLease) -> None:
     source, target = job.labels["source"], job.labels["target"]
     await job.add_limits([f"{target}/in"], wait=86_400)
     await worker.step(job, "check", check_target, jobs, target)
-    if await worker.step(job, "release", release, jobs, job.vm, source):
-        await worker.step(job, "start", start, jobs, job, target)
+    # No later recovery finds a guest without a claim, so the job must not fail from here on.
+    if await worker.step(job, "release", release, jobs, job.vm, source, cleanup=True):
+        await worker.step(job, "start", start, jobs, job, target, cleanup=True)
+    else:
+        await worker.step(job, "check copy", check_copy, jobs, job.vm)
 
 
 HANDLERS = {

@@ -35,17 +35,22 @@ async def transfer(job: aio.AsyncJobLease, source: str, target: str) -> None:
         raise JobFailed("the transfer was cancelled")
 
 
-async def write_host(job: aio.AsyncJobLease, host: str) -> None:
-    async with fenced(job) as db:
-        await db.execute("UPDATE vms SET host = %s WHERE name = %s", (host, job.vm))
+async def finish(job: aio.AsyncJobLease, target: str) -> None:
+    """Stop a transfer that an error has left running, and record where the guest is."""
+    await hypervisor.cancel(job)
+    if await hypervisor.progress(job.vm, target) == 100:
+        async with fenced(job) as db:
+            await db.execute("UPDATE vms SET host = %s WHERE name = %s", (target, job.vm))
 
 
 async def migrate(job: aio.AsyncJobLease) -> None:
     source, target = await worker.step(job, "prepare", read_host, job), job.labels["target"]
     if source != target:
         await job.add_limits([f"{source}/out", f"{target}/in"], wait=3600)
-        await worker.step(job, "copy", transfer, job, source, target)
-        await worker.step(job, "finish", write_host, job, target)
+        try:
+            await worker.step(job, "copy", transfer, job, source, target)
+        finally:
+            await worker.step(job, "finish", finish, job, target, cleanup=True)
 
 
 async def main() -> None:

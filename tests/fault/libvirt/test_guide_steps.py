@@ -410,6 +410,18 @@ def test_resize_of_a_guest_that_cannot_start_is_given_up_until_its_disk_is_back(
     assert resize.state() == before
 
 
+def test_backup_refuses_a_guest_on_the_overlay_of_a_discarded_one(site):
+    guest, copy = Backup(site).guest, site.new_file(0)
+    job = guest.UUIDString(), "back up", {"host": "a", "file": str(copy)}
+    assert site.run(Broken(distjob.JobFailed, "copy", "merge"), *job)[0] == "given up"
+    until(lambda: site.jobs.status(guest.UUIDString()).long.left)
+    site.jobs.discard(guest.UUIDString())
+
+    state, _, reason = site.run(Probe(), *job)
+
+    assert (state, "overlay of a discarded backup" in reason) == ("failed", True)
+
+
 def test_backup_is_merged_after_the_error_of_its_last_attempt(site):
     result = Backup(site).run(Probe(), site.folder / "missing" / "copy")
     assert result[:2] == ("failed", "FileNotFoundError")

@@ -271,7 +271,7 @@ def test_recovery_starts_each_guest_once_despite_a_crash_at_every_line(site):
     site.check_guests({b: guests})
     assert site.runs() == dict.fromkeys(guests, 2)
     process.kill()
-    lines = Counter(recover=4, free_guests=4, restart=6, release=4, start=3)
+    lines = Counter(recover=4, free_guests=4, restart=6, release=2, start=3)
     assert Counter(process.communicate()[0].split()) >= lines
 
 
