@@ -32,6 +32,7 @@ from distjob.cli.output import (
 from distjob.cli.output.json_format import doctor_json
 from distjob.client import Client
 from distjob.config import Settings, identities_of, load, open_backend
+from distjob.config._local import has_only_local_addresses
 from distjob.config.backends import find
 from distjob.errors import BackendUnavailable, ConfigError, JobTimeout, RecordError
 from distjob.limits.kind import RESOURCE
@@ -62,7 +63,7 @@ def doctor(source: Source, as_json: bool, strict: bool, host: bool) -> None:
     """
     mute_controller_warnings()
     with exit_on_signals():
-        checks = _run_host_checks(source) if host else _run_checks(load(source), _describe_unpinned)
+        checks = _run_host_checks(source) if host else _run_checks(load(source))
         findings, code = list[Finding](), 0
         try:
             for finding in checks:
@@ -98,7 +99,10 @@ def _run_host_checks(source: Source) -> Iterator[Finding]:
     yield from _run_checks(store, partial(host.describe_unpinned, settings, source))
 
 
-def _run_checks(settings: Settings, unpinned: Callable[[str], Finding]) -> Iterator[Finding]:
+def _run_checks(
+    settings: Settings, unpinned: Callable[[str], Finding] | None = None
+) -> Iterator[Finding]:
+    """Check the store. ``unpinned`` replaces the finding for an identity without ``store_id``."""
     backend = find(settings.backend)
     # There is one `Identity` per shard, and `open_backend` connects to the first shard. While
     # connecting, the backend fills in `identity.value` with the id that it finds in the store.
@@ -110,6 +114,7 @@ def _run_checks(settings: Settings, unpinned: Callable[[str], Finding]) -> Itera
         if settings.store_id:
             yield Finding("ok", f"identity {identity.value}, pinned by store_id")
         elif backend.identifies:
+            unpinned = unpinned or partial(_describe_unpinned, settings, store.guarantees)
             yield unpinned(identity.value)
         yield _check_round_trip(store, settings)
         yield from backend.examine(store) if backend.examine else ()
@@ -121,8 +126,17 @@ def _run_checks(settings: Settings, unpinned: Callable[[str], Finding]) -> Itera
     yield from _check_handover(settings)
 
 
-def _describe_unpinned(identity: str) -> Finding:
-    return Finding("ok", f"identity {identity}, not pinned: set store_id to refuse other stores")
+def _describe_unpinned(settings: Settings, guarantees: Guarantees, identity: str) -> Finding:
+    """Warn about settings without ``store_id``, unless the store is local."""
+    summary = f"identity {identity}, not pinned"
+    # A file or a server on this host is the usual setup for development, where data is disposable.
+    if guarantees.reach != "network" or has_only_local_addresses(settings.section):
+        return Finding("ok", f"{summary}: set store_id to refuse other stores")
+    return Finding(
+        "warning",
+        f"{summary}: if the store loses its data, a VM can get two holders",
+        f"add 'store_id: {identity}' to the settings file of every client",
+    )
 
 
 def _check_round_trip(store: Store, settings: Settings) -> Finding:

@@ -16,14 +16,13 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 from distjob._util import clock
 from distjob._util.libvirt_keepalive import keepalive_for
 from distjob.backend.findings import Finding
-from distjob.backend.transport import stays_here
 from distjob.client import connect
 from distjob.config import Settings, identities_of, open_backend
+from distjob.config._local import has_only_local_addresses
 from distjob.config.backends import find
 from distjob.errors import ConfigError
 from distjob.hypervisor import daemons, driver_files, launchers, probe, selinux, units
@@ -411,14 +410,7 @@ def uses_store(settings: HostSettings) -> bool:
 
 def may_be_private(store: Settings) -> bool:
     """Return whether the store has only local addresses, and no identity to show it is shared."""
-    section = store.section
-    for name in "sentinel", "cluster":
-        section = getattr(section, name, None) or section
-    found = [getattr(section, name, ()) for name in ("url", "endpoints", "hosts")]
-    addresses = [one for each in found for one in (each.split(",") if type(each) is str else each)]
-    urls = [urlsplit(one if "://" in one else f"//{one.strip()}") for one in addresses]
-    is_local = all(url.scheme == "unix" or stays_here(url.hostname or "") for url in urls)
-    return bool(urls) and is_local and not store.store_id
+    return has_only_local_addresses(store.section) and not store.store_id
 
 
 def check_mounts(tree: Tree, pids: Mapping[int, str]) -> None:

@@ -6,6 +6,8 @@ identity for the ``ttl`` of its `Identity` object (the second argument), and the
 """
 
 import json
+import re
+import socket
 import sqlite3
 import uuid
 from contextlib import ExitStack, closing
@@ -28,6 +30,7 @@ from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import connection_of, raw_client
 from support.cli import invoke
 from support.fixtures.stores import settings_of
+from support.names import NAME, FakeResolver
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 from support.wait import until
@@ -122,6 +125,29 @@ def test_init_prints_the_identity_that_doctor_shows(site, init_sleeps):
     assert init_sleeps == []
     assert f"identity {store_id}, not pinned" in site.command("doctor").stdout
     assert f"identity {store_id}, pinned" in site.command("doctor", store_id=store_id).stdout
+
+
+@pytest.mark.parametrize("site", ["redis", "etcd", "zookeeper"], indirect=True)
+def test_doctor_warns_of_a_missing_store_id_unless_the_store_is_local(site, monkeypatch):
+    def identity_finding(**settings):
+        report = json.loads(site.command("doctor", "--json", **settings).stdout)
+        [finding] = [one for one in report["findings"] if one["what"].startswith("identity")]
+        return finding
+
+    store_id = site.init()
+    assert identity_finding()["level"] == "ok"
+
+    # The server gets a name that does not show that it runs on this host.
+    section, resolver = json.dumps(site.settings[site.kind]), FakeResolver()
+    [(host, port)] = re.findall(r"(127\.0\.0\.1|localhost):(\d+)", section)
+    resolver.addresses = [("127.0.0.1", int(port))]
+    monkeypatch.setattr(socket, "getaddrinfo", resolver)
+    site.settings[site.kind] = json.loads(section.replace(host, NAME))
+
+    finding = identity_finding()
+    assert finding["level"] == "warning"
+    assert f"add 'store_id: {store_id}'" in finding["advice"]
+    assert identity_finding(store_id=store_id)["level"] == "ok"
 
 
 def test_pinned_identity_must_match(site, api):
