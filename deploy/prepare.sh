@@ -6,7 +6,7 @@
 # It creates the folder distjob-STORE in the current directory, and starts nothing:
 #
 #   server1, server2, server3   the files of deploy/STORE/production, with the addresses in .env
-#   controller                  distjob.yaml, with the addresses
+#   controller                  distjob.yaml, with the addresses and a new store_id
 #   secrets                     a new CA, its certificates, and random passwords
 #
 # A server or controller gets only the secrets that its compose.yaml or distjob.yaml names.
@@ -47,6 +47,10 @@ create_secret() {
     server.*) issue server "$(printf '%s\n' extendedKeyUsage=serverAuth,clientAuth "subjectAltName=$names")" ;;
     *) issue "${1%.*}" extendedKeyUsage=clientAuth ;;
     esac
+}
+
+random_uuid() {  # version 4, like the identities that distjob creates
+    openssl rand -hex 15 | sed -E 's/(.{8})(.{4})(.{3})(.{3})/\1-\2-4\3-8\4-/'
 }
 
 copy_secrets() {  # copy_secrets FOLDER FILE; copy the secrets that FOLDER/FILE names
@@ -99,7 +103,7 @@ done
 mkdir controller
 # The first expression keeps the others from replacing a part of an address that they have inserted.
 sed -e 's/192\.0\.2\.\([123]\)/@\1@/g' -e "s/@1@/$1/g; s/@2@/$2/g; s/@3@/$3/g" \
-    "$source/distjob.yaml" >controller/distjob.yaml
+    -e "s/[$]{DISTJOB_STORE_ID}/$(random_uuid)/" "$source/distjob.yaml" >controller/distjob.yaml
 copy_secrets controller distjob.yaml
 
 trap - EXIT

@@ -6,8 +6,9 @@
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod
 
-# Reject any other store, and this one if it has lost its data. `distjob init` prints the value.
-# store_id: ${DISTJOB_STORE_ID}
+# Reject any other store, and this one if it has lost its data. To get the value, run `distjob init` once
+# with this key commented out. Then write its output here, or into the variable.
+store_id: ${DISTJOB_STORE_ID}
 
 # The name shown with the pid for this controller's jobs and requests. Default: the host name.
 # controller: ctl-a

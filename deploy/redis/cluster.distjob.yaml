@@ -6,8 +6,9 @@
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.
 namespace: prod
 
-# Refuses any other store, and one that has lost its data. `distjob init` prints the value.
-# store_id: ${DISTJOB_STORE_ID}
+# Refuses any other store, and one that has lost its data. To get the value, run `distjob init` once
+# with this key commented out. Then write its output here, or into the variable.
+store_id: ${DISTJOB_STORE_ID}
 
 # The name shown next to the pid for holders and waiters. Default: the host name.
 # controller: ctl-a

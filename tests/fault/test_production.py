@@ -34,6 +34,14 @@ def assert_files_are_unchanged(site):
             assert all((copy / file.name).read_text() == file.read_text() for copy in site.servers)
 
 
+def assert_unpinned_settings_fail_until_the_guide_pins_them(site, identity):
+    site.on_controller("sed -i /^store_id/d distjob.yaml")
+    with pytest.raises(AssertionError, match=f"add 'store_id: {identity}'"):
+        site.follow("Check the store", GUIDE)
+    site.follow("Create the namespace", GUIDE)
+    assert distjob.config.load(site.config).store_id == identity
+
+
 def await_store(site):
     """Wait until the store accepts a change that needs its replicas."""
 
@@ -89,10 +97,16 @@ def assert_has_data(site, tickets):
 @pytest.mark.parametrize("store", ["redis", "etcd", "zookeeper"])
 def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
     checks = importlib.import_module(f"support.production_{store}")
-    with deployed(store, tmp_path) as site, Guard(tmp_path / "marks.db", volatile=True) as guard:
+    with (
+        deployed(store, tmp_path, create_namespace=False) as site,
+        Guard(tmp_path / "marks.db", volatile=True) as guard,
+    ):
         assert_files_are_unchanged(site)
-        site.follow("Create the namespace", GUIDE)
-        assert distjob.config.load(site.config).store_id
+        with pytest.raises(distjob.ConfigError, match="has no identity.*run 'distjob init'"):
+            connect(site)
+        identity = site.follow("Create the namespace", GUIDE).strip()
+        assert distjob.config.load(site.config).store_id == identity
+        assert_unpinned_settings_fail_until_the_guide_pins_them(site, identity)
         site.follow("Check the store", GUIDE)
         tickets = use_all_features(site, guard, "new")
         checks.assert_refuses_strangers(site)
@@ -137,7 +151,6 @@ def test_job_stays_held_while_the_servers_restart_with_renewed_certificates(stor
     [checklist] = blocks_of("howto/operations.md", "Checklist")
     dates = 'for file in */secrets/*.pem; do openssl x509 -in "$file" -noout -enddate; done'
     with deployed(store, tmp_path) as site:
-        site.follow("Create the namespace", GUIDE)
         site.on_controller(checklist.replace("/etc/distjob/", ""))
         site.on_controller("echo 'session: {ttl: 30}' >>distjob.yaml; cp -r . ../../late")
         folder = site.secrets.parent

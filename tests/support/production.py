@@ -170,8 +170,8 @@ def own_address():
 
 
 @contextmanager
-def deployed(store, folder, pinned=None):
-    """Prepare a store in ``folder``, start its servers, and yield the `Site`.
+def deployed(store, folder, pinned=None, *, create_namespace=True):
+    """Prepare a store in ``folder``, start its servers, create the namespace, and yield the `Site`.
 
     ``pinned`` replaces the image in the compose files, for a site of an earlier release.
     """
@@ -190,6 +190,8 @@ def deployed(store, folder, pinned=None):
         try:
             site.follow("Start the servers", GUIDE)
             site.follow("Start the servers")
+            if create_namespace:
+                site.follow("Create the namespace", GUIDE)
             yield site
         except BaseException:
             for server in range(3):

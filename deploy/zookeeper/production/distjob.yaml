@@ -1,5 +1,8 @@
 # The controllers' settings. deploy/prepare.sh fills in the addresses, and adds the secrets.
 namespace: prod
+# Refuses any other store, and one that has lost its data. deploy/prepare.sh fills in a new UUID,
+# and `distjob init` then writes it into the store.
+store_id: ${DISTJOB_STORE_ID}
 backend: zookeeper
 
 zookeeper:

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 import distjob
-from support.production import GUIDE, blocks_of, built_image, deployed, image_of
+from support.production import blocks_of, built_image, deployed, image_of
 from support.production_etcd import ETCDCTL, assert_refuses_strangers
 from support.servers.machine import output
 from support.servers.plan import official
@@ -80,7 +80,6 @@ def test_job_stays_held_during_the_upgrade_from_3_5(tmp_path, request):
     print(f"releases by tag: {actual}")
 
     with deployed("etcd", tmp_path, pinned=f"{repository}:v3.5.30") as site:
-        site.follow("Create the namespace", GUIDE)
         site.on_controller("echo 'session: {ttl: 60}' >>distjob.yaml")
         site.on_controller("distjob hold vm-42 --reason disk --config distjob.yaml")
         with distjob.connect(site.config) as jobs:

@@ -54,6 +54,7 @@ def test_controller_serve_and_hook_share_the_settings(boot: Callable[..., Contai
     host.copy(ROOT / "deploy", "/srv/deploy")
     host.run(f"cd /srv; {STORE}")
     in_folder = "cd /srv/distjob-redis/controller"
+    until(lambda: host.works(f"{in_folder}; distjob init --config distjob.yaml"))
     until(
         lambda: host.works(f"{in_folder}; distjob run a --job query --config distjob.yaml -- true")
     )

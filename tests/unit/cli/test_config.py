@@ -71,6 +71,7 @@ def test_check_output_loads_to_the_same_settings(
 ) -> None:
     for name in re.findall(r"\$\{(\w+)\}", file.read_text()):
         monkeypatch.setenv(name, "10")
+    monkeypatch.setenv("DISTJOB_STORE_ID", "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10")
     text = re.sub(r"^(\s*)\w+_file: .*\n", "", file.read_text(), flags=re.MULTILINE)
     if file.match("redis/production/*"):  # Redis refuses a user whose password was just removed
         text = re.sub(r"(?m)^ +user: .*\n", "", text)

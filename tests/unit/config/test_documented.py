@@ -61,6 +61,7 @@ EXAMPLES = sorted(DEPLOY.glob("*/*distjob.yaml"))
 def test_example_files_load(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for server in ("REDIS", "SENTINEL", "ETCD", "ZOOKEEPER"):
         monkeypatch.setenv(f"{server}_PASSWORD", SECRET)
+    monkeypatch.setenv("DISTJOB_STORE_ID", "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10")
     text = file.read_text()
     settings = load(file)
     assert (settings.backend, settings.namespace) == (file.parent.name, "prod")

@@ -1,6 +1,7 @@
 """deploy/prepare.sh creates new secrets, and gives each machine only its own."""
 
 import subprocess
+import uuid
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,9 @@ def test_secrets_are_new_private_and_never_replaced(store, tmp_path):
     assert {Path(name).stem for name in secrets_in(first / "controller")} == {"ca", "distjob"}
     section = repr(load(first / "controller/distjob.yaml").section)
     assert all(f"{address}:" in section for address in ADDRESSES)
+
+    ids = {uuid.UUID(load(site / "controller/distjob.yaml").store_id) for site in (first, second)}
+    assert [each.version for each in ids] == [4, 4]
 
     assert "exists" in prepare(first.parent, store, *ADDRESSES).stderr
     assert secrets_in(first) == created
