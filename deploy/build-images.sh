@@ -17,7 +17,7 @@ here=$(dirname "$0")
 
 revision() {  # raise an image's revision when existing copies must be replaced
     case $kind in
-    etcd) echo 2 ;;
+    etcd | python) echo 2 ;;
     *) echo 1 ;;
     esac
 }
@@ -68,8 +68,8 @@ build_zookeeper() {  # the package "zookeeper" adds only scripts, and depends on
         --change 'ENV ZOO_CONF_DIR=/conf ZOO_DATA_DIR=/data ZOO_DATA_LOG_DIR=/datalog'
 }
 
-build_python() {
-    unpack python3 python3-venv ca-certificates
+build_python() {  # serve/Dockerfile needs tini, and cannot install it without apt
+    unpack python3 python3-venv ca-certificates tini
     trust_certificates
     import --change 'CMD ["python3"]'
 }
