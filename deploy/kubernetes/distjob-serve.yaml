@@ -1,14 +1,11 @@
 # Runs `distjob serve` in Kubernetes. The controllers may run anywhere.
 #
-#   kubectl create namespace distjob
-#   kubectl -n distjob create secret generic distjob-serve --from-file=tokens
-#   kubectl -n distjob create secret generic distjob-store --from-literal=redis-url=rediss://user:password@host/0
-#   kubectl apply -f deploy/kubernetes/distjob-serve.yaml
-#   kubectl -n distjob port-forward service/distjob-serve 8642:8642
+# Build the image from deploy/serve/Dockerfile, push it, and set its name below. The pod needs the
+# secret distjob-store, which controller.yaml uses too, and the secret distjob-serve. The section
+# "Deploy to Kubernetes" of docs/howto/services.md has the commands that create both.
 #
-# Build the image from deploy/serve/Dockerfile, push it, and set its name below. Anyone who reaches
-# the Service can view all jobs, so the NetworkPolicy admits only this namespace. An ingress must add
-# authentication and TLS. The secret distjob-store is the one that controller.yaml uses.
+# Anyone who reaches the Service can view all jobs, so the NetworkPolicy admits only this namespace
+# and Prometheus. An ingress must add authentication and TLS.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -18,6 +15,8 @@ metadata:
 data:
   distjob.yaml: |
     namespace: prod  # must match the controllers' namespace
+    # Refuses a store that has lost its data, and could therefore give a VM a second holder.
+    store_id_file: /etc/distjob-store/store-id
     backend: redis
     controller: serve
     redis:
@@ -43,6 +42,9 @@ spec:
     spec:
       # Otherwise a Service named distjob-serve sets DISTJOB_SERVE_PORT=tcp://...
       enableServiceLinks: false
+      # Makes the pod's pause container process 1. As process 1, Python would discard a SIGTERM for
+      # which it has no handler, and keep running until SIGKILL.
+      shareProcessNamespace: true
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -58,8 +60,9 @@ spec:
             - {name: http, containerPort: 8642}
           livenessProbe:
             httpGet: {path: /healthz, port: http}
+          # /readyz fails in an outage of the store, which would hide the page and the metrics.
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: /healthz, port: http}
             periodSeconds: 5
           resources:
             requests: {cpu: 50m, memory: 96Mi}
@@ -104,5 +107,10 @@ spec:
   ingress:
     - from:
         - podSelector: {}
+        # Prometheus, which scrapes the pod. Change the namespace and the label to those of yours.
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+          podSelector:
+            matchLabels: {app.kubernetes.io/name: prometheus}
       ports:
         - {port: http}

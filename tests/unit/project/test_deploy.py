@@ -28,6 +28,11 @@ CONTROLLER = list(yaml.safe_load_all((KUBERNETES / "controller.yaml").read_text(
 PORT = next(option.default for option in serve.params if option.name == "port")
 
 
+def write_store_secret(folder: Path) -> None:
+    (folder / "redis-url").write_text("redis://user:password@host/0")
+    (folder / "store-id").write_text("0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10\n")
+
+
 @pytest.mark.parametrize(
     "manifest", [*MANIFESTS, *CONTROLLER], ids=lambda document: document["kind"]
 )
@@ -50,7 +55,7 @@ def test_serve_manifests_agree_on_labels_ports_and_settings(tmp_path: Path) -> N
     assert service["spec"]["ports"][0]["port"] == PORT
     assert policy["spec"]["ingress"][0]["ports"] == [{"port": "http"}]
     file = tmp_path / "distjob.yaml"
-    (tmp_path / "redis-url").write_text("redis://user:password@host/0")
+    write_store_secret(tmp_path)
     file.write_text(config["data"]["distjob.yaml"].replace("/etc/distjob-store", str(tmp_path)))
     assert load(file).backend == "redis"
     own, shared = (yaml.safe_load(one["data"]["distjob.yaml"]) for one in (config, CONTROLLER[0]))
@@ -69,7 +74,7 @@ def test_controller_manifest_mounts_its_settings_and_store_url(tmp_path: Path) -
     assert container["env"] == [
         {"name": "DISTJOB_CONFIG", "value": f"{mounted['settings']}/distjob.yaml"}
     ]
-    (tmp_path / "redis-url").write_text("redis://user:password@host/0")
+    write_store_secret(tmp_path)
     text = config["data"]["distjob.yaml"]
     assert f"{mounted['store']}/redis-url" in text
     file = tmp_path / "distjob.yaml"
