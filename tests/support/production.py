@@ -126,6 +126,11 @@ class Site:
             docker compose start {self.store}""",
         )
 
+    def await_answer(self):
+        """Wait until the store answers a client. On a busy machine, the first can time out."""
+        command = "distjob ls --config distjob.yaml"
+        until(lambda: self.on_controller(command, check=False).returncode != os.EX_TEMPFAIL, 120)
+
     def await_log(self, server, text):
         until(
             lambda: text in self.on_server(server, f"docker compose logs {self.store}").stdout, 120
@@ -190,6 +195,7 @@ def deployed(store, folder, pinned=None, *, create_namespace=True):
         try:
             site.follow("Start the servers", GUIDE)
             site.follow("Start the servers")
+            site.await_answer()
             if create_namespace:
                 site.follow("Create the namespace", GUIDE)
             yield site
