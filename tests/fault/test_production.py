@@ -102,7 +102,7 @@ def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
         Guard(tmp_path / "marks.db", volatile=True) as guard,
     ):
         assert_files_are_unchanged(site)
-        with pytest.raises(distjob.ConfigError, match="has no identity.*run 'distjob init'"):
+        with pytest.raises(distjob.ConfigError, match=r"has no identity.*run 'distjob init'"):
             connect(site)
         identity = site.follow("Create the namespace", GUIDE).strip()
         assert distjob.config.load(site.config).store_id == identity
