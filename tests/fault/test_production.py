@@ -36,9 +36,10 @@ def assert_files_are_unchanged(site):
 
 def assert_unpinned_settings_fail_until_the_guide_pins_them(site, identity):
     site.on_controller("sed -i /^store_id/d distjob.yaml")
-    with pytest.raises(AssertionError, match=f"add 'store_id: {identity}'"):
-        site.follow("Check the store", GUIDE)
-    site.follow("Create the namespace", GUIDE)
+    check = site.until_answered(*blocks_of(GUIDE, "Check the store"))
+    assert check.returncode == 1
+    assert f"add 'store_id: {identity}'" in check.stdout
+    site.create_namespace()
     assert distjob.config.load(site.config).store_id == identity
 
 
@@ -102,9 +103,9 @@ def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
         Guard(tmp_path / "marks.db", volatile=True) as guard,
     ):
         assert_files_are_unchanged(site)
-        with pytest.raises(distjob.ConfigError, match=r"has no identity.*run 'distjob init'"):
-            connect(site)
-        identity = site.follow("Create the namespace", GUIDE).strip()
+        refused = site.until_answered("distjob ls --config distjob.yaml")
+        assert "run 'distjob init'" in refused.stderr
+        identity = site.create_namespace().strip()
         assert distjob.config.load(site.config).store_id == identity
         assert_unpinned_settings_fail_until_the_guide_pins_them(site, identity)
         site.follow("Check the store", GUIDE)

@@ -126,10 +126,25 @@ class Site:
             docker compose start {self.store}""",
         )
 
-    def await_answer(self):
-        """Wait until the store answers a client. On a busy machine, the first can time out."""
-        command = "distjob ls --config distjob.yaml"
-        until(lambda: self.on_controller(command, check=False).returncode != os.EX_TEMPFAIL, 120)
+    def until_answered(self, script):
+        """Run ``script`` on the controller until the store answers it, and return the last run.
+
+        On a busy machine, the first requests to a new ZooKeeper ensemble can time out.
+        """
+        runs = []
+
+        def is_answered():
+            runs.append(self.on_controller(script, check=False))
+            return runs[-1].returncode != os.EX_TEMPFAIL
+
+        until(is_answered, 240)
+        return runs[-1]
+
+    def create_namespace(self):
+        """Follow the guide's step, and return its output."""
+        done = self.until_answered(*blocks_of(GUIDE, "Create the namespace"))
+        assert not done.returncode, done.stderr
+        return done.stdout
 
     def await_log(self, server, text):
         until(
@@ -195,9 +210,8 @@ def deployed(store, folder, pinned=None, *, create_namespace=True):
         try:
             site.follow("Start the servers", GUIDE)
             site.follow("Start the servers")
-            site.await_answer()
             if create_namespace:
-                site.follow("Create the namespace", GUIDE)
+                site.create_namespace()
             yield site
         except BaseException:
             for server in range(3):
