@@ -80,9 +80,17 @@ async def disk_of(dom: AsyncDomain) -> str:
 
 
 async def find_disk(dom: AsyncDomain) -> str:
-    if (disk := await disk_of(dom)).endswith(".overlay"):  # its copy would lack most of the data
-        raise JobFailed("the guest is on the overlay of a discarded backup; merge that first")
-    return disk
+    xml = ElementTree.fromstring(await dom.XMLDesc())  # noqa: S314
+    if [each.get("dev") for each in xml.findall("devices/disk[@device='disk']/target")] != ["vda"]:
+        raise JobFailed("the guest must have one disk, vda")
+    if xml.find("devices/disk/backingStore/source") is not None:  # a copy would lack its data
+        raise JobFailed("the guest is on an overlay, as after a discarded backup; merge that first")
+    return await disk_of(dom)
+
+
+def copy_file(disk: str, copy: str) -> None:
+    shutil.copyfile(disk, f"{copy}.part")
+    Path(f"{copy}.part").replace(copy)  # the previous copy stays until the new one is complete
 
 
 async def add_overlay(dom: AsyncDomain, overlay: str) -> None:
@@ -107,7 +115,7 @@ async def back_up(jobs: AsyncClient, job: AsyncJobLease) -> None:
         overlay, copy = f"{disk}.overlay", job.labels["file"]
         try:
             await worker.step(job, "snapshot", add_overlay, dom, overlay)
-            await worker.step(job, "copy", asyncio.to_thread, shutil.copyfile, disk, copy)
+            await worker.step(job, "copy", asyncio.to_thread, copy_file, disk, copy)
         finally:
             await worker.step(job, "merge", merge, dom, overlay, cleanup=True)
 

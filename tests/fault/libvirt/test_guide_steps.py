@@ -19,6 +19,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from importlib import import_module
 from itertools import product
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from unittest.mock import patch
 
@@ -419,7 +420,25 @@ def test_backup_refuses_a_guest_on_the_overlay_of_a_discarded_one(site):
 
     state, _, reason = site.run(Probe(), *job)
 
-    assert (state, "overlay of a discarded backup" in reason) == ("failed", True)
+    assert (state, "is on an overlay" in reason) == ("failed", True)
+
+
+def test_backup_refuses_a_guest_with_a_second_disk(site):
+    disks = [DISK.format(file=site.new_file(1)).replace("vda", dev) for dev in ("vda", "vdb")]
+    guest, labels = site.boot(devices="".join(disks)), {"host": "a", "file": str(site.new_file(0))}
+    result = site.run(Probe(), guest.UUIDString(), "back up", labels)
+    assert result == ("failed", "JobFailed", "the guest must have one disk, vda")
+
+
+def test_backup_whose_copy_fails_halfway_keeps_the_previous_copy(site):
+    def copyfile(_, target):
+        Path(target).write_bytes(b"half")
+        raise distjob.JobFailed("the pool is full")
+
+    backup, copy = Backup(site), site.new_file(1)
+    backup.copyfile, previous = copyfile, copy.read_bytes()
+    assert backup.run(Probe(), copy)[0] == "failed"
+    assert copy.read_bytes() == previous
 
 
 def test_backup_is_merged_after_the_error_of_its_last_attempt(site):

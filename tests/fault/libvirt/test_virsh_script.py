@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 import distjob
-from support.recipes.backup_script import BackupOfRunningGuest
+from support.recipes.backup_script import PAGE, BackupOfRunningGuest
+from support.recipes.examples import find
 from support.recipes.recipe import run_undisturbed
 from support.recipes.scene import new_scene
 from support.under_exec import environment, started_host, write_settings
@@ -75,11 +76,38 @@ def test_backup_refuses_a_leftover_overlay_after_the_job_was_discarded(backup) -
 
     assert not backup.finish(backup.start())
 
-    assert "run merge.sh first" in backup.process.output
     assert backup.copy.read_bytes() == earlier_copy
     assert backup.is_locked()
-    backup.follow_advice()
+    overlay = f"vda,file={backup.disk}.top.top"  # 0.8.0's script could leave several
+    options = f"--disk-only --no-metadata --diskspec {overlay}"
+    backup.scene.run(f"virsh snapshot-create-as web-1 {options}")
+    backup.scene.write("merge.sh", find(PAGE, "# merge.sh").text)
+    backup.scene.run(re.search(r"still on an overlay\. Run: (.*)", backup.process.output)[1])
     run_undisturbed(backup)
+
+
+@pytest.mark.parametrize("unfit", ["backing file", "second disk", "folder"])
+def test_backup_that_cannot_be_complete_fails_and_changes_nothing(tmp_path, unfit) -> None:
+    with new_scene(tmp_path / "scene") as scene:
+        backup = BackupOfRunningGuest(scene)
+        earlier_copy, other = backup.copy.read_bytes(), backup.disk.with_name("other.img")
+        if unfit == "backing file":
+            scene.run("virsh snapshot-create-as web-1 own --disk-only")
+        elif unfit == "second disk":
+            other.write_bytes(bytes(4096))
+            other.chmod(0o666)
+            scene.run(f"virsh attach-disk web-1 {other} vdb --config")
+            backup.guest.destroy()
+            backup.guest.create()
+        else:
+            (scene.folder / "backups").mkdir()
+            backup.line = backup.line.replace("web-1.qcow2", "backups")
+        files = scene.run("virsh domblklist web-1")
+
+        assert not backup.finish(backup.start())
+
+        assert scene.run("virsh domblklist web-1") == files
+        assert backup.copy.read_bytes() == earlier_copy
 
 
 def test_guest_that_is_powered_off_during_the_backup_stays_locked_until_the_merge(backup) -> None:

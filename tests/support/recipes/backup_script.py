@@ -54,7 +54,7 @@ def blocks_in(image):
 
 class BackupOfRunningGuest(Command):
     name, platform = "backup.sh", "a real guest"
-    sources = ((PAGE, "./backup.sh"), (PAGE, "# backup.sh"))
+    sources = ((PAGE, "./backup.sh web-1"), (PAGE, "# backup.sh"))
 
     def __init__(self, scene):
         super().__init__(scene)
@@ -91,7 +91,7 @@ class BackupOfRunningGuest(Command):
 
     def follow_advice(self):
         self.scene.write("merge.sh", find(PAGE, "# merge.sh").text)
-        self.scene.run(find(PAGE, "./merge.sh").text)
+        self.scene.run(find(PAGE, "./merge.sh web-1").text)
 
     def check_result(self):
         assert blocks_in(self.copy) >= self.written_before, "the backup lacks the guest's data"
@@ -108,7 +108,7 @@ class BackupOfStoppedGuest(BackupOfRunningGuest):
 
 class Merge(BackupOfRunningGuest):
     name = "merge.sh"
-    sources = ((PAGE, "./merge.sh"), (PAGE, "# merge.sh"))
+    sources = ((PAGE, "./merge.sh web-1"), (PAGE, "# merge.sh"))
 
     def start(self, *, time_limit=False):
         """Leave the guest as a killed backup does, and start the cleanup."""
