@@ -34,12 +34,6 @@ class Program(Recipe):
     begins = 'distjob.Client, "begin", "begin_async", "adopt"'
     """The class and the methods that get the time limit, as source code."""
 
-    def __init__(self, scene):
-        super().__init__(scene)
-        # Without cached bytecode, each of the many processes spends most of its time on imports.
-        cache = scene.fixture("tmp_path_factory").getbasetemp() / "bytecode"
-        scene.variables |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(cache)}
-
     @classmethod
     def points_for(cls, how, points):
         """Unless the call fails, the VM is the same after one call and before the next."""
