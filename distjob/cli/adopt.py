@@ -89,7 +89,8 @@ def adopt(
             if before is not None and before.on_hold:
                 print_message(
                     f'VM {vm!r}: this ends the manual hold "{lease.phase}". If the command'
-                    " succeeds, the VM is free. To put it on hold again, use distjob hold"
+                    " succeeds, the VM is free. After the job has ended, you can put it on hold"
+                    " again with distjob hold"
                 )
             progress, abort = lease.progress, lease.abort_requested
             result = run_under_lease(

@@ -70,7 +70,7 @@ from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label, with
 @click.option(
     "--on-owner-loss",
     type=EnumChoice(OnOwnerLoss),
-    help="Whether the async job stays if COMMAND fails. Default: orphan for migration-out.",
+    help="Whether the async job stays if COMMAND is killed or fails; see above for the default.",
 )
 @permit_options
 @click.option("--wait", type=Seconds(), metavar="S", help="How long to wait, in total.")
@@ -199,7 +199,7 @@ def run(
         if stays:
             _report_orphan(lease, permits)
         elif kind and result.was_stopped and on_owner_loss != OnOwnerLoss.ORPHAN:
-            _report_unfinished(vms, AsyncJob(kind))
+            _report_unfinished(vms)
         sys.exit(result.code)
 
 
@@ -269,13 +269,13 @@ def _report_orphan(lease: AsyncJobLease, permits: Permits) -> None:
     )
 
 
-def _report_unfinished(vms: tuple[str, ...], kind: AsyncJob) -> None:
+def _report_unfinished(vms: tuple[str, ...]) -> None:
     """Warn that the async jobs of a stopped command do not stay."""
     subject = f"VM {vms[0]!r}" if len(vms) == 1 else f"VMs {', '.join(map(repr, vms))}"
     each = "" if len(vms) == 1 else ", in a separate run for each VM"
     print_message(
-        f"{subject}: the command was stopped, so its work may be unfinished, but async {kind} does"
-        f" not stay. To keep the VM locked in this case, use --on-owner-loss orphan{each}"
+        f"{subject}: the command was stopped, so its work may be unfinished, and the job no longer"
+        f" locks the VM. To keep the VM locked in this case, use --on-owner-loss orphan{each}"
     )
 
 
