@@ -123,10 +123,14 @@ class _Reader:
                     "a key must be text, but YAML reads keys like on, yes and 12 as other types"
                 )
                 raise self._origin.error(path, line, message + _QUOTE_HINT)
-            if name in nodes:
-                message = f"given twice, first in line {nodes[name].line}; remove one of them"
+            node = self.node(value, child_path(path, name), line)
+            first = nodes.setdefault(name, node)
+            # The same text twice is not ambiguous. A setup script may append the output of
+            # `distjob init` to a file that already has that store_id.
+            is_repeated = isinstance(node.value, str) and node.value == first.value
+            if first is not node and not is_repeated:
+                message = f"given twice, first in line {first.line}; remove one of them"
                 raise self._origin.error(child_path(path, name), line, message)
-            nodes[name] = self.node(value, child_path(path, name), line)
         return nodes
 
     def _scalar(self, yaml_node: yaml.ScalarNode, path: str, line: int) -> Node:

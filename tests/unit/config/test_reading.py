@@ -32,6 +32,10 @@ def test_empty_settings_use_the_defaults(write: Write, text: str) -> None:
     assert type(settings.section).__name__ == "SqliteSettings"
 
 
+def test_key_that_is_repeated_with_the_same_text_is_accepted(write: Write) -> None:
+    assert load(write("namespace: prod\ncontroller: a\nnamespace: prod")).namespace == "prod"
+
+
 def test_values_of_every_type_are_loaded(write: Write) -> None:
     settings = load(
         write(
