@@ -36,8 +36,7 @@ def test_interrupted_recipe_leaves_its_vm_whole_or_locked(row, how, tmp_path, re
     folders, failures = (tmp_path / str(number) for number in itertools.count()), []
 
     def attempt(run, *arguments):
-        with new_scene(next(folders)) as scene:
-            scene.fixture = request.getfixturevalue  # for servers that outlive a scene
+        with new_scene(next(folders), request) as scene:
             try:
                 run(row(scene), *arguments)
             except AssertionError as error:

@@ -58,9 +58,9 @@ def test_one_job_covers_all_steps_of_the_backup_script(tmp_path, start) -> None:
 
 
 @pytest.fixture
-def backup(tmp_path):
+def backup(tmp_path, request):
     """Provide the recipe with its process, which stands in the middle of its copy."""
-    with new_scene(tmp_path / "scene") as scene:
+    with new_scene(tmp_path / "scene", request) as scene:
         recipe = BackupOfRunningGuest(scene)
         scene.variables["STOP_AT"] = "during the copy"
         assert scene.await_point(recipe.start())
@@ -87,8 +87,8 @@ def test_backup_refuses_a_leftover_overlay_after_the_job_was_discarded(backup) -
 
 
 @pytest.mark.parametrize("unfit", ["backing file", "second disk", "folder"])
-def test_backup_that_cannot_be_complete_fails_and_changes_nothing(tmp_path, unfit) -> None:
-    with new_scene(tmp_path / "scene") as scene:
+def test_backup_that_cannot_be_complete_fails_and_changes_nothing(tmp_path, request, unfit) -> None:
+    with new_scene(tmp_path / "scene", request) as scene:
         backup = BackupOfRunningGuest(scene)
         earlier_copy, other = backup.copy.read_bytes(), backup.disk.with_name("other.img")
         if unfit == "backing file":

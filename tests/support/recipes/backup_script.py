@@ -10,7 +10,6 @@ import subprocess
 import distjob
 from support.recipes.command import Command
 from support.recipes.examples import find
-from support.under_exec import started_host
 
 PAGE = "docs/howto/libvirt.md"
 BLOCK = 64 * 1024
@@ -58,11 +57,12 @@ class BackupOfRunningGuest(Command):
 
     def __init__(self, scene):
         super().__init__(scene)
-        host = scene.stack.enter_context(started_host((5, 5)))
+        host = scene.fixture("qemu_host")
         self.guest = host.define(disk=True)
         self.vm, self.disk = self.guest.UUIDString(), host.folder / f"{self.guest.name()}.qcow2"
         self.copy = scene.folder / "web-1.qcow2"
         self.guest.rename("web-1")
+        scene.stack.callback(self.guest.undefineFlags, 2)  # with the metadata of snapshots
         self.guest.create()
         scene.stack.callback(lambda: self.guest.isActive() and self.guest.destroy())
         scene.variables["LIBVIRT_DEFAULT_URI"] = host.uri
@@ -95,7 +95,7 @@ class BackupOfRunningGuest(Command):
 
     def check_result(self):
         assert blocks_in(self.copy) >= self.written_before, "the backup lacks the guest's data"
-        assert not list(self.disk.parent.glob("*.top*")), "an overlay is left"
+        assert not list(self.disk.parent.glob(f"{self.disk.name}.top*")), "an overlay is left"
 
 
 class BackupOfStoppedGuest(BackupOfRunningGuest):
@@ -121,4 +121,4 @@ class Merge(BackupOfRunningGuest):
         return super().start(time_limit=time_limit)
 
     def check_result(self):
-        assert not list(self.disk.parent.glob("*.top*")), "an overlay is left"
+        assert not list(self.disk.parent.glob(f"{self.disk.name}.top*")), "an overlay is left"

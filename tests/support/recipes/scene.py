@@ -67,10 +67,11 @@ class Scene:
     """The working directory of a recipe, with ``distjob.yaml``. ``jobs`` is the test's client.
 
     ``variables`` is the environment of the commands. Rows put their cleanups on ``stack``.
+    ``fixture`` returns a fixture of pytest by its name, for servers that outlive a scene.
     """
 
-    def __init__(self, folder, stack):
-        self.folder, self.stack, self.processes = folder, stack, []
+    def __init__(self, folder, stack, fixture):
+        self.folder, self.stack, self.fixture, self.processes = folder, stack, fixture, []
         (folder / "bin").mkdir(parents=True)
         self.config = folder / "distjob.yaml"
         store = {"path": str(folder / "jobs.db"), "busy_timeout": 60}
@@ -146,6 +147,6 @@ class Scene:
 
 
 @contextmanager
-def new_scene(folder):
+def new_scene(folder, request):
     with ExitStack() as stack:
-        yield Scene(folder, stack)
+        yield Scene(folder, stack, request.getfixturevalue)
