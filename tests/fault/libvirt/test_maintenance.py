@@ -107,8 +107,11 @@ class Site:
         return host.name, worker.accept(self.jobs, host.name, "maintenance", **options)
 
     def tickets(self, vms):
-        wait_for(lambda: all(self.jobs.status(vm).long for vm in vms))
-        return {vm: self.jobs.status(vm).long.accepted.ticket for vm in vms}
+        def accepted(vm):  # a job shows its acceptance only after its first detach
+            return (job := self.jobs.status(vm).long) and job.accepted
+
+        wait_for(lambda: all(map(accepted, vms)))
+        return {vm: accepted(vm).ticket for vm in vms}
 
     def finish(self, job, *sources):
         """Return the job's outcome. Meanwhile, speed up the migrations from ``sources``."""
