@@ -101,23 +101,35 @@ def test_rollback_is_given_up_after_its_attempts_and_gets_new_ones_from_a_retry(
     assert resize.calls == ["undo change"] * 3 + ["undo stop"] * 3
 
 
-def test_cleanup_that_a_failed_one_has_prevented_has_all_attempts_after_a_retry(resize):
-    async def handler(job):
-        try:
-            await resize.handler(job)
-        finally:
-            await resize.step(job, "report", cleanup=True)
-            await resize.step(job, "enable", cleanup=True)
+async def with_outer_cleanups(resize, job):
+    try:
+        await resize.handler(job)
+    finally:
+        await resize.step(job, "report", cleanup=True)
+        await resize.step(job, "enable", cleanup=True)
 
+
+def test_cleanup_that_a_failed_one_has_prevented_has_all_attempts_after_a_retry(resize):
+    handler = partial(with_outer_cleanups, resize)
     resize.faults = {
         "change": [JobFailed],
-        "undo change": [OSError] * 5,
-        "undo stop": [OSError] * 2,
+        "undo change": [OSError] * 3 + [CRASH] * 2,
+        "undo stop": [CRASH] * 2,
     }
     assert resize.run(handler)[0] == "given up"
     resize.retry()
-    assert resize.run(handler) == ("failed", "change")
+    assert resize.run(handler, crashes=4) == ("failed", "change")
     assert resize.calls == ["undo change"] * 3 + ["undo stop"] * 3
+
+
+def test_retried_cleanup_whose_outer_cleanups_have_run_is_given_up_at_its_next_error(resize):
+    handler = partial(with_outer_cleanups, resize)
+    resize.faults = {"change": [JobFailed], "undo change": [OSError] * 4}
+    assert resize.run(handler)[0] == "given up"
+    resize.retry()
+    assert (resize.run(handler)[0], resize.calls) == ("given up", ["undo change"])
+    resize.retry()
+    assert resize.run(handler) == ("failed", "change")
 
 
 def test_cleanup_after_a_success_in_the_last_attempt_has_all_attempts(resize):

@@ -413,7 +413,7 @@ def test_error_between_two_cleanups_keeps_the_vm_until_a_retry(case):
             await case.cleanup(job, "undo stop")
             raise RuntimeError("rolled back") from error
 
-    case.errors = {"start": [OSError, OSError], "lookup": [OSError]}
+    case.errors = {"start": [OSError, OSError], "lookup": [OSError, OSError]}
     why = "the code after the cleanup 'undo change' has failed"
     assert case.run(handler) == given_up("lookup", why)
     assert (case.retry(handler), case.calls) == (("failed", "rolled back"), ["undo stop"])
