@@ -411,6 +411,7 @@ def test_resize_of_a_guest_that_cannot_start_is_given_up_until_its_disk_is_back(
     assert resize.state() == before
 
 
+@pytest.mark.second_tier
 def test_backup_refuses_a_guest_on_the_overlay_of_a_discarded_one(site):
     guest, copy = Backup(site).guest, site.new_file(0)
     job = guest.UUIDString(), "back up", {"host": "a", "file": str(copy)}
@@ -423,6 +424,7 @@ def test_backup_refuses_a_guest_on_the_overlay_of_a_discarded_one(site):
     assert (state, "is on an overlay" in reason) == ("failed", True)
 
 
+@pytest.mark.second_tier
 def test_backup_refuses_a_guest_with_a_second_disk(site):
     disks = [DISK.format(file=site.new_file(1)).replace("vda", dev) for dev in ("vda", "vdb")]
     guest, labels = site.boot(devices="".join(disks)), {"host": "a", "file": str(site.new_file(0))}
@@ -430,6 +432,7 @@ def test_backup_refuses_a_guest_with_a_second_disk(site):
     assert result == ("failed", "JobFailed", "the guest must have one disk, vda")
 
 
+@pytest.mark.second_tier
 def test_backup_whose_copy_fails_halfway_keeps_the_previous_copy(site):
     def copyfile(_, target):
         Path(target).write_bytes(b"half")

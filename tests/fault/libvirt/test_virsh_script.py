@@ -67,6 +67,7 @@ def backup(tmp_path, request):
         yield recipe
 
 
+@pytest.mark.second_tier
 def test_backup_refuses_a_leftover_overlay_after_the_job_was_discarded(backup) -> None:
     backup.process.kill_all()
     backup.scene.go_on()
@@ -86,6 +87,7 @@ def test_backup_refuses_a_leftover_overlay_after_the_job_was_discarded(backup) -
     run_undisturbed(backup)
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("unfit", ["backing file", "second disk", "folder"])
 def test_backup_that_cannot_be_complete_fails_and_changes_nothing(tmp_path, request, unfit) -> None:
     with new_scene(tmp_path / "scene", request) as scene:

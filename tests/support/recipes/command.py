@@ -28,7 +28,9 @@ class Command(Recipe):
         if how == ABORT:
             until(lambda: "stopping the command" in process.output or process.has_exited, TIMEOUT)
         if how in (ABORT, SIGTERM):
-            time.sleep(0.4)  # a later signal is also a valid case, but one of another point
+            # `run` passes a signal on after 0.2 s. If it takes longer, the signal interrupts a
+            # later point, where the rule must hold too.
+            time.sleep(0.4)
 
     def await_time_limit(self, process):
         until(lambda: "the --hold limit" in process.output or process.has_exited, TIMEOUT)

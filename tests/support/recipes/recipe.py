@@ -33,7 +33,7 @@ class Recipe:
     sources: tuple[tuple[str, str], ...]
     """The examples that the row runs: the page, and words that only this example has there."""
     platform: str
-    """What the recipe works on, such as "a real guest" or "a stub of kubectl"."""
+    """The system on which the test runs the recipe, such as "a real guest" or a stub."""
     interruptions = INTERRUPTIONS
     """A row that omits one gives the reason in a comment."""
     vm: str
