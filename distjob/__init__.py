@@ -44,6 +44,9 @@ owner, orphan
     *detaches* it, or it is orphaned when the owner's session ends. Another client can *adopt* it.
 accepted job, worker
     An accepted job is an async job that is stored for a worker to carry out (`distjob.worker`).
+reservation
+    An async job that keeps a VM for an operation of a workflow engine, and that has an owner only
+    during the operation's steps (`Client.reserve`).
 hold limit
     The longest time for which a job may be held, from the argument ``hold``. It is unrelated to a
     *manual hold*, the async job without an owner that ``distjob hold`` creates.
@@ -88,6 +91,7 @@ from distjob.errors import (
     RecordError,
     StaleDefinition,
     StaleToken,
+    StepRefused,
     WrongHost,
     WrongJob,
 )
@@ -104,7 +108,7 @@ if TYPE_CHECKING:
     from distjob.rules.delays import Delay
     from distjob.rules.fence import Fence
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
-    from distjob.rules.ownerless import Acceptance
+    from distjob.rules.ownerless import Acceptance, Reservation
     from distjob.rules.status import JobStatus, VMStatus
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
 
@@ -127,6 +131,7 @@ _LAZY_NAMES = {
     "ResourceStatus": "distjob.limits.status",
     "VMStatus": "distjob.rules.status",
     "Acceptance": "distjob.rules.ownerless",
+    "Reservation": "distjob.rules.ownerless",
     "Delay": "distjob.rules.delays",
     "Fence": "distjob.rules.fence",
     "History": "distjob.history.rules",
@@ -193,11 +198,13 @@ __all__ = [
     "Progress",
     "QueueFull",
     "RecordError",
+    "Reservation",
     "ResourceLease",
     "ResourceStatus",
     "Slot",
     "StaleDefinition",
     "StaleToken",
+    "StepRefused",
     "Ticket",
     "VMStatus",
     "WrongHost",

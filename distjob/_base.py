@@ -456,6 +456,20 @@ class BaseAsyncJobLease(BaseLease):
                 callback(request)
 
 
+class BaseStepLease(BaseAsyncJobLease):
+    """The lease of one step of a reservation. Every exit from its block detaches the job."""
+
+    __slots__ = ()
+
+    def _attach(self, held: HeldJob) -> None:
+        held.must_detach = True
+        super()._attach(held)
+
+    def _note_failure(self, error: BaseException) -> None:
+        # The engine repeats the step, so there is no warning that asks an operator to act.
+        self._held.error = self._held.error or type(error).__name__
+
+
 L = TypeVar("L", bound=BaseLease)
 
 

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, cast
 from weakref import WeakSet
 
+from distjob import reservations
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob._forks import ProcessRouters, Router, is_uwsgi_master, settings_for_children
 from distjob._util import clock
@@ -31,7 +32,7 @@ from distjob.history import protocol as history_ops
 from distjob.history.rules import History, HistorySettings
 from distjob.history.times import TimeLike, parse_period
 from distjob.hooks import Hook
-from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
+from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease, _StepLease
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
 from distjob.limits.kind import PermitStatus
@@ -435,6 +436,130 @@ class Client(BaseClient):
         """Wait for the shard of ``name``. Return its connection and the rest of ``wait``."""
         cancellation = None if cancel is None else Cancellation.for_job(cancel, name, request)
         return self._router.route_waiting(name, wait, cancellation)
+
+    # -- operations that an engine runs in steps ---------------------------------------------------
+
+    def reserve(
+        self,
+        vm: str,
+        kind: AsyncJobLike,
+        *,
+        operation: str,
+        mask: Iterable[JobLike] | None = None,
+        api: str = "",
+        labels: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
+        wait: Seconds | None = None,
+        cancel: threading.Event | None = None,
+    ) -> str:
+        """Reserve a VM for an operation that a task queue or a workflow engine runs in steps.
+
+        This begins an async job that belongs to no process, and that never expires. Run each step
+        with `begin_step`, and free the VM with `end_reservation`. It is safe to repeat this call:
+        while the reservation exists, a repeat returns the same ticket and changes nothing.
+
+        Args:
+            vm: The VM's name.
+            kind: An `AsyncJob` or its string value.
+            operation: The engine's id for the operation, 1 to 255 printable characters. Never use
+                an id again for another operation on this VM.
+            mask: The sync jobs that others can begin meanwhile, as for `begin_async`.
+            api: A description of the operation, as for `begin`.
+            labels: Texts that describe the job, as for `begin`. Each step gets them.
+            limits: Resources, as for `begin`. The permits stay taken until the reservation ends.
+            wait: The timeout, as for `begin`.
+            cancel: An event that cancels the wait, as for `begin`.
+
+        Returns:
+            The job's ticket, with which `abort`, `discard` and `evict` select it during all steps.
+
+        Raises:
+            JobTimeout: The VM is busy, and was not reserved.
+            StepRefused: The history shows that the operation is over. The VM was not reserved.
+            BadRequest: An argument is invalid, or the operation has a job of another type.
+            DistjobError: Any other error of `begin`, or LeaseLost. The VM may be reserved, as after
+                an interruption. Repeat the call, or call `end_reservation`.
+        """
+        target = reservations.check_operation(vm, operation)
+        request = arguments.async_request(vm, kind, mask, OnOwnerLoss.RELEASE, api, labels=labels)
+        deadline = clock.monotonic() + (self._state.wait if wait is None else check_wait(wait))
+        cancellation = None if cancel is None else Cancellation.for_job(cancel, vm, request)
+        permits = self._route_permits(limits, request.api, deadline, cancellation)
+        runner = self._route_item(Item(target.vm, request), deadline, cancellation)
+        plan = reservations.reserve(runner, target, request, permits, deadline)
+        return run_plan(plan, cancellation)
+
+    def begin_step(
+        self,
+        vm: str,
+        *,
+        operation: str,
+        step: int,
+        wait: Seconds | None = None,
+        hold: Seconds | None = None,
+        cancel: threading.Event | None = None,
+    ) -> AsyncJobLease:
+        """Become the owner of a reserved job for one step of its operation.
+
+        The call waits while an earlier attempt or step still has the job, and while the store
+        pauses grants or is unreachable. The lease has a newer fence than all earlier steps, and the
+        job's labels, phase, permits and abort request.
+
+        Use the lease in a ``with`` block. The VM stays reserved however the step ends: by leaving
+        the block, by the lease's ``end``, by an exception, or by a crash.
+
+        Args:
+            vm: The VM's name.
+            operation: The id that was passed to `reserve`.
+            step: The number of the step, 0 or more. A step can be repeated until a step with a
+                higher number has begun. Give a rollback a higher number than the steps it undoes.
+            wait: The timeout, as for `begin`.
+            hold: The time limit of the step, as for `begin`. After it, a retry can get the job
+                although this attempt hangs.
+            cancel: An event that cancels the wait, as for `begin`.
+
+        Returns:
+            The lease of the async job.
+
+        Raises:
+            StepRefused: A later step has begun, or the operation has no reservation.
+            JobTimeout: An earlier attempt still has the job, or the store pauses grants.
+            DistjobError: Any other error of `begin`. The job is not held, and a retry is safe.
+        """
+        target = reservations.check_operation(vm, operation)
+        text = f"{target}: the wait for step {step} was cancelled by its caller"
+        cancellation = None if cancel is None else Cancellation(cancel, text, vm=target.vm)
+        connection, wait = self._router.route_waiting(vm, wait, cancellation)
+        lease = _StepLease(connection.runner, self)
+        adoption = reservations.begin_step(
+            connection.state, target, step, wait=wait, hold=hold, on_granted=lease._attach
+        )
+        return lease._acquire(adoption, cancellation)
+
+    def end_reservation(
+        self, vm: str, *, operation: str, last_step: int, wait: Seconds | None = None
+    ) -> None:
+        """End the job of an operation, which frees its VM and its permits.
+
+        The call waits like `begin_step`. A repeat succeeds, and never affects another job of the
+        VM. With the history, the operation cannot reserve the VM afterwards, even if its call of
+        `reserve` has not arrived yet.
+
+        Args:
+            vm: The VM's name.
+            operation: The id that was passed to `reserve`.
+            last_step: The number of the step after which the operation ends. If a higher step has
+                begun, such as a rollback, this call is late and is refused.
+            wait: The timeout, as for `begin`.
+
+        Raises:
+            StepRefused: A step after ``last_step`` has begun, or an operator has removed the job.
+            JobTimeout: A step still has the job, or the store pauses grants.
+            DistjobError: Any other error of `begin`, or LeaseLost. Repeat the call.
+        """
+        target = reservations.check_operation(vm, operation)
+        connection, wait = self._router.route_waiting(vm, wait)
+        connection.runner.run(reservations.end(connection.state, target, last_step, wait))
 
     # -- jobs of other controllers -----------------------------------------------------------------
 

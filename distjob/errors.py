@@ -10,6 +10,7 @@ column says whether the caller holds the job after the error::
      +-- JobEvicted          the request was evicted during the wait           not held
      +-- NotOwner            the job has ended, or has another owner           not held
      +-- WrongJob            the expected async job is not running             not held
+     |    +-- StepRefused    the step is late, or its operation is over        not held
      +-- WrongHost           the guest is on another host                      unchanged
      +-- StaleDefinition     the domain's XML changed after it was read        unchanged
      +-- LeaseLost           the session ended, or the job was evicted         no longer held
@@ -28,7 +29,7 @@ Exceptions carry their details as attributes, and can be pickled.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from distjob._util import install_check
 
@@ -182,6 +183,36 @@ class NotOwner(DistjobError):
 
 class WrongJob(DistjobError):
     """No async job is running on the VM, or its type or ticket is not the requested one."""
+
+
+class StepRefused(WrongJob):
+    """A call for a reservation (see `Client.reserve`) came too late. A retry cannot succeed.
+
+    The call has not changed the VM's jobs. Do not change the VM, not even for a rollback.
+    """
+
+    vm: str
+    """The VM's name."""
+    reason: Literal["late", "finished", "removed", "unknown"]
+    """Why the call was refused.
+
+    - "late": a step with a higher number has begun.
+    - "finished": `Client.end_reservation` was called for the operation.
+    - "removed": an operator has discarded, evicted or ended the job.
+    - "unknown": the VM was not reserved for the operation. Without the history, this is also the
+      reason for an operation that has finished or was removed.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        vm: str = "",
+        reason: Literal["late", "finished", "removed", "unknown"] = "unknown",
+    ) -> None:
+        super().__init__(message)
+        self.vm = vm
+        self.reason = reason
 
 
 class WrongHost(DistjobError):

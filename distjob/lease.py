@@ -10,7 +10,14 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self, cast
 
-from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease, OpenBlocks
+from distjob._base import (
+    BaseAsyncJobLease,
+    BaseLease,
+    BaseLeases,
+    BaseResourceLease,
+    BaseStepLease,
+    OpenBlocks,
+)
 from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.drivers import arguments
@@ -338,6 +345,16 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         except BaseException:
             self._finish_in_background(detach=True)
             raise
+
+
+class _StepLease(AsyncJobLease, BaseStepLease):
+    """The lease that ``begin_step`` returns."""
+
+    __slots__ = ()
+
+    def end(self) -> None:
+        """End the step. The VM stays reserved."""
+        self.detach()
 
 
 class Leases(BaseLeases[Lease]):

@@ -14,11 +14,12 @@ from types import TracebackType
 from typing import Any, Literal, Never, Self, cast
 
 from distjob import client as blocking
+from distjob import reservations
 from distjob._base import BaseClient, drop_unreturned, extensions, merge_placements, merge_statuses
 from distjob._util import clock
 from distjob._util.exhaustion import naming_limits
 from distjob._validation import Limits, Seconds, check_hold, check_vm, check_wait
-from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease
+from distjob.aio.lease import AsyncJobLease, Lease, Leases, ResourceLease, _StepLease
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
 from distjob.config import Settings, identities_of, open_backend_async
@@ -271,6 +272,58 @@ class AsyncClient(BaseClient):
         wait = max(0.0, deadline - clock.monotonic())
         connection, _ = await self._router.route_waiting(item.name, wait)
         return connection.runner
+
+    # -- operations that an engine runs in steps ---------------------------------------------------
+
+    @copy_doc(blocking.Client.reserve)
+    async def reserve(
+        self,
+        vm: str,
+        kind: AsyncJobLike,
+        *,
+        operation: str,
+        mask: Iterable[JobLike] | None = None,
+        api: str = "",
+        labels: Mapping[str, str] | None = None,
+        limits: Limits | None = None,
+        wait: Seconds | None = None,
+    ) -> str:
+        """Reserve a VM for an operation that a task queue or a workflow engine runs in steps."""
+        target = reservations.check_operation(vm, operation)
+        request = arguments.async_request(vm, kind, mask, OnOwnerLoss.RELEASE, api, labels=labels)
+        deadline = clock.monotonic() + (self._state.wait if wait is None else check_wait(wait))
+        permits = await self._route_permits(limits, request.api, deadline)
+        runner = await self._route_item(Item(target.vm, request), deadline)
+        return await run_plan(reservations.reserve(runner, target, request, permits, deadline))
+
+    @returns_opening
+    @copy_doc(blocking.Client.begin_step)
+    async def begin_step(
+        self,
+        vm: str,
+        *,
+        operation: str,
+        step: int,
+        wait: Seconds | None = None,
+        hold: Seconds | None = None,
+    ) -> AsyncJobLease:
+        """Become the owner of a reserved job for one step of its operation."""
+        target = reservations.check_operation(vm, operation)
+        connection, wait = await self._router.route_waiting(vm, wait)
+        lease = _StepLease(connection.runner, self)
+        adoption = reservations.begin_step(
+            connection.state, target, step, wait=wait, hold=hold, on_granted=lease._attach
+        )
+        return await lease._acquire(adoption)
+
+    @copy_doc(blocking.Client.end_reservation)
+    async def end_reservation(
+        self, vm: str, *, operation: str, last_step: int, wait: Seconds | None = None
+    ) -> None:
+        """End the job of an operation, which frees its VM and its permits."""
+        target = reservations.check_operation(vm, operation)
+        connection, wait = await self._router.route_waiting(vm, wait)
+        await connection.runner.run(reservations.end(connection.state, target, last_step, wait))
 
     # -- jobs of other controllers -----------------------------------------------------------------
 

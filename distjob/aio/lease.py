@@ -10,7 +10,14 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from distjob import lease as blocking
-from distjob._base import BaseAsyncJobLease, BaseLease, BaseLeases, BaseResourceLease, OpenBlocks
+from distjob._base import (
+    BaseAsyncJobLease,
+    BaseLease,
+    BaseLeases,
+    BaseResourceLease,
+    BaseStepLease,
+    OpenBlocks,
+)
 from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.aio.opening import copy_doc, returns_opening
@@ -236,6 +243,16 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         except BaseException:
             self._finish_in_background(detach=True)
             raise
+
+
+class _StepLease(AsyncJobLease, BaseStepLease):
+    """The lease that ``begin_step`` returns."""
+
+    __slots__ = ()
+
+    async def end(self) -> None:
+        """End the step. The VM stays reserved."""
+        await self.detach()
 
 
 class Leases(BaseLeases[Lease]):

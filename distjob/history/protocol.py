@@ -62,7 +62,7 @@ from distjob.rules import codec
 from distjob.rules.eviction import eviction_of
 from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RangeKey, RangeKind
-from distjob.rules.ownerless import acceptance_of
+from distjob.rules.ownerless import acceptance_of, lasting_ticket
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket, becomes_orphan
 from distjob.rules.vm import SWEEPER, VM
@@ -340,17 +340,18 @@ def replicate(state: ClientState, vm: str) -> Op[Sequence[HistoryEntry]]:
 def _report_accepted(
     state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str
 ) -> Op[None]:
-    """Write the outcome of a removed job that was accepted, for which a caller may be waiting."""
+    """Write the outcome of a removed job that was accepted or reserved, for its later callers."""
     for job in jobs:
-        if (accepted := acceptance_of(job.more)) and state.session is not None:
+        if (ticket := lasting_ticket(job)) and state.session is not None:
             fields: dict[str, Any] = {"by": state.owner, "reason": reason or None}
-            if accepted.given_up:
+            accepted = acceptance_of(job.more)
+            if accepted and accepted.given_up:
                 outcome, fields = Outcome.FAILED, error_fields(accepted.error)
-            elif isinstance(job, AsyncHolder) and job.abort and not reason:
+            elif accepted and isinstance(job, AsyncHolder) and job.abort and not reason:
                 fields = {"by": job.abort.by, "reason": job.abort.reason or None}
             wall = round(state.clock.wall(), 3)
             entry = accepted_entry(
-                job.ticket, accepted.ticket, job.since, outcome, more=job.more, ended=wall, **fields
+                job.ticket, ticket, job.since, outcome, more=job.more, ended=wall, **fields
             )
             with suppress(RecordError, ConfigError, *_STORE_ERRORS):
                 yield from write_now(state, state.session, vm, [entry])

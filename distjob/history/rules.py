@@ -20,7 +20,7 @@ import msgspec
 from distjob.errors import BadRequest
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import job_name, owner_name, shown
-from distjob.rules.ownerless import accepted_name
+from distjob.rules.ownerless import accepted_name, reservation_of
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, Left, Owner, Ticket
 
 MAX_WRITE_DELAY = 5.0
@@ -109,7 +109,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     slots: tuple[Slot, ...]
     """The slots that the job held or waited for: two for a sync job with an agent job."""
     api: str
-    """The description that was passed as ``api`` to the begin."""
+    """The description that was passed as ``api`` to the begin, and a reservation's step."""
     controller: str
     """The name of the controller that made the request."""
     host: str
@@ -141,7 +141,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     self_reported: bool = False
     """Whether the request's own controller has reported it, which a killed one cannot do."""
     job_name: str | None = None
-    """The ``name`` that was passed to `distjob.worker.accept`; None if there is none."""
+    """The ``name`` of `distjob.worker.accept` or the ``operation`` of `Client.reserve`, if any."""
 
     @property
     def summary(self) -> str:
@@ -208,12 +208,16 @@ def entry_of(
     ``more`` is the extension data of the request's job, if it was granted.
     """
     slots = [] if ticket.job is None else [Slot.ASYNC if ticket.job is Job.ASYNC else Slot.SYNC]
+    name, api = accepted_name(ticket, more), str(ticket.api)
+    if ticket.kind and (reservation := reservation_of(more) or reservation_of(ticket.more)):
+        name = reservation.operation
+        api += "" if reservation.step is None else f", step {reservation.step}"
     return HistoryEntry(
         ticket=ticket.id,
         job=job_name(ticket),
-        job_name=accepted_name(ticket, more) or None,
+        job_name=name or None,
         slots=(*slots, Slot.AGENT) if ticket.agent else tuple(slots),
-        api=str(ticket.api),
+        api=api,
         controller=ticket.owner.controller,
         host=ticket.owner.host,
         pid=ticket.owner.pid,
@@ -238,7 +242,7 @@ def entry_in_record(job: Holder | Ticket, outcome: Outcome, **fields: Any) -> Hi
 def accepted_entry(
     owner: Ticket, ticket: str, since: float, outcome: Outcome, **fields: Any
 ) -> HistoryEntry:
-    """Return the entry of an accepted job as a whole, which exists beside those of its owners."""
+    """Return the entry of an accepted or reserved job as a whole, beside those of its owners."""
     entry, since = entry_of(owner, outcome, **fields), round(since, 3)
     return msgspec.structs.replace(entry, ticket=ticket, requested=since, granted=since)
 

@@ -172,7 +172,8 @@ def _is_continued(job: JobStatus) -> bool:
     """Return whether a program is meant to adopt the job and to end it."""
     # A reconciliation that adopts a job records a call, so this one was adopted by a program.
     was_handed_over = job.adopted and not has_call(job.labels)
-    return CONTINUED in job.labels or was_handed_over or not is_tracked(job.labels)
+    is_marked = CONTINUED in job.labels or job.reservation is not None
+    return is_marked or was_handed_over or not is_tracked(job.labels)
 
 
 def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:

@@ -27,7 +27,7 @@ from distjob.rules.eviction import evict_tickets, eviction_of, still_waiting
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
-from distjob.rules.ownerless import acceptance_of, tickets_of
+from distjob.rules.ownerless import lasting_ticket, tickets_of
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
@@ -115,8 +115,8 @@ def _is_gone(job: AsyncHolder, record: JobRecord) -> bool:
 
 
 def _confirm_removal(state: ClientState, key: Key, job: Holder) -> Op[None]:
-    """Wait for the replicas if ``job`` was accepted: a worker would run it if it came back."""
-    if isinstance(job, AsyncHolder) and acceptance_of(job.more):
+    """Wait for the replicas if a worker or an engine would continue ``job`` if it came back."""
+    if isinstance(job, AsyncHolder) and lasting_ticket(job):
         yield from confirm(state, key, "the removal of the job", partial(_is_gone, job))
 
 
@@ -252,7 +252,7 @@ def _evict(
     state: ClientState, key: Key, tickets: Collection[str], reason: str, record: Record
 ) -> tuple[Record, _Evicted]:
     wall = state.clock.wall()
-    # An accepted job's ticket stands for that of its owner at the time of this commit.
+    # A `lasting_ticket` stands for that of its owner at the time of this commit.
     ids = set(tickets)
     ids |= {job.ticket.id for _, job in record.holders() if ids.intersection(tickets_of(job))}
     new = evict_tickets(record, ids, state.owner, reason, wall=wall)

@@ -23,7 +23,13 @@ from distjob.rules.labels import (
     decode_labels,
     with_callers_phase,
 )
-from distjob.rules.ownerless import is_manual_hold, tickets_of, was_manual_hold, with_fields
+from distjob.rules.ownerless import (
+    find_reservation,
+    is_manual_hold,
+    tickets_of,
+    was_manual_hold,
+    with_fields,
+)
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
 
@@ -136,6 +142,24 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.
     adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None, more=more)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)
+
+
+def adopt_for_step(
+    record: JobRecord, ticket: Ticket, reserved_as: str, step: int
+) -> tuple[Verdict, JobRecord]:
+    """`adopt` the job whose reservation has the ticket ``reserved_as``, and store ``step``.
+
+    The verdict is also WRONG_JOB if a later step has begun. The same step can be repeated.
+    """
+    job = record.async_
+    reservation = find_reservation(job, reserved_as)
+    if job is None or reservation is None or reservation.has_passed(step):
+        return Verdict.WRONG_JOB, record
+    verdict, new = adopt(record, ticket)
+    if new is record or new.async_ is None:
+        return verdict, record
+    more = with_fields(new.async_.more, reserved=msgspec.structs.replace(reservation, step=step))
+    return verdict, _replace_async(new, new.async_, more=more)
 
 
 def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:

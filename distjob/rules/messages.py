@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING
 
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.ownerless import (
+    Reservation,
     acceptance_of,
     accepted_name,
     accepted_state,
     is_manual_hold,
+    reservation_of,
     tickets_of,
 )
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
@@ -108,13 +110,24 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
             text += f", asked to abort by {owner_name(holder.abort.by)}"
         accepted = acceptance_of(holder.more)
         state = accepted and accepted_state(holder.owner_gone, accepted)
-        if accepted and state == "waiting":
+        if reservation := reservation_of(holder.more):
+            text += f", {reservation_text(reservation, wall, has_owner=not holder.owner_gone)}"
+        elif accepted and state == "waiting":
             text += ", waiting for permits" if accepted.waits_for else ", waiting for a worker"
         elif state == "given up":
             text += f", given up: {given_up_remedy()}"
         elif holder.owner_gone:
             text += f", {holder.owner_gone}: adopt or discard it"
     return text
+
+
+def reservation_text(reservation: Reservation, wall: float, *, has_owner: bool) -> str:
+    """Describe a reservation: ``reserved for operation 'resize-17', in step 2``."""
+    text, step = f"reserved for operation {reservation.operation!r}", reservation.step
+    if has_owner:
+        return text if step is None else f"{text}, in step {step}"
+    position = "before its first step" if step is None else f"after step {step}"
+    return f"{text}, {position}, without an owner for {max(0.0, wall - reservation.left_at):.1f} s"
 
 
 def given_up_remedy(vm: str = "VM") -> str:

@@ -1,8 +1,11 @@
-"""Tell whether an async job without an owner awaits a worker, an operator or any new owner.
+"""Tell whether an async job without an owner awaits a worker, a step, an operator or anyone.
 
 An *accepted* job waits for a worker (`distjob.worker`). Its request carries an `Acceptance`, which
 moves into the holder's extension data when the job is first detached. So a job is accepted by one
 commit, and stays accepted through new labels and through adoptions by earlier releases.
+
+A *reserved* job waits for the next step of a workflow engine (`distjob.reservations`). Its
+`Reservation` moves from the request into the holder in the same way.
 
 A *manual hold* is a maintenance job that was detached on purpose, and waits for an operator.
 """
@@ -14,11 +17,13 @@ from typing import Literal
 
 import msgspec
 
-from distjob.rules.jobs import AsyncJob
+from distjob.rules.jobs import AsyncJob, OnOwnerLoss
 from distjob.rules.labels import EXCLUSIVE, callers_phase, decode_labels
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, JobFields, Left
 
 _MAINTENANCE = f"async {AsyncJob.MAINTENANCE}"
+RESERVATION_PREFIX = "op-"
+"""Starts the ticket of a reservation, and no other ticket."""
 
 
 class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -48,10 +53,28 @@ class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """How many of the delegated jobs that the progress counts have ended without success."""
 
 
+class Reservation(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The state of a job that `Client.reserve` has begun."""
+
+    operation: str
+    """The id that was passed to ``reserve``."""
+    ticket: str
+    """The ticket that ``reserve`` returned. It stays the same during all steps."""
+    step: int | None = None
+    """The number of the latest step that has begun; None before the first step."""
+    left_at: float = 0.0
+    """When the job last lost its owner, in seconds since the epoch. For display and alerts."""
+
+    def has_passed(self, step: int) -> bool:
+        """Return whether a step with a higher number than ``step`` has begun."""
+        return self.step is not None and self.step > step
+
+
 class _Extension(msgspec.Struct):
     accepted: Acceptance | None = None
     named: Acceptance | None = None
     """In place of `accepted` for a job with a name, which a worker of 0.5.0 must not find."""
+    reserved: Reservation | None = None
     was_hold: bool = False
     """The present owner has adopted a manual hold."""
 
@@ -75,17 +98,54 @@ def with_fields(more: msgspec.Raw, **new: object) -> msgspec.Raw:
 def acceptance_of(more: msgspec.Raw) -> Acceptance | None:
     """Return the acceptance in the extension data of a holder or a ticket, if it has one."""
     extension = _decode(more)
+    if extension.reserved:  # its `named` is only for earlier releases; see `leave_reservation`
+        return None
     return extension.named or extension.accepted
 
 
+def reservation_of(more: msgspec.Raw) -> Reservation | None:
+    """Return the reservation in the extension data of a holder or a ticket, if it has one."""
+    return _decode(more).reserved
+
+
+def find_reservation(job: Holder | None, ticket: str = "") -> Reservation | None:
+    """Return the reservation that ``job`` has or requests, if it has this ticket ("" means any)."""
+    reservation = job and (reservation_of(job.more) or reservation_of(job.ticket.more))
+    return reservation if reservation and ticket in ("", reservation.ticket) else None
+
+
+def leave_reservation(job: AsyncHolder, wall: float) -> AsyncHolder:
+    """Return a job that has just lost its owner, with that time in its reservation, if it has one.
+
+    The first call, at the end of ``reserve``, also makes the job outlive all later owners.
+    """
+    if (reservation := find_reservation(job)) is None:
+        return job
+    more = with_fields(
+        job.more,
+        reserved=msgspec.structs.replace(reservation, left_at=round(wall, 3)),
+        # Releases up to 0.8.0 would take the job for a manual hold or an orphan, and an operator or
+        # a program could remove it. They leave an accepted job alone if no worker has its name.
+        named=Acceptance(reservation.ticket, name="reserved for an engine"),
+    )
+    ticket = msgspec.structs.replace(job.ticket, on_owner_loss=OnOwnerLoss.ORPHAN)
+    return msgspec.structs.replace(job, ticket=ticket, more=more, outlives=True)
+
+
+def lasting_ticket(job: Holder) -> str | None:
+    """Return the ticket that ``accept`` or ``reserve`` has returned for ``job``, if any."""
+    state = reservation_of(job.more) or acceptance_of(job.more)
+    return state.ticket if state else None
+
+
 def tickets_of(job: Holder) -> tuple[str, ...]:
-    """Return the ticket ids that select ``job``: its last owner's, and the one from ``accept``.
+    """Return the ticket ids that select ``job``: its last owner's, and its `lasting_ticket`.
 
     The ticket of an earlier owner is not among them. Callers pass an owner's ticket so that their
     call fails if the job has had another owner since they looked at it.
     """
-    accepted = acceptance_of(job.more)
-    return (job.ticket.id, accepted.ticket) if accepted else (job.ticket.id,)
+    lasting = lasting_ticket(job)
+    return (job.ticket.id, lasting) if lasting else (job.ticket.id,)
 
 
 def accepted_name(ticket: JobFields, holder_more: msgspec.Raw = NO_EXTENSION) -> str:
@@ -129,21 +189,24 @@ def has_own_work(job: str, labels: Mapping[str, str], phase: str) -> bool:
 
 
 def is_hold(
-    job: str, left: Left | None, labels: Mapping[str, str], accepted: Acceptance | None
+    job: str, left: Left | None, labels: Mapping[str, str], state: Acceptance | Reservation | None
 ) -> bool:
     """Return whether a job with these fields of `JobStatus` is a manual hold."""
     if job != _MAINTENANCE or left is not Left.DETACHED:
         return False
-    # A failed ``dom.job`` block and an accepted job are detached too, but not by an operator.
-    return EXCLUSIVE not in labels and accepted is None
+    # A failed ``dom.job`` block, an accepted job and a reserved job are detached too, but not by
+    # an operator.
+    return EXCLUSIVE not in labels and state is None
 
 
 def is_manual_hold(job: Holder) -> bool:
     """Apply `is_hold` to a stored job."""
     if not isinstance(job, AsyncHolder):
         return False
-    labels, accepted = decode_labels(job.ticket.more), acceptance_of(job.more)
-    return is_hold(f"async {job.ticket.kind}", job.owner_gone, labels, accepted)
+    state = reservation_of(job.more) or acceptance_of(job.more)
+    return is_hold(
+        f"async {job.ticket.kind}", job.owner_gone, decode_labels(job.ticket.more), state
+    )
 
 
 def was_manual_hold(job: AsyncHolder) -> bool:

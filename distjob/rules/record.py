@@ -14,14 +14,20 @@ Source: libvirt 9.0.0 ``virDomainObjBeginJobInternal``, ``virDomainNestedJobAllo
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import filterfalse
 from typing import Self
 
 from msgspec.structs import asdict, replace
 
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.ownerless import complete_acceptance, is_manual_hold, was_manual_hold
+from distjob.rules.ownerless import (
+    complete_acceptance,
+    is_manual_hold,
+    leave_reservation,
+    reservation_of,
+    was_manual_hold,
+)
 from distjob.rules.queue import Record, TicketFilter
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket
 
@@ -110,10 +116,15 @@ class JobRecord(
         return () if promoted is self else [h.ticket for h in promoted.owners() if not h.token]
 
     def to_replicate(self, new: Self) -> AsyncHolder | None:
-        """Return the async job if it starts to outlive its owner, is detached, or allows less."""
+        """Return the async job if it starts to outlive its owner, is detached, or allows less.
+
+        The begin of a step must reach the replicas too, or an earlier step could follow it.
+        """
         before, after = self.async_, new.async_
-        if before is None or after is None or before.ticket.id != after.ticket.id:
+        if before is None or after is None:
             return None
+        if before.ticket.id != after.ticket.id:
+            return after if reservation_of(after.more) else None
         is_needed = (
             (after.outlives and not before.outlives)
             or (after.owner_gone is Left.DETACHED and not before.owner_gone)
@@ -175,7 +186,14 @@ class JobRecord(
         new = super().detach(ticket_id, wall=wall)
         if new is None or new is self or new.async_ is None:
             return new
-        return replace(new, async_=complete_acceptance(new.async_))
+        return replace(new, async_=leave_reservation(complete_acceptance(new.async_), wall))
+
+    def evict(self, ended: Collection[str], *, wall: float) -> Self:
+        new = super().evict(ended, wall=wall)
+        before, after = self.async_, new.async_
+        if before and after and after.owner_gone and not before.owner_gone:
+            return replace(new, async_=leave_reservation(after, wall))
+        return new
 
     def abandon(self, ticket_id: str, *, wall: float, stopped: bool = False) -> Self | None:
         """Detach the job, but orphan it if it would otherwise become a manual hold.

@@ -10,7 +10,7 @@ import msgspec
 
 from distjob.rules.jobs import AsyncJob, Mask, OnOwnerLoss, Slot
 from distjob.rules.labels import NO_LABELS
-from distjob.rules.ownerless import Acceptance, accepted_state, is_hold
+from distjob.rules.ownerless import Acceptance, Reservation, accepted_state, is_hold
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
 
@@ -64,6 +64,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Async jobs only: whether the job has been adopted at least once."""
     accepted: Acceptance | None = None
     """Set for a job of `distjob.worker.accept`: its first ticket, and its attempts."""
+    reservation: Reservation | None = None
+    """Set for a job of `Client.reserve`: the id of its operation, and its latest step."""
 
     @property
     def awaits_worker(self) -> bool:
@@ -73,29 +75,32 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def on_hold(self) -> bool:
         """Whether this is a manual hold (``distjob hold``), which has no owner on purpose."""
-        return is_hold(self.job, self.left, self.labels, self.accepted)
+        return is_hold(self.job, self.left, self.labels, self.accepted or self.reservation)
 
     @property
     def needs_owner(self) -> bool:
-        """Whether this async job has no owner, and is neither on hold nor waiting for a worker."""
-        return self.left is not None and not (self.on_hold or self.awaits_worker)
+        """Whether this async job has no owner, and is not on hold, reserved or left to workers."""
+        is_expected = self.on_hold or self.awaits_worker or self.reservation is not None
+        return self.left is not None and not is_expected
 
     def public(self) -> dict[str, Any]:
         """Describe the job to a customer, without controllers, hosts, labels or reasons.
 
         Returns:
             A dict for JSON with ``job``, ``state``, ``seconds``, ``phase``, ``progress`` (``done``,
-            ``total`` and ``unit``) and ``aborting``. The state is "waiting" (in a queue, or for a
-            worker), "running", "on hold" or "interrupted". A value that does not apply is None.
+            ``total`` and ``unit``) and ``aborting``. The state is "waiting" (in a queue, for a
+            worker, or for the next step of a reservation), "running", "on hold" or "interrupted".
+            A value that does not apply is None.
             An accepted job also has ``name``, ``attempt``, ``last_error`` (only the type),
             ``retry_at``, ``waits_for_permits`` and ``failed_parts``; see `Acceptance`.
         """
-        if self.slot is None or self.awaits_worker:
+        if self.slot is None or self.awaits_worker or (self.left and self.reservation):
             state = "waiting"
         else:
             state = "on hold" if self.on_hold else "running" if self.alive else "interrupted"
         # A hold's phase is its reason, which is set before the job is detached.
-        may_be_hold = self.job == f"async {AsyncJob.MAINTENANCE}" and self.accepted is None
+        is_maintenance = self.job == f"async {AsyncJob.MAINTENANCE}"
+        may_be_hold = is_maintenance and not (self.accepted or self.reservation)
         fields: dict[str, Any] = {
             "job": self.job,
             "state": state,

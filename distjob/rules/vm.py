@@ -8,7 +8,7 @@ from distjob._util.keys import SWEEPER_NAME, VMS
 from distjob.rules import codec, messages
 from distjob.rules.async_job import progress_time, was_adopted
 from distjob.rules.keys import Key, RecordKind
-from distjob.rules.ownerless import acceptance_of
+from distjob.rules.ownerless import acceptance_of, reservation_of
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.tail import log_entry_for
@@ -35,6 +35,10 @@ class _VMKind(RecordKind):
         if not isinstance(holder, AsyncHolder):
             return status
         changed, accepted = progress_time(holder), acceptance_of(holder.more)
+        reservation = reservation_of(holder.more)
+        if reservation and reservation.left_at < holder.ticket.asked:
+            # The owner's loss is not stored yet, or an earlier release has stored no time.
+            reservation = replace(reservation, left_at=holder.ticket.asked)
         return replace(
             status,
             phase=holder.phase,
@@ -43,6 +47,7 @@ class _VMKind(RecordKind):
             abort=holder.abort,
             adopted=was_adopted(holder, accepted.ticket if accepted else None),
             accepted=accepted,
+            reservation=reservation,
             on_owner_loss=holder.ticket.on_owner_loss,
         )
 

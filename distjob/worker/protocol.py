@@ -49,7 +49,7 @@ from distjob.rules.async_job import find_async_job
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.keys import Key
 from distjob.rules.labels import without_last_call
-from distjob.rules.ownerless import Acceptance, acceptance_of, with_acceptance
+from distjob.rules.ownerless import RESERVATION_PREFIX, Acceptance, acceptance_of, with_acceptance
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.vm import VM
@@ -479,7 +479,8 @@ def _read_outcome(state: ClientState, vm: str, ticket: str) -> Op[tuple[JobOutco
                 " because the history is off; set 'history: true' for every controller"
             )
         entry = next((each for each in entries if each.ticket == ticket), None)
-        if entry is None or "." in ticket:  # only the tickets of owners have a dot
+        # Only the tickets of owners have a dot.
+        if entry is None or "." in ticket or ticket.startswith(RESERVATION_PREFIX):
             raise WrongJob(
                 f"VM {vm!r}: no accepted job has the ticket {ticket!r:.60}, or the history no"
                 " longer has it; pass the ticket that accept returned"
