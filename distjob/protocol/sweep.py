@@ -30,6 +30,7 @@ from distjob.protocol.wait import probe
 from distjob.rules.jobs import Job
 from distjob.rules.keys import Key
 from distjob.rules.status import JobStatus, VMStatus
+from distjob.rules.ticket import Left
 from distjob.rules.vm import SWEEPER, VM
 
 PERIOD = 60.0
@@ -101,6 +102,10 @@ def _remove_expired(
                 )
             if ended:
                 removed[key] = _only_expired(status)
+            elif (job := status.long) and job.reservation and job.left is Left.ORPHANED:
+                # A status only infers that a step has crashed. The commit stores the time.
+                ended, _ = yield from probe(state, frozenset((job.session,)))
+            if ended:
                 yield from update_with_any_session(state, key, no_edit, ended)
     for extension in state.extensions:
         yield from extension.swept(scanned, found)

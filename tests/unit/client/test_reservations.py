@@ -1,0 +1,82 @@
+"""What only the blocking API or the workers add to reservations; see also tests/contract."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from distjob import Client, JobCancelled, WrongJob, worker
+from distjob.testing import crash
+from distjob.testing.memory import MemoryServer, MemoryStore
+from support.store_requests import before_request
+from support.wait import until
+
+OPERATION = {"operation": "resize-17"}
+
+
+@pytest.fixture
+def server():
+    return MemoryServer()
+
+
+@pytest.fixture
+def jobs(server):
+    with Client(MemoryStore(server), history=True) as jobs:
+        yield jobs
+
+
+def test_cancelled_reserve_leaves_the_queue(jobs, pool):
+    cancel = threading.Event()
+    with jobs.begin("vm", "modify"):
+        call = pool.submit(jobs.reserve, "vm", "save", **OPERATION, cancel=cancel)
+        until(lambda: jobs.status("vm").waiters)
+        cancel.set()
+        with pytest.raises(JobCancelled):
+            call.result()
+    assert jobs.status("vm").idle
+
+
+def test_reserve_that_is_cancelled_just_after_its_grant_frees_the_vm(jobs):
+    cancel = threading.Event()
+    with before_request(jobs, cancel.set, "commit"), pytest.raises(JobCancelled):
+        jobs.reserve("vm", "save", **OPERATION, cancel=cancel)
+    until(lambda: jobs.status("vm").idle)
+
+
+def test_cancelled_step_stops_waiting_for_an_earlier_attempt(jobs):
+    cancel = threading.Event()
+    jobs.reserve("vm", "save", **OPERATION)
+    with (
+        jobs.begin_step("vm", **OPERATION, step=1),
+        before_request(jobs, cancel.set, "read"),
+        pytest.raises(JobCancelled, match="the wait for step 1 was cancelled"),
+    ):
+        jobs.begin_step("vm", **OPERATION, step=1, wait=3600, cancel=cancel)
+
+
+def test_time_without_an_owner_starts_when_a_crash_is_stored(server, jobs, monkeypatch):
+    jobs.reserve("vm", "save", **OPERATION)
+    dying = Client(MemoryStore(server))
+    lease = dying.begin_step("vm", **OPERATION, step=1)
+    crash(dying)
+    began_at = jobs.status("vm").long.reservation.left_at
+    monkeypatch.setattr("distjob._util.clock.wall", lambda: began_at + 7200)
+    jobs.sweep()
+    assert lease.lost
+    assert jobs.status("vm").long.reservation.left_at == pytest.approx(began_at + 7200, abs=0.01)
+
+
+def test_workers_neither_take_a_reservation_nor_report_its_outcome(jobs):
+    stop, handled = threading.Event(), []
+
+    def handle(job):
+        handled.append(job.vm)
+        stop.set()
+
+    ticket = jobs.reserve("vm", "save", **OPERATION)
+    worker.accept(jobs, "younger", "save")
+    worker.run(jobs, {"save": handle, "reserved for an engine": handle}, concurrency=1, stop=stop)
+    assert (handled, jobs.status("vm").long.reservation.step) == (["younger"], None)
+    with pytest.raises(WrongJob, match="no accepted job"):
+        worker.outcome(jobs, "vm", ticket)
