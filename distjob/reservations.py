@@ -234,6 +234,8 @@ class _StepRequest(AdoptRequest, frozen=True, gc=False):
     """An adoption for one step of the reservation with the ticket ``last_ticket``."""
 
     number: int = 0
+    confirms: bool = False
+    """The adoption itself makes the job outlive its owner, which saves a round trip."""
 
     def edit(
         self,

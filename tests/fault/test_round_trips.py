@@ -49,6 +49,9 @@ HAND_OVER = {
 """The requests of all clients from the start of an end to the next grant."""
 WRITE = {"redis": "evalsha", "etcd": "Txn", "zookeeper": "packets_received"}
 """The counter that includes the commits."""
+STEP = {"redis": 2, "etcd": 3, "zookeeper": 4}
+"""The increase of that counter by a read and two commits. Redis counts no read, and ZooKeeper's
+read sends two packets in one round trip."""
 BACKGROUND_REQUESTS = {"pexpire", "ping", "LeaseKeepAlive"}
 """The requests of the background thread, which are not counted."""
 on_single_servers = pytest.mark.parametrize("settings", WRITE, indirect=True)
@@ -164,6 +167,31 @@ def test_job_with_two_limits_waits_for_one_or_two_writes_of_each_record(
             ends.append(requests_of(jobs, leases.end)[1])
     assert (["commit"] * at_begin, at_begin) in begins
     assert ["commit"] * 3 in ends
+
+
+@on_single_servers
+@pytest.mark.parametrize("history", [False, True])
+def test_step_of_a_reservation_is_one_read_and_two_commits(
+    settings: Settings, count_requests: RequestCounter, history: bool
+) -> None:
+    """The clients take turns, as the processes of an engine do, so none knows the record."""
+
+    def run_step(jobs: Client, number: int) -> None:
+        with jobs.begin_step("vm", operation="resize", step=number):
+            pass
+
+    steps = []
+    with ExitStack() as stack:
+        clients = [
+            stack.enter_context(Client(open_backend(settings), history=history)) for _ in "ab"
+        ]
+        clients[1].reserve("vm", "maintenance", operation="resize")
+        for number in range(10):
+            jobs = clients[number % 2]
+            call = partial(requests_of, jobs, partial(run_step, jobs, number))
+            (_, names), counts = measure(count_requests, call)
+            steps.append((names, counts[WRITE[settings.backend]]))
+    assert (["read", "commit", "commit"], STEP[settings.backend]) in steps, steps
 
 
 @on_single_servers
