@@ -59,6 +59,15 @@ def controller(guard: Guard) -> None:
                 assert_type(job.slot, Slot | None)
 
 
+async def engine(blocking: Client, asynchronous: aio.AsyncClient) -> None:
+    assert_type(blocking.reserve("vm-42", "maintenance", operation="resize-17"), str)
+    with blocking.begin_step("vm-42", operation="resize-17", step=1) as job:
+        assert_type(job, AsyncJobLease)
+    async with asynchronous.begin_step("vm-42", operation="resize-17", step=2) as async_job:
+        assert_type(async_job, aio.AsyncJobLease)
+    await asynchronous.end_reservation("vm-42", operation="resize-17", last_step=2)
+
+
 async def crashes(blocking: Client, asynchronous: aio.AsyncClient) -> None:
     with outage("test"):
         crash(blocking)
