@@ -8,15 +8,17 @@ A holder is a controller that holds a job; the holder of an async job is called 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
-from distjob.rules.ownerless import Acceptance
+from distjob.rules.ownerless import Acceptance, Reservation
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
@@ -59,6 +61,9 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     awaits_worker: Annotated[
         bool, msgspec.Meta(description="Whether a worker will start or continue the job.")
     ] = False
+    reservation: Annotated[
+        Reservation | None, msgspec.Meta(description="Set for a job that an engine runs in steps.")
+    ] = None
     abort: AbortRequest | None
     on_owner_loss: OnOwnerLoss | None
     # "detached": the owner gave the job up. "orphaned": the owner's session ended.
@@ -115,6 +120,19 @@ class ResourceData(msgspec.Struct, frozen=True, kw_only=True):
     ]
 
 
+def with_reservations(
+    resources: Iterable[ResourceStatus], vms: Iterable[VMStatus]
+) -> list[ResourceStatus]:
+    """Give each permit without an owner the reservation of its VM, or it would look lost."""
+    reserved = {vm.vm: vm.long.reservation for vm in vms if vm.long}
+
+    def mark(permit: PermitStatus) -> PermitStatus:
+        is_kept = permit.left and permit.vms
+        return replace(permit, reservation=reserved.get(permit.vms[0])) if is_kept else permit
+
+    return [replace(each, holders=tuple(map(mark, each.holders))) for each in resources]
+
+
 def vm_data(status: VMStatus) -> VMData:
     """Return the status of a VM in the form to pass to `msgspec.json.encode`."""
     return VMData(
@@ -163,6 +181,7 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
         on_hold=job.on_hold,
         accepted=job.accepted,
         awaits_worker=job.awaits_worker,
+        reservation=job.reservation,
         abort=job.abort,
         on_owner_loss=job.on_owner_loss,
         left=job.left,

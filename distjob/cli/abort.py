@@ -70,10 +70,13 @@ def _describe_result(job: JobStatus) -> str:
         return f"{job.job} of {owner} was cancelled while it waited for resource {job.resource!r}"
     if job.slot is None:
         return f"{job.job} of {owner} was cancelled while it waited"
-    name = f"{status_title(job)} (token {job.token})"
+    operation = f", operation {job.reservation.operation!r}" if job.reservation else ""
+    name = f"{status_title(job)} (token {job.token}{operation})"
     if job.abort is not None:
         reason = f": {job.abort.reason}" if job.abort.reason else ""
         return f"{name} was already asked to abort by {owner_name(job.abort.by)}{reason}"
+    if job.left and job.reservation:
+        return f"{name} waits for a step, which will be asked to abort"
     # ``left`` is None if the job has an owner. Otherwise it is "detached" (the owner gave up the
     # job without ending it) or "orphaned" (the owner's session ended).
     if job.left:

@@ -70,9 +70,9 @@ def adopt(
     It also gets DISTJOB_PHASE and DISTJOB_PROGRESS, as last set by the previous owner, and
     DISTJOB_ABORT, the reason of a pending abort request.
 
-    If COMMAND exits with 0, the job ends, even if it was a manual hold. Otherwise the job is
-    detached again, and keeps its phase. It also stays if this process is killed. The job's permits
-    in resources pass to COMMAND, and stay taken until the job ends.
+    If COMMAND exits with 0, the job ends, even if it was a manual hold or is reserved. Otherwise
+    the job is detached again, and keeps its phase. It also stays if this process is killed. The
+    job's permits in resources pass to COMMAND, and stay taken until the job ends.
 
     Exit codes: as for "distjob run"; 1 if there is no such job, --ticket names another job, or
     the job still has an owner.
@@ -91,6 +91,11 @@ def adopt(
                     f'VM {vm!r}: this ends the manual hold "{lease.phase}". If the command'
                     " succeeds, the VM is free. After the job has ended, you can put it on hold"
                     " again with distjob hold"
+                )
+            if before is not None and before.reservation:
+                print_message(
+                    f"VM {vm!r} is reserved for operation {before.reservation.operation!r}, whose"
+                    " steps wait for this command. If it succeeds, the operation loses the VM"
                 )
             progress, abort = lease.progress, lease.abort_requested
             result = run_under_lease(

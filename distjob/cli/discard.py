@@ -27,7 +27,7 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
     """End the async job of VM if it has no owner, or release a hold.
 
     Its nested jobs end, too, and its permits in resources are released. The job's work is not
-    undone, so check "distjob status VM" first.
+    undone, so check "distjob status VM" first. If the job is reserved, its operation loses the VM.
 
     To stop a job that still has an owner, use "distjob abort". To remove any job by force, use
     "distjob evict".
@@ -48,3 +48,7 @@ def discard(vm: str, ticket: str | None, source: Source) -> None:
 
 def _report_discarded(vm: str, job: JobStatus) -> None:
     print_result(f"VM {vm!r}: discarded: {describe_job(job)}")
+    if job.reservation:
+        print_result(
+            f"operation {job.reservation.operation!r} has lost the VM: its steps are refused"
+        )

@@ -100,7 +100,7 @@ def evict(
                     1,
                 )
         remove = client.evict_resource if resource else client.evict
-        # The ticket from ``accept`` selects the job even if a worker has adopted it meanwhile.
+        # A lasting ticket selects the job even if a worker or a step has adopted it meanwhile.
         tickets = [ticket if ticket == _lasting_ticket(job) else job.ticket for job in selected]
         evicted = remove(name, tickets, reason=reason)
         evicted_tickets = set(map(_lasting_ticket, evicted))
@@ -154,8 +154,9 @@ def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[J
 
 
 def _lasting_ticket(job: JobStatus) -> str:
-    """Return the ticket from ``accept``, which no adoption changes, or else the job's only one."""
-    return job.accepted.ticket if job.accepted else job.ticket
+    """Return the ticket from ``accept`` or ``reserve``, or else the job's only one."""
+    state = job.accepted or job.reservation
+    return state.ticket if state else job.ticket
 
 
 def _is_nested_in(async_job: JobStatus, job: JobStatus) -> bool:

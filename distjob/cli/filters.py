@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import click
 
 from distjob._internal import overview, run_with_vms_of_shard
+from distjob._status_json import with_reservations
 from distjob._util.text import suggestion
 from distjob.cli.names import note_names, resolve
 from distjob.cli.options import Seconds
@@ -56,7 +57,7 @@ def filter_options(command: F) -> F:
             help="Only VMs with a job this old: 90, 5m.",
         ),
         click.option("--waiting", is_flag=True, help="Only VMs with waiters."),
-        click.option("--orphans", is_flag=True, help="Only VMs whose async job has no owner."),
+        click.option("--orphans", is_flag=True, help="Only VMs whose async job needs an owner."),
         click.option("--held", is_flag=True, help='Only VMs put on hold by "distjob hold".'),
         click.option(
             "--sort",
@@ -101,7 +102,8 @@ def read_statuses(
             it selects ``resource``.
     """
     if resource:
-        return [_read_resource(client, name) for name in names] if names else client.resources()
+        found = [_read_resource(client, name) for name in names] if names else client.resources()
+        return _with_reservations(client, found, ())
     both = columns is COLUMNS or "resource" in columns
     if not names:
         vms, resources = overview(client)
@@ -109,7 +111,17 @@ def read_statuses(
         vms = [_read_status(client, resolve(client, name)) for name in names]
         resources = [_read_resource(client, name) for name in names if both]
     note_names(client, vms)
-    return [*vms, *(status for status in resources if both and not status.idle)]
+    shown = [status for status in resources if both and not status.idle]
+    return [*vms, *_with_reservations(client, shown, vms)]
+
+
+def _with_reservations(
+    client: Client, resources: Sequence[ResourceStatus], known: Sequence[VMStatus]
+) -> list[ResourceStatus]:
+    """Apply `with_reservations`, and read the VMs that it needs besides the ``known`` ones."""
+    needed = {vm for each in resources for job in each.holders if job.left for vm in job.vms}
+    missing = needed.difference(status.vm for status in known)
+    return with_reservations(resources, [*known, *(_read_status(client, vm) for vm in missing)])
 
 
 def read_conflicts(client: Client, statuses: Sequence[Status] | None) -> list[Conflict]:

@@ -147,7 +147,7 @@ def _empty_message(*, resource: bool, orphans: bool, sort: str, **other_filters:
     if any(other_filters.values()):
         return "no job matches"
     if orphans:
-        return f"every {'permit' if resource else 'async job'} has an owner"
+        return f"no {'permit' if resource else 'async job'} needs an owner"
     return f"all {'resources' if resource else 'VMs'} are idle"
 
 

@@ -48,11 +48,15 @@ def stopped_guest_hint(client: Client, vm: str) -> str:
     if is_uuid(vm) or _is_literal():
         return ""
     with suppress(BackendUnavailable, RecordError):
-        orphans = client.orphans() if client.status(vm).idle else []
-        note_names(client, orphans)
-        if any(is_uuid(one.vm) and not known_names().get(one.vm) for one in orphans):
+        busy = client.list() if client.status(vm).idle else []
+        # A reserved job is no orphan, but one of its steps may have stopped the guest.
+        kept = [one for one in busy if one.long and (one.long.needs_owner or one.long.reservation)]
+        note_names(client, kept)
+        jobs = [one.long for one in kept if is_uuid(one.vm) and not known_names().get(one.vm)]
+        if jobs:
+            option = "" if any(job and job.reservation for job in jobs) else " --orphans"
             return (
-                ". If it is a stopped guest, give its UUID (see distjob ls --orphans), or set"
+                f". If it is a stopped guest, give its UUID (see distjob ls{option}), or set"
                 " LIBVIRT_DEFAULT_URI"
             )
     return ""

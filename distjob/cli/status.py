@@ -46,7 +46,8 @@ def status(
 
     This command is read-only. "session ended" means that the controller is dead: its job blocks
     nothing, and the next request removes it. "detached" and "orphaned" mean that an async job has
-    no owner: it remains until it is adopted or discarded.
+    no owner: it remains until it is adopted or discarded. "waiting for a step" is normal for a
+    reserved job.
 
     A guest that two hosts claim outside a migration is reported on stderr, with the remedy.
 

@@ -22,7 +22,7 @@ from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.placement.names import name_in_labels
 from distjob.rules.jobs import Slot
-from distjob.rules.messages import owner_name, status_title
+from distjob.rules.messages import owner_name, reservation_text, status_title
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Progress
 
@@ -33,6 +33,7 @@ Row = Mapping[str, str]
 The `TABLE_KEYS` are not columns, and serve terminal tables. ``amount`` and ``percent`` hold the
 progress. ``guests`` is ``vms`` with the guests' names, and ``blockers`` is ``waits_for`` with the
 jobs' names. ``repeats`` marks a wait for a permit that the row of the waiting job shows, too.
+``reservation`` describes a reserved job in words.
 """
 
 COLUMNS = (
@@ -75,13 +76,19 @@ EXTRA_COLUMNS = (
     "next_try",
     "failed_parts",
     "accepted_ticket",
+    "operation",
+    "step",
+    "unowned_seconds",
+    "reservation_ticket",
 )
 """The columns that tab-separated output has only if ``--columns`` names them."""
-TABLE_KEYS = ("amount", "percent", "guests", "blockers", "repeats")
+TABLE_KEYS = ("amount", "percent", "guests", "blockers", "repeats", "reservation")
 ON_HOLD = "held by a person"
 """The value of ``left`` for a manual hold: an ownerless job made by ``distjob hold``."""
 AWAITS_WORKER, AWAITS_PERMITS, GIVEN_UP = "waiting for a worker", "waiting for permits", "given up"
 """The values of ``left`` for an accepted job."""
+AWAITS_STEP = "waiting for a step"
+"""The value of ``left`` for a reserved job."""
 STALE_PROGRESS = 10.0
 """Seconds without a change after which a table, like the web page, shows the progress's age."""
 _EMPTY_ROW = dict.fromkeys((*COLUMNS, *EXTRA_COLUMNS, *TABLE_KEYS), "-")
@@ -123,6 +130,7 @@ def describe_job(job: JobStatus) -> str:
     elif isinstance(job, PermitWaiter):
         where = f"waits for resource {job.resource!r}"
     state = _format_left(job) or ("session alive" if job.alive else "session ended")
+    state = _reservation_values(job).get("reservation", state)
     return (
         f"{status_title(job)} of {job.controller} ({job.host}, pid {job.pid}), api {job.api},"
         f" {where}, {job.seconds:.1f} s, token {job.token or '-'}, {state}, ticket {job.ticket}"
@@ -213,6 +221,7 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "percent": _format_percent(progress),
         "blockers": more.get("waits_for", ""),
         **_accepted_values(job),
+        **_reservation_values(job),
     }
     return _EMPTY_ROW | {name: printable(value) for name, value in (values | more).items() if value}
 
@@ -232,6 +241,19 @@ def _accepted_values(job: JobStatus) -> dict[str, str]:
     }
 
 
+def _reservation_values(job: JobStatus) -> dict[str, str]:
+    if (reservation := job.reservation) is None:
+        return {}
+    wall = clock.wall()
+    return {
+        "operation": reservation.operation,
+        "step": "" if reservation.step is None else str(reservation.step),
+        "unowned_seconds": f"{max(0.0, wall - reservation.left_at):.1f}" if job.left else "",
+        "reservation_ticket": reservation.ticket,
+        "reservation": reservation_text(reservation, wall, has_owner=not job.left),
+    }
+
+
 def _format_time(wall: float) -> str:
     return datetime.fromtimestamp(max(0.0, wall)).astimezone().isoformat(timespec="seconds")
 
@@ -240,6 +262,8 @@ def _format_left(job: JobStatus) -> str:
     if job.left and job.accepted:
         waiting = AWAITS_PERMITS if job.accepted.waits_for else AWAITS_WORKER
         return waiting if job.awaits_worker else GIVEN_UP
+    if job.left and job.reservation:
+        return AWAITS_STEP
     return job.left or ""
 
 
@@ -273,9 +297,13 @@ def _format_age(seconds: float | None) -> str:
     """Return a suffix such as `` (3m ago)`` for stale progress, and otherwise ""."""
     if seconds is None or seconds < STALE_PROGRESS:
         return ""
-    return next(
-        f" ({seconds // size:.0f}{unit} ago)" for unit, size in _TIME_UNITS if seconds >= size
-    )
+    return f" ({format_duration(seconds)} ago)"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in its largest unit, such as ``3m``."""
+    texts = (f"{seconds // size:.0f}{unit}" for unit, size in _TIME_UNITS if seconds >= size)
+    return next(texts, "0s")
 
 
 def _format_abort(job: JobStatus) -> str:
@@ -294,7 +322,7 @@ def row_color(row: Row) -> str:
     """Return red for a job without a live owner, yellow for a manual hold, and dim for a waiter."""
     if row["left"] == ON_HOLD:
         return "yellow"
-    if row["left"] in (AWAITS_WORKER, AWAITS_PERMITS):
+    if row["left"] in (AWAITS_WORKER, AWAITS_PERMITS, AWAITS_STEP):
         return "dim"
     if row["unreadable"] != "-" or row["left"] != "-" or row["session"] == "ended":
         return "red"

@@ -20,7 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from distjob._util import clock
-from distjob.cli.output.rows import GIVEN_UP, ON_HOLD, Row, row_color, sections
+from distjob.cli.output.rows import GIVEN_UP, ON_HOLD, Row, format_duration, row_color, sections
 from distjob.history.rules import Outcome
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.messages import given_up_remedy
@@ -204,6 +204,8 @@ def _identifiers(row: Row) -> Iterator[str]:
     yield f"ticket {row['ticket']}"
     if row["accepted_ticket"] != "-":
         yield f"accepted job's ticket {row['accepted_ticket']}"
+    if row["reservation_ticket"] != "-":
+        yield f"reservation's ticket {row['reservation_ticket']}"
 
 
 def _notes(row: Row, *, api: bool) -> Iterator[str]:
@@ -212,6 +214,8 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
         yield row["unreadable"]
         return
     is_hold = row["left"] == ON_HOLD
+    if row["reservation"] != "-":
+        yield row["reservation"]
     if row["left"] != "-":
         yield row["left"] if is_hold else f"{row['left']}: last owned by {row['controller']}"
     if row["session"] == "ended":
@@ -343,7 +347,9 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
         yield f"permit {row['taken']}"
     if row["vms"] != "-":
         yield f"for {row['guests']}"
-    if row["left"] != "-":
+    if row["reservation"] != "-":
+        yield from _reservation(row, short=short)
+    elif row["left"] != "-":
         yield row["left"]
     if row["session"] == "ended":
         yield "session ended"
@@ -358,6 +364,16 @@ def _details(row: Row, *, short: bool) -> Iterator[str]:
         attempt.append(_truncate(row["last_error"], _LONG_DETAILS))
     work = _work(row, short=short)
     yield from (*work, *attempt) if row["left"] == "-" else (*attempt, *work)
+
+
+def _reservation(row: Row, *, short: bool) -> Iterator[str]:
+    """Yield a reserved job's operation, its step, and the time without an owner."""
+    yield row["operation"] if short else f"operation {row['operation']}"
+    if row["left"] != "-":
+        yield "no step yet" if row["step"] == "-" else f"after step {row['step']}"
+        yield f"no owner for {format_duration(float(row['unowned_seconds']))}"
+    elif row["step"] != "-":
+        yield f"in step {row['step']}"
 
 
 def _work(row: Row, *, short: bool) -> Iterator[str]:

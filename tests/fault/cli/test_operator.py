@@ -173,7 +173,7 @@ def until(condition: Callable[[], object]) -> None:
 def test_ls_shows_jobs_of_other_processes(config: Path, holder: Any, jobs: Client) -> None:
     location = f" in namespace {load(config).namespace!r}\n"
     assert distjob(config, "ls") == (0, "", f"all VMs are idle{location}")
-    assert distjob(config, "ls", "--orphans") == (0, "", f"every async job has an owner{location}")
+    assert distjob(config, "ls", "--orphans") == (0, "", f"no async job needs an owner{location}")
     backup = holder("orphan")
     keep(jobs.begin("other\x1b[31m", "modify"))
     code, out, _ = distjob(config, "ls")

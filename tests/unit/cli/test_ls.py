@@ -29,7 +29,7 @@ def test_empty_list_prints_a_note_on_stderr(config: Path) -> None:
     result = invoke("ls", "--no-header", "--config", config)
     assert (result.stdout, result.stderr) == ("", "all VMs are idle in namespace 'default'\n")
     note = invoke("ls", "--orphans", "--config", config).stderr
-    assert note == "every async job has an owner in namespace 'default'\n"
+    assert note == "no async job needs an owner in namespace 'default'\n"
     assert json.loads(invoke("ls", "--json", "--config", config).output)["vms"] == []
 
 
