@@ -154,7 +154,7 @@ class ActionHandlers:
             raise
         finally:
             self._poller.request_poll()
-        affected = ", ".join(f"{status_title(job)} of {job.controller}" for job in jobs)
+        affected = ", ".join(map(_describe, jobs))
         log.warning("%s: %s", description, affected or "none")
         now = clock.wall()
         data = msgspec.to_builtins(jobs)
@@ -173,6 +173,11 @@ class ActionHandlers:
             text = "the token is missing or invalid; send Authorization: Bearer TOKEN"
             raise HTTPException(401, text, {"www-authenticate": 'Bearer realm="distjob"'})
         return user
+
+
+def _describe(job: JobStatus) -> str:
+    operation = f" for operation {job.reservation.operation!r}" if job.reservation else ""
+    return f"{status_title(job)} of {job.controller}{operation}"
 
 
 def _target(body: Abort | Retry | Discard | Evict) -> tuple[str, str]:

@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from distjob._status_json import resource_data, vm_data
+from distjob._status_json import resource_data, vm_data, with_reservations
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
 from distjob.placement.conflicts import Conflict
@@ -135,7 +135,7 @@ class NamespaceSnapshot:
                 self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
             history = self._record_state(vm, vm_state(status), now)
             self.vms[vm] = Entry(status, next_revision, _encode_vm(status, names[vm], history, now))
-        in_use = {resource.name: resource for resource in resources}
+        in_use = {resource.name: resource for resource in with_reservations(resources, statuses)}
         resource_changes = self._resources.update(in_use, next_revision)
         for name in resource_changes.changed:
             encoded = msgspec.json.encode(status_to_dict(in_use[name], now))
@@ -223,8 +223,8 @@ def vm_state(status: VMStatus) -> VMState:
     """Return the most severe state that applies to a busy VM."""
     if status.unreadable:
         return "unreadable"
-    # A job without an owner is not alive.
-    if any(not (job.alive or job.on_hold or job.awaits_worker) for job in status.holders):
+    # An async job without an owner is not alive either, but that can be its normal state.
+    if any(job.needs_owner if job.left else not job.alive for job in status.holders):
         return "lost"
     return "waited" if status.waiters else "held"
 
@@ -277,7 +277,7 @@ def _change_key(status: VMStatus | ResourceStatus) -> tuple[object, ...]:
     requests that wait for permits are in other records.
     """
     jobs: tuple[JobStatus, ...] = (*status.holders, *status.waiters)
-    liveness = (*(job.alive for job in jobs), *(job.left for job in jobs))
+    liveness = (*(job.alive for job in jobs), *((job.left, job.reservation) for job in jobs))
     elsewhere = (
         (job.ticket, job.resource, job.position) for job in jobs if isinstance(job, PermitWaiter)
     )

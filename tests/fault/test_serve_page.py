@@ -505,6 +505,50 @@ def test_accepted_jobs_show_their_state_and_a_given_up_one_is_retried(page, env)
             env.jobs.discard(vm)
 
 
+def test_reserved_job_shows_its_operation_and_step_and_is_not_lost(browser, tmp_path, monkeypatch):
+    settings = {"sqlite": {"path": str(tmp_path / "jobs.db")}, "history": True}
+    operation, wall = "<img src=x>resize-17", clock.wall
+    set_screen(browser, 1400, 900)
+    with connect(settings) as jobs, run_serve(settings, tmp_path) as server:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(clock, "wall", lambda: wall() - 7200)
+            jobs.reserve("web-3", "backup", operation="x" * 255)
+        jobs.reserve("web-1", "maintenance", operation=operation, limits={"pool": 2})
+        jobs.begin_step("web-1", operation=operation, step=0).end()
+        jobs.reserve("web-2", "maintenance", operation="resize-18")
+        keep(jobs.begin_step("web-2", operation="resize-18", step=0))
+        browser.get(server.url)
+        until(lambda: texts(browser, "#vms .name a") == ["web-3", "web-1", "web-2"])
+        abandoned, _permit, between, running = texts(browser, ".step")
+        assert abandoned.startswith("reserved, before its first step, without an owner for 2 h")
+        assert between.startswith("reserved, after step 0, without an owner for ")
+        assert running == "reserved, in step 0"
+        assert texts(browser, "#vms .lost, #vms .ownerless, #vms img") == []
+        assert {
+            state for vm in server.request("/v1/vms").json["vms"] for _, state in vm["strip"]
+        } == {"held"}
+        assert browser.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+        save_screenshot(browser, "reserved")
+
+        find(browser, "input[type=search]").send_keys("resize-17")
+        until(lambda: texts(browser, "#vms .name a") == ["web-1"])
+        assert f"{operation} (async maintenance)" in texts(browser, ".job-title strong")
+        sign_in(browser, TOKEN)
+        click_when_present(browser, "[data-row='vm web-1'] [data-key=evict]")
+        jobs.begin_step("web-1", operation=operation, step=1).end()
+        find(browser, "#body input[type=checkbox]").click()
+        find(browser, "#confirm").click()
+        until(lambda: "another step has begun" in text(browser, "#notice"))
+        until(lambda: "after step 1" in text(browser, "[data-row='vm web-1'] .step"))
+        find(browser, "[data-key=discard]").click()
+        assert f"the operation {operation} loses the VM" in text(browser, "#body")
+        save_screenshot(browser, "reserved-discard")
+        find(browser, "#confirm").click()
+        until(lambda: f"discarded: {operation}" in text(browser, "#notice"))
+        assert f"for operation {operation!r}" in server.log.read_text()
+        browser.get("about:blank")
+
+
 def test_page_shows_connecting_until_the_first_read_ends(browser: Any, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         redis = {"url": f"redis://127.0.0.1:{silent.getsockname()[1]}/0", "timeout": 60}

@@ -1,7 +1,7 @@
 // Sign-in, and the dialogs for abort, retry, discard and evict. The token is kept until the tab is closed.
 
 import { element, jobTitle } from "./dom.js";
-import { asyncJob, displayName, guestName, isResource, uniqueJobs } from "./row.js";
+import { asyncJob, awaitsStep, displayName, guestName, isResource, uniqueJobs } from "./row.js";
 
 const $ = (id) => document.getElementById(id);
 const TOKEN_KEY = "distjob token";
@@ -90,7 +90,7 @@ function abort(vm, job) {
   const reason = element("input", { id: "reason", maxlength: 150, autocomplete: "off" });
   const [text, confirmLabel, result] = job.resource
     ? [`waits for resource ${job.resource}, and will be cancelled. Its caller gets an error that names ${userName}.`, "Cancel the request", "cancelled:"]
-    : [`will be asked to stop. Its owner sees that ${userName} sent the request, and decides whether to stop.`, "Ask to abort", "asked to abort:"];
+    : [`will be asked to stop. ${awaitsStep(job) ? "Its next step" : "Its owner"} sees that ${userName} sent the request, and decides whether to stop.`, "Ask to abort", "asked to abort:"];
   showDialog(`Abort on ${displayName(vm)}`, confirmLabel, [element("p", {}, `${jobTitle(job)} of ${job.controller} ${text}`), element("label", {}, "Reason ", reason)], () =>
     runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, result),
   );
@@ -101,11 +101,15 @@ function retry(vm, job) {
   showDialog(`Retry on ${displayName(vm)}`, "Retry", [element("p", {}, text)], () => runAction("v1/retry", { vm: vm.vm, ticket: job.ticket }, "retried:"));
 }
 
+// Return a paragraph for each of the jobs that is reserved, for a dialog that can remove it.
+const lossWarnings = (jobs) =>
+  jobs.filter((job) => job.reservation).map((job) => element("p", {}, "If you remove its job, the operation ", element("bdi", {}, job.reservation.operation), " loses the VM, and its steps are refused."));
+
 function discard(vm, job) {
   const text = job.on_hold
     ? `The VM is on hold${job.phase ? `: "${job.phase}"` : ""}. Discarding releases the hold.`
     : `${jobTitle(job)} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
-  showDialog(`Discard on ${displayName(vm)}`, "Discard", [element("p", {}, text)], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
+  showDialog(`Discard on ${displayName(vm)}`, "Discard", [element("p", {}, text), ...lossWarnings([job])], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
 }
 
 function evict(vm) {
@@ -119,12 +123,14 @@ function evict(vm) {
     ? ["Evict from resource", "It may still be using the resource when the next waiter gets its permit."]
     : ["Evict jobs on", "It may still be changing the VM, and only a guard at the resource can refuse it."];
   const text = `Stop the holder first if you can. ${risk}`;
-  showDialog(`${title} ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
+  showDialog(`${title} ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...lossWarnings(isResource(vm) ? [] : jobs), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
     // The job of a request with limits has another ticket than the request had while it waited.
-    const noResult = waiting.length ? "nothing was evicted: the request no longer waits, and may be running" : undefined;
+    let noResult = waiting.length ? "nothing was evicted: the request no longer waits, and may be running" : undefined;
+    // Each step of a reserved job has another ticket, too.
+    if (jobs.some((job) => job.reservation && tickets.includes(job.ticket))) noResult = "nothing was evicted: the job has ended, or another step has begun";
     await runAction("v1/evict", { vm: vm.vm, resource: vm.resource, tickets, waiting, reason: reason.value }, "evicted:", noResult);
   });
 }

@@ -88,8 +88,8 @@ export function updateAges(root) {
   }
 }
 
-// Return the type of a job or of a history entry, with its name if it has one.
-export function jobTitle({ job, accepted, job_name: name = accepted?.name }) {
+// Return the type of a job or of a history entry, with its name or operation if it has one.
+export function jobTitle({ job, accepted, reservation, job_name: name = accepted?.name ?? reservation?.operation }) {
   return name ? `${name} (${job})` : job;
 }
 

@@ -135,7 +135,7 @@ const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => j
 
 // Return the lower-case text that the filter searches, cached on the VM.
 function searchText(vm) {
-  vm.searchText ??= [vm.vm, vm.name, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.accepted?.name, job.labels.name, job.labels.source, job.labels.target, job.resource, ...(job.vms ?? []).flatMap((key) => [key, guestName(key)])])]
+  vm.searchText ??= [vm.vm, vm.name, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.accepted?.name, job.reservation?.operation, job.labels.name, job.labels.source, job.labels.target, job.resource, ...(job.vms ?? []).flatMap((key) => [key, guestName(key)])])]
     .join("\n")
     .toLowerCase();
   return vm.searchText;

@@ -8,11 +8,16 @@ const SVG = "http://www.w3.org/2000/svg";
 const STATE_LABELS = { held: "held", waited: "has waiters", lost: "owner lost", unreadable: "unreadable", idle: "idle" };
 const SIZE_UNITS = [[2 ** 40, "TiB"], [2 ** 30, "GiB"], [2 ** 20, "MiB"], [2 ** 10, "KiB"]];
 
-// A job that was detached or orphaned is not alive. A manual hold has no owner on purpose.
-export const isLost = (job) => !job.alive && !job.on_hold && !job.awaits_worker;
+// A job that was detached or orphaned is not alive. A manual hold has no owner on purpose, and so
+// has a reserved job between two steps.
+export const awaitsStep = (job) => Boolean(job.left && job.reservation);
+export const isLost = (job) => !job.alive && !job.on_hold && !job.awaits_worker && !awaitsStep(job);
 
 // Return why an async job has no owner, or null.
-const leftText = (job) => (job.left && job.accepted ? (job.awaits_worker ? `waiting for ${job.accepted.waits_for?.length ? "permits" : "a worker"}` : "given up") : job.left);
+function leftText(job) {
+  if (awaitsStep(job)) return "waiting for a step";
+  return job.left && job.accepted ? (job.awaits_worker ? `waiting for ${job.accepted.waits_for?.length ? "permits" : "a worker"}` : "given up") : job.left;
+}
 
 export const isResource = (vm) => "resource" in vm;
 
@@ -125,12 +130,19 @@ function holder(vm, job) {
     element("p", { class: "owner" }, ...owner(job)),
     permitVms(job),
     hosts(job),
+    job.reservation && reservation(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job, vm.isWorking),
     ...attempt(job, job.slot === "async" && vm.waiters.find((other) => other.adding)),
     job.abort && element("p", { class: "abort" }, `abort requested by ${job.abort.by.controller}`, job.abort.reason && `: ${job.abort.reason}`),
     maskText && element("p", {}, note(maskText)),
   );
+}
+
+// Show a reserved job's step, and for how long it has had no owner. Its title has the operation.
+function reservation({ left, reservation: { step, left_at: leftAt } }) {
+  if (!left) return element("p", { class: "step" }, step == null ? "reserved" : `reserved, in step ${step}`);
+  return element("p", { class: "step" }, `reserved, ${step == null ? "before its first step" : `after step ${step}`}, without an owner for `, ageElement(leftAt));
 }
 
 const permitText = (job) => `resource ${job.resource}${job.place ? ` (position ${job.place})` : ""}`;

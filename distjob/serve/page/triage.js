@@ -1,7 +1,9 @@
 // Decides how urgently a row needs an operator, and what a row shows that depends on other rows.
 
-import { isStale } from "./dom.js";
-import { asyncJob, isLost, isResource } from "./row.js";
+import { isStale, now } from "./dom.js";
+import { asyncJob, awaitsStep, isLost, isResource } from "./row.js";
+
+const ABANDONED_SECONDS = 3600; // as in the alert DistjobAbandonedReservation
 
 // The reasons to list a VM early, the most urgent first. `job` is the VM's async job, if any.
 const REASONS = [
@@ -12,6 +14,8 @@ const REASONS = [
   (vm) => vm.waiters.some((waiter) => waiter.alive && !waiter.resource && isStale(waiter.since)),
   // No worker may be running. Delegated jobs are accepted all at once, and normally wait their turn.
   (vm, job) => job?.awaits_worker && !job.accepted.parent && !job.accepted.waits_for?.length && isStale(job.since),
+  // The operation may have been abandoned.
+  (vm, job) => job && awaitsStep(job) && now() - job.reservation.left_at > ABANDONED_SECONDS,
   (vm, job) => job?.on_hold,
 ];
 
