@@ -336,3 +336,19 @@ tests:
               what_to_do: *after_failure
               runbook: docs/howto/runbooks.md#a-job-has-failed
       - {eval_time: 131m, alertname: DistjobJobFailed, exp_alerts: []}
+  - name: a reserved job has no owner from 0 min, and is discarded at 70 min
+    interval: 1m
+    input_series:
+      - series: 'distjob_serve_unowned_reservation_seconds{instance="serve-a", type="async maintenance"}'
+        values: 0+60x69 stale
+    alert_rule_test:
+      - {eval_time: 65m, alertname: DistjobAbandonedReservation, exp_alerts: []}
+      - eval_time: 66m
+        alertname: DistjobAbandonedReservation
+        exp_alerts:
+          - exp_labels: {severity: warning, type: async maintenance}
+            exp_annotations:
+              summary: a reserved async maintenance job has had no owner for 1h 6m 0s
+              what_to_do: distjob ls shows the VM and the operation. Look the operation up in your engine. If it will not continue, repair the VM and discard the job.
+              runbook: docs/howto/runbooks.md#a-reservation-is-abandoned
+      - {eval_time: 70m, alertname: DistjobAbandonedReservation, exp_alerts: []}

@@ -91,6 +91,15 @@ groups:
           summary: "{{ $value }} long jobs have no owner"
           what_to_do: List them with distjob ls --orphans, then adopt or discard them. For a job that is given up, use distjob retry.
           runbook: docs/howto/runbooks.md#a-job-is-orphaned
+      - alert: DistjobAbandonedReservation
+        # Raise the threshold if a healthy operation can wait longer between two steps.
+        expr: max by (type) (distjob_serve_unowned_reservation_seconds) > 3600
+        for: 5m  # until a sweep has stored a step's crash, the time counts from the step's start
+        labels: {severity: warning}
+        annotations:
+          summary: "a reserved {{ $labels.type }} job has had no owner for {{ $value | humanizeDuration }}"
+          what_to_do: distjob ls shows the VM and the operation. Look the operation up in your engine. If it will not continue, repair the VM and discard the job.
+          runbook: docs/howto/runbooks.md#a-reservation-is-abandoned
       - alert: DistjobNoWorker
         expr: >-
           max by (type, name) (distjob_serve_accepted{state="waiting"})
@@ -131,7 +140,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.type }} jobs have lost their owner"
-          what_to_do: Workers continue accepted jobs. List the others with distjob ls --orphans, then adopt or discard them.
+          what_to_do: Workers continue accepted jobs, and engines continue reserved jobs. List the others with distjob ls --orphans, then adopt or discard them.
           runbook: docs/howto/runbooks.md#a-job-is-orphaned
       - alert: DistjobRenewalsLate
         expr: >-

@@ -67,6 +67,8 @@ class _PollerCollector(Collector):
         yield _gauge("abort_requests", "Async jobs with an abort request.", aborting)
         resources = [entry.status for entry in snapshot.resources.values()]
         yield _accepted_gauge(held, resources)
+        # During an outage of the store, the snapshot does not show that steps have begun.
+        yield _reservation_gauge(held, last_read or 0.0)
         yield from _job_gauges(held, waiting)
         yield from _resource_gauges(resources)
 
@@ -91,6 +93,19 @@ def _accepted_gauge(held: Sequence[JobStatus], resources: Sequence[ResourceStatu
     for (state, kind, name), count in sorted(counts.items()):
         labels = {"state": state, "type": kind} | ({"name": name} if name else {})
         gauge.add_sample(gauge.name, labels, count)
+    return gauge
+
+
+def _reservation_gauge(held: Sequence[JobStatus], wall: float) -> Metric:
+    """Return the longest time for which one reserved job has had no owner, by job type."""
+    longest: defaultdict[str, float] = defaultdict(float)
+    for job in held:
+        if job.left and job.reservation:
+            longest[job.job] = max(longest[job.job], wall - job.reservation.left_at)
+    name = f"{_PREFIX}unowned_reservation_seconds"
+    gauge = GaugeMetricFamily(name, "Longest wait of a reserved job for a step.", labels=("type",))
+    for kind, seconds in sorted(longest.items()):
+        gauge.add_metric([kind], seconds)
     return gauge
 
 

@@ -48,6 +48,7 @@ def back_up(job):
         raise distjob.JobFailed('the pool is full')
 worker.run(jobs, {'backup': back_up})
 """
+STEP_HANGS = "with jobs.begin_step('web-1', operation='resize-17', step=2): time.sleep(600)"
 
 
 class Site:
@@ -176,6 +177,43 @@ def test_failed_job_is_found_in_the_log_and_the_history_and_requested_again(site
         (site.folder / "space").touch()
         assert (request("first"), request("second")) == ("failed", "done")
         site.assert_is_free(book)
+
+
+def test_abandoned_reservation_is_found_among_many_jobs_and_repaired_or_discarded(site):
+    def find():
+        lines = [line.split("\t") for line in book.run("distjob ls").splitlines()]
+        assert {vm for _, vm, *_ in lines}.isdisjoint({"busy", "in-step"})
+        return lines[0][1:]
+
+    (script := site.folder / "repair.sh").write_text("#!/bin/sh\ntest -e repairable\n")
+    script.chmod(0o755)
+    with runbook("A reservation is abandoned", site.terminal) as book:
+        ticket = site.jobs.reserve(VM, "maintenance", operation="resize-17")
+        step = site.controller(STEP_HANGS)
+        until(lambda: site.jobs.status(VM).long.reservation.step == 2, WAIT)
+        step.kill()
+        until(lambda: site.jobs.status(VM).long.left, WAIT)
+        site.jobs.sweep()  # a later sweep would restart the time without an owner
+        for vm in ("in-step", *(f"db-{number}" for number in range(30))):
+            site.jobs.reserve(vm, "maintenance", operation=f"move {vm}")
+        with (
+            site.jobs.begin("busy", "modify"),
+            site.jobs.begin_step("in-step", operation="move in-step", step=1),
+        ):
+            assert find() == [VM, "resize-17", "2", ticket]
+        book.run("adopt", TICKET=ticket, codes=(1,))  # the repair fails
+        site.assert_is_blocked()
+        book.run("discard", codes=(2,))  # the operator has not set TICKET
+        book.run("discard", TICKET=ticket)
+        site.assert_is_free(book)
+
+        (site.folder / "repairable").touch()
+        book.run("adopt", TICKET=site.jobs.reserve(VM, "maintenance", operation="resize-18"))
+        site.assert_is_free(book)
+        for operation in "resize-17", "resize-18":
+            with pytest.raises(distjob.StepRefused) as refusal:
+                site.jobs.begin_step(VM, operation=operation, step=3)
+            assert refusal.value.reason == "removed"
 
 
 def test_lease_of_a_paused_controller_is_found_in_the_history(site):
