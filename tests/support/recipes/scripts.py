@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+from uuid import uuid4
 
 from support.recipes.backup_script import BackupOfRunningGuest, BackupOfStoppedGuest, Merge
 from support.recipes.command import Command
@@ -106,6 +107,22 @@ class ReadersScript(OnStub):
         return super().start(time_limit=time_limit)
 
 
+class Repair(ReadersScript):
+    name, sources = "repair.sh", ((RUNBOOKS, "repair.sh"),)
+
+    def start(self, *, time_limit=False):
+        ticket = self.scene.jobs.reserve(self.vm, "maintenance", operation=uuid4().hex)
+        self.scene.variables["TICKET"] = ticket
+        return OnStub.start(self, time_limit=time_limit)
+
+    def check_that_it_says_so(self, _how, process):
+        assert "\twaiting for a step\t" in self.scene.run("distjob ls")  # it is no orphan
+        assert "is reserved for operation" in process.output
+
+    def discard(self):
+        self.scene.run('distjob discard "$VM" --ticket "$TICKET"')
+
+
 def readers_script(*sources):
     """Return a row for the same command on one or more pages."""
     page, words = sources[0]
@@ -159,6 +176,7 @@ RECIPES = [
     readers_script((CLI, "clone.sh")),
     readers_script((CLI, "finish-migration.sh"), ("distjob adopt", "finish-migration.sh")),
     readers_script((RUNBOOKS, "clean-up.sh")),
+    Repair,
     readers_script(("distjob", "./backup.sh")),
     readers_script(("distjob", "finish-backup.sh")),
     readers_script(("distjob run", "backup.sh")),
