@@ -388,6 +388,23 @@ def test_real_accepted_job_is_one_bar_until_and_after_its_end(
     assert only_bar().endswith("failed: OSError")
 
 
+def test_reserved_job_is_one_bar_until_and_after_its_end(
+    page: Any, server: ServeProcess, recording: Any
+) -> None:
+    def only_bar() -> str:
+        open_history(page, server, "db-8")
+        (bar,) = page.execute_script(BOXES, ".bar")
+        return str(bar["title"])
+
+    with connect(recording) as client:
+        client.reserve("db-8", "backup", operation="backup-17")
+        client.begin_step("db-8", operation="backup-17", step=1).end()
+    assert only_bar().startswith("backup-17 (async backup) (backup, step 1)")
+    with connect(recording) as client:
+        client.end_reservation("db-8", operation="backup-17", last_step=1)
+    assert only_bar().endswith("ended")
+
+
 @pytest.mark.parametrize("width", [1280, 375])
 def test_short_jobs_and_many_waiters_stay_visible_beside_a_long_job(
     page: Any, server: ServeProcess, settings: Any, width: int

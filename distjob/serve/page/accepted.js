@@ -1,4 +1,4 @@
-// Joins the entries of an accepted job, so that the timeline draws it as one bar.
+// Joins the entries of an accepted or reserved job, so that the timeline draws it as one bar.
 //
 // The history has an entry for each owner of such a job: the controller that accepted it, and a
 // worker for each attempt. One more entry describes the whole job. Until the job ends, that entry has
@@ -22,7 +22,7 @@ export function joinAccepted(entries) {
     const whole = best(wholes, (each) => fit(each, owners));
     // With clock skew, an accepted job can also overlap its neighbours.
     if (whole && best(chains, (each) => fit(whole, each)) === owners) jobs.push(join(owners, whole));
-    else if (owners[0].job_name) jobs.push(join(owners)); // only accepted jobs have a name
+    else if (owners[0].job_name) jobs.push(join(owners)); // no other jobs have a name
   }
   const replaced = new Set(jobs.flatMap((job) => job.members));
   return [...entries.filter((entry) => !replaced.has(entry)), ...jobs].sort((a, b) => a.start - b.start);
@@ -50,6 +50,8 @@ function continues(last, next, wholes) {
 // Return how well the owners fit a whole job, in seconds of overlap. A negative result excludes them.
 function fit(whole, owners) {
   if (whole.job !== owners[0].job) return -1;
+  // The entry of a reserved job has no token, but its name is the id of one operation.
+  if (whole.ticket.startsWith("op-") && whole.job_name === owners[0].job_name && !hasEnded(whole)) return Infinity;
   if (!hasEnded(whole)) return whole.token === owners[0].token ? Infinity : -1;
   return Math.min(whole.end, owners.at(-1).end) - Math.max(whole.start, owners[0].waitEnd);
 }
