@@ -528,6 +528,8 @@ def test_reserved_job_shows_its_operation_and_step_and_is_not_lost(browser, tmp_
             state for vm in server.request("/v1/vms").json["vms"] for _, state in vm["strip"]
         } == {"held"}
         assert browser.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+        title = find(browser, ".job-title")
+        assert title.get_property("scrollWidth") == title.get_property("clientWidth")
         save_screenshot(browser, "reserved")
 
         find(browser, "input[type=search]").send_keys("resize-17")
