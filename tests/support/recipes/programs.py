@@ -30,8 +30,13 @@ RECIPES = [
 ONE_STEP = "each job has one step"
 NO_WORK = "it shows how jobs are granted or reported, and does no work on a VM"
 A_TEST = "it is a test, which does no work on a VM"
+ON_ITS_ENGINE = "an engine repeats its steps, so tests/fault/test_engines.py interrupts it"
 
 NO_RECIPES = [
+    NoRecipe("docs/examples/engines/resize_celery.py", "begin_step", ON_ITS_ENGINE),
+    NoRecipe("docs/examples/engines/resize_reconcile.py", "begin_step", ON_ITS_ENGINE),
+    NoRecipe("docs/examples/engines/resize_taskflow.py", "begin_step", ON_ITS_ENGINE),
+    NoRecipe("docs/examples/engines/resize_temporal.py", "begin_step", ON_ITS_ENGINE),
     NoRecipe("docs/examples/flask/test_app.py", "put_disk", "it tests app.py, which has a row"),
     NoRecipe("docs/explanation/fencing.md", "def write_disk", ONE_STEP),
     NoRecipe("docs/explanation/fencing.md", "def add_memory", "its work is one transaction"),
@@ -39,6 +44,7 @@ NO_RECIPES = [
     NoRecipe("docs/howto/async-jobs.md", "jobs.orphans()", NO_WORK),
     NoRecipe("docs/howto/asyncio.md", "cancel_if_lost", ONE_STEP),
     NoRecipe("docs/howto/coming-from.md", "old_lock", ONE_STEP),
+    NoRecipe("docs/howto/engines.md", "resize-17", NO_WORK),
     NoRecipe("docs/howto/errors.md", "def resize", ONE_STEP),
     NoRecipe("docs/howto/history.md", "jobs.history(", NO_WORK),
     NoRecipe("docs/howto/history.md", "audit_hook", NO_WORK),
