@@ -1,0 +1,314 @@
+"""The programs of docs/howto/engines.md keep their VM on real engines, whatever fails.
+
+In each case a rival waits in the VM's queue for a ``modify``, and all changes pass a real guard.
+"""
+
+import re
+import runpy
+import subprocess
+import sys
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+import distjob
+from support.engines import (
+    EXAMPLES,
+    UNWRAPPED,
+    VM,
+    Celery,
+    TaskFlow,
+    Temporal,
+    command_with,
+    copy_examples,
+    replace_in,
+)
+
+pytestmark = [pytest.mark.dev_extra, pytest.mark.timeout(400)]
+third_tier = pytest.mark.third_tier
+
+RESIZED, TOO_MUCH = ["stop", "resize", "start"], 128
+TWO_ENGINES = [Celery, Temporal]
+ALL_ENGINES = [*TWO_ENGINES, TaskFlow]
+
+
+@pytest.fixture
+def prepare(tmp_path):
+    with ExitStack() as stack:
+
+        def prepare(kind, fault=""):
+            engine = stack.enter_context(kind(tmp_path, fault))
+            engine.prepare()
+            return engine
+
+        yield prepare
+
+
+def start_with_rival(engine, memory=8):
+    engine.start(memory)
+    engine.await_event("after reserve")
+    engine.start_rival()
+
+
+def check_end(engine, landed, status):
+    """Check the order of the changes, that the rival came after the end, and that the VM is free.
+
+    ``status`` is that of a Temporal workflow.
+    """
+    engine.await_event("landed rival")
+    engine.await_end()
+    assert engine.landed == [*landed, "rival"]
+    assert engine.events.index("before end") < engine.events.index("rival granted")
+    engine.wait_until(lambda: engine.jobs.status(VM).idle, "an idle VM")
+    if isinstance(engine, Temporal):
+        assert engine.status == status
+
+
+def check_kept(engine, step):
+    """Check that the VM stays reserved without an owner, and that its status says for what."""
+    engine.await_end()
+    engine.wait_until(lambda: engine.jobs.status(VM).long.left, "a job without an owner")
+    reservation = engine.jobs.status(VM).long.reservation
+    assert reservation.step == step
+    if not isinstance(engine, TaskFlow):  # its program chooses the id
+        assert reservation.operation == engine.operation
+    engine.wait_until(engine.rival_waits, "the rival's request")
+    assert "rival granted" not in engine.events
+    assert "before end" not in engine.events
+    return reservation
+
+
+@pytest.mark.parametrize(
+    "kind", [Celery, *(pytest.param(kind, marks=third_tier) for kind in (Temporal, TaskFlow))]
+)
+def test_healthy_resize_keeps_the_vm_until_its_end(prepare, kind):
+    start_with_rival(engine := prepare(kind))
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+@pytest.mark.parametrize("kind", ALL_ENGINES)
+def test_program_without_wrappers_prints_what_the_guide_says(prepare, kind):
+    engine = prepare(kind, UNWRAPPED)
+    engine.start()
+    engine.await_end()
+    output = (engine.folder / "worker.log").read_text()
+    assert re.findall(rf"{VM} (\w+)$", output, re.MULTILINE) == RESIZED
+    assert engine.jobs.status(VM).idle
+
+
+@third_tier
+@pytest.mark.parametrize("kind", ALL_ENGINES)
+def test_failed_step_is_rolled_back(prepare, kind):
+    start_with_rival(engine := prepare(kind), TOO_MUCH)
+    check_end(engine, ["stop", "restore"], "FAILED")
+
+
+@third_tier
+@pytest.mark.parametrize("kind", TWO_ENGINES)
+@pytest.mark.parametrize(
+    "fault", ["first_lost", "kill_between", "kill_in", "mid_lost", "last_lost"]
+)
+def test_resize_finishes_after_its_process_is_killed(prepare, kind, fault):
+    engine = prepare(kind, fault)
+    engine.shorten_timeout()
+    if fault == "first_lost":  # the repeat of `reserve` then finds the rival in the queue
+        engine.start()
+        engine.await_event("killed")
+        engine.start_rival()
+    else:
+        start_with_rival(engine)
+    check_end(engine, RESIZED, "COMPLETED")
+    assert "killed" in engine.events
+    assert "after end" in engine.events[engine.events.index("killed") :]
+
+
+@third_tier
+@pytest.mark.parametrize("kind", TWO_ENGINES)
+@pytest.mark.parametrize(
+    ("fault", "refusal"),
+    [("late_first", "refused finished"), ("late_step", "refused late"), ("zombie", "stale resize")],
+)
+def test_attempt_that_wakes_after_its_retry_changes_nothing(prepare, kind, fault, refusal):
+    engine = prepare(kind, fault)
+    engine.shorten_timeout()
+    start_with_rival(engine)
+    engine.await_event(refusal)
+    check_end(engine, RESIZED, "COMPLETED")
+    assert "before step 4" not in engine.events
+
+
+@third_tier
+@pytest.mark.parametrize("kind", TWO_ENGINES)
+def test_resize_finishes_after_an_outage_of_the_store(prepare, kind):
+    engine = prepare(kind, "outage")
+    engine.shorten_timeout()
+    start_with_rival(engine)
+    engine.await_event("in resize")
+    engine.store.kill()
+    engine.note("disturbed")
+    engine.wait_until(lambda: engine.events.count("before step 2") > 1, "a retry")
+    engine.store.start()
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+@pytest.mark.parametrize("kind", ALL_ENGINES)
+def test_aborted_resize_is_rolled_back(prepare, kind):
+    start_with_rival(engine := prepare(kind, "abort"))
+    engine.await_event("in resize")
+    engine.jobs.abort(VM)
+    engine.note("disturbed")
+    check_end(engine, ["stop", "resize", "restore"], "FAILED")
+
+
+@third_tier
+def test_cancelled_workflow_is_rolled_back_after_its_running_step(prepare):
+    start_with_rival(engine := prepare(Temporal, "cancel"))
+    engine.await_event("in resize")
+    engine.cancel()
+    engine.await_event("before step 4")
+    engine.note("disturbed")
+    check_end(engine, ["stop", "resize", "restore"], "CANCELED")
+
+
+@third_tier
+def test_workflow_that_is_cancelled_during_its_end_frees_the_vm(prepare):
+    start_with_rival(engine := prepare(Temporal, "cancel_end"))
+    engine.await_event("before end")
+    engine.cancel()
+    engine.note("disturbed")
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+def test_workflow_that_is_cancelled_while_reserve_waits_leaves_no_reservation(prepare):
+    engine = prepare(Temporal)
+    # One call of `reserve` must outlast the cancellation.
+    replace_in(engine.program, "TIMEOUT = 60", "TIMEOUT = 600")
+    with engine.jobs.begin_async(VM, "backup"):
+        engine.start()
+        engine.wait_until(lambda: engine.jobs.status(VM).waiters, "the request of reserve")
+        engine.start_rival()
+        engine.cancel()
+        engine.await_end()
+    engine.await_event("refused finished")
+    check_end(engine, [], "CANCELED")
+
+
+@third_tier
+@pytest.mark.parametrize("kind", TWO_ENGINES)
+def test_resize_of_a_busy_vm_gives_up_and_leaves_the_other_job(prepare, kind):
+    engine = prepare(kind)
+    engine.shorten_timeout()
+    engine.limit_attempts()
+    with engine.jobs.begin_async(VM, "backup") as backup:
+        engine.start()
+        engine.await_event("after end")
+        engine.start_rival()
+        assert engine.jobs.status(VM).long.ticket == backup.ticket
+    check_end(engine, [], "FAILED")
+    assert "failed JobTimeout" in engine.events
+
+
+@third_tier
+@pytest.mark.parametrize("kind", ALL_ENGINES)
+def test_resize_that_never_learns_the_outcome_of_reserve_frees_the_vm(prepare, kind):
+    engine = prepare(kind, "unknown_reserve")
+    if kind in TWO_ENGINES:
+        engine.shorten_timeout()
+        engine.limit_attempts()
+    start_with_rival(engine)
+    check_end(engine, [], "FAILED")
+
+
+@third_tier
+@pytest.mark.parametrize("kind", TWO_ENGINES)
+def test_terminated_resize_keeps_its_vm_until_it_is_ended(prepare, kind):
+    start_with_rival(engine := prepare(kind, "terminate"))
+    engine.await_event("in resize")
+    engine.terminate()
+    engine.note("disturbed")
+    reservation = check_kept(engine, step=2)
+    landed = ["stop", "resize"] if kind is Temporal else ["stop"]  # the activity is not stopped
+    assert engine.landed == landed
+
+    engine.note("before end")
+    engine.jobs.end_reservation(VM, operation=reservation.operation, last_step=reservation.step)
+    check_end(engine, landed, "TERMINATED")
+
+
+@third_tier
+@pytest.mark.parametrize("kind", ALL_ENGINES)
+def test_failed_rollback_keeps_the_vm(prepare, kind):
+    start_with_rival(engine := prepare(kind, "failed_rollback"), TOO_MUCH)
+    engine.await_event("in restore")
+    check_kept(engine, step=4)
+    assert engine.landed == ["stop"]
+
+
+@third_tier
+@pytest.mark.parametrize("kind", ALL_ENGINES)
+def test_resize_whose_job_was_removed_starts_no_rollback(prepare, kind):
+    start_with_rival(engine := prepare(kind, "removed"))
+    engine.await_event("before step 2")
+    engine.jobs.discard(VM)
+    engine.await_event("landed rival")
+    engine.note("disturbed")
+    engine.await_end()
+    assert engine.events[-1] == "refused removed"
+    assert engine.landed == ["stop", "rival"]
+    assert "before step 4" not in engine.events
+
+
+# -- the reconcile loop ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("memory", "actions", "result"),
+    [(8, RESIZED, "done"), (TOO_MUCH, ["stop", "restore"], "failed")],
+)
+def test_reconcile_program_prints_its_changes_and_frees_the_vm(tmp_path, memory, actions, result):
+    copy_examples(tmp_path)
+    command = command_with("resize_reconcile.py", memory)
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=100)
+    assert output.splitlines() == [*(f"{VM} {action}" for action in actions), result]
+    with distjob.connect(tmp_path / "distjob.yaml") as jobs:
+        assert jobs.status(VM).idle
+
+
+@pytest.fixture
+def loop(tmp_path, monkeypatch):
+    """Provide a client, and a function that runs one pass of the loop for a given state."""
+    copy_examples(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    stub = SimpleNamespace(**runpy.run_path("hypervisor.py"))
+    monkeypatch.setitem(sys.modules, "hypervisor", stub)
+    reconcile = runpy.run_path(str(EXAMPLES / "resize_reconcile.py"))["reconcile"]
+    with distjob.connect("distjob.yaml") as jobs:
+        yield jobs, lambda state: reconcile(jobs, VM, "resize-17", 8, state)
+
+
+def test_repeated_and_outdated_passes_of_the_loop_change_nothing(loop, capsys):
+    jobs, run_pass = loop
+    states = ["new"]
+    while states[-1] != "done":
+        following = run_pass(states[-1])
+        assert run_pass(states[-1]) == following
+        for outdated in states[:-1]:
+            run_pass(outdated)
+        assert jobs.status(VM).idle == (following == "done")
+        states.append(following)
+    changes = capsys.readouterr().out.splitlines()
+    assert changes == [f"{VM} {action}" for action in RESIZED for _ in range(2)]
+
+
+def test_aborted_loop_rolls_back_and_frees_the_vm(loop, capsys):
+    jobs, run_pass = loop
+    state = run_pass(run_pass("new"))
+    jobs.abort(VM)
+    while state != "failed":
+        state = run_pass(state)
+    assert capsys.readouterr().out.splitlines() == [f"{VM} stop", f"{VM} restore"]
+    assert jobs.status(VM).idle
