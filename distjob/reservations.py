@@ -210,8 +210,11 @@ def _complete(state: ClientState, operation: Operation, job: HeldJob) -> Op[None
     """Turn the granted ``job`` into the reservation, unless the operation ended during the wait."""
     if entry := (yield from _read_entry(state, operation)):
         job.end_note = f"operation {operation.id!r} was already over"
-        with suppress(DistjobError):  # the job then ends in the background
+        try:
             yield from lease.end(state, job)
+        except DistjobError:  # the job is lost, or ends in the background
+            if not entry.ended:  # after a loss, the entry may be from a repeat that has the VM
+                raise
         raise _refusal(operation, entry)
     yield from async_job.detach_job(state, job)
     yield from _report_start(state, operation, job.ticket, job.ticket.asked)
@@ -357,7 +360,8 @@ def end(state: ClientState, operation: Operation, last_step: int, wait: Seconds 
             lease.end_later(state, job)
 
     def is_gone(record: JobRecord) -> bool:
-        return operation.job_in(record) is None
+        # A late `reserve` may have a grant now, but gives it up when it reads the entry.
+        return not operation.is_reserved_in(record)
 
     yield from confirm(state, operation.key, "the end of the reservation", is_gone)
 
@@ -411,16 +415,18 @@ def _confirm_end(state: ClientState, operation: Operation) -> Op[None]:
 
 def _look_up(state: ClientState, operation: Operation) -> Op[tuple[JobRecord, HistoryEntry | None]]:
     """Read the VM's record. If the operation's job is not in it, also read its entry."""
-    has_entry = False
+    entry: HistoryEntry | None = None
     while True:
         record = yield from with_retries(state, partial(_read_record, state, operation.key))
         if operation.job_in(record) is not None:
             return record, None
-        entry = yield from _read_entry(state, operation)
-        if entry is None or entry.ended or has_entry:
+        if entry is not None and entry.ended:
             return record, entry
-        # The job was removed, or it was reserved between the two reads. Read both again.
-        has_entry = True
+        had_entry, entry = entry is not None, (yield from _read_entry(state, operation))
+        if entry is None or had_entry:
+            return record, entry
+        # The job may have been reserved between the two reads, even if the entry has an end: the
+        # process that wrote the end may have died before it ended the job.
 
 
 def _read_record(state: ClientState, key: Key) -> Op[JobRecord]:
