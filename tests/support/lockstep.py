@@ -1,0 +1,229 @@
+"""Run calls of real clients on any store, so that only one moves at a time.
+
+A `Call` stops before and after each of its store requests, and where it would sleep. The test then
+continues it, or lets other calls move first. A sleep advances a `ManualClock` and takes no real
+time. The background loops of a client run freely.
+
+A call's body is a coroutine for both APIs. With a blocking client it runs in a thread, and never
+suspends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import queue
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import asynccontextmanager, nullcontext
+from contextvars import ContextVar
+from functools import partial
+
+from distjob.aio import AsyncClient
+from distjob.backend.runtime import run_sync
+from distjob.drivers.aio import AsyncEvent
+from distjob.testing import crash
+from distjob.testing.replay import EVENT_TIMEOUT
+from distjob.testing.sync_adapter import LoopThread
+from support.fixtures.stores import AsyncOpener
+from support.sessions import LONG_TTL
+from support.wait import until
+
+SLEEP = "sleep"
+"""The name of the point at which a call would sleep."""
+REQUESTS = ("read", "commit", "append", "remaining", "settle", "read_range", "commit_range")
+
+_current: ContextVar[Call | None] = ContextVar("lockstep.call", default=None)
+
+
+class Killed(BaseException):
+    """Unwinds the call of a client that has crashed."""
+
+
+async def do(result):
+    """Return the result of a call of either API."""
+    return await result if inspect.isawaitable(result) else result
+
+
+@asynccontextmanager
+async def block(opening):
+    """Enter the ``with`` block of a lease of either API."""
+    if hasattr(opening, "__aenter__"):
+        async with opening as lease:
+            yield lease
+    else:
+        with opening as lease:
+            yield lease
+
+
+class Processes:
+    """The clients of one run. Each runs one call at a time, and is then used again."""
+
+    def __init__(self, opener, clock):
+        self.opener, self.clock = opener, clock
+        self.loop = LoopThread() if isinstance(opener, AsyncOpener) else None
+        self.idle, self._all = [], []
+
+    def take(self):
+        if not self.idle:
+            self._all.append(Process(self))
+            return self._all[-1]
+        return self.idle.pop(0)
+
+    def run(self, coroutine):
+        return self.loop.run(coroutine) if self.loop else run_sync(coroutine)
+
+    def close(self):
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(Process.kill, self._all))
+        leaks = self.loop.close() if self.loop else []
+        assert not leaks, leaks
+
+
+class Process:
+    """A client with the history, whose calls stop at each request."""
+
+    def __init__(self, group):
+        self.group, self.is_dead = group, False
+        self.jobs = group.run(self._connect())
+        self._connection = self.jobs._router.first
+        self.state, io = self._connection.state, self._connection.runner._io
+        io.store, io.wait = _StoppingStore(io.store, self), partial(self._wait, io.wait)
+
+    async def _connect(self):
+        opener, settings = self.group.opener, {"ttl": LONG_TTL, "history": True}
+        if self.group.loop:
+            return await AsyncClient(await opener.connect_async(), **settings)
+        return opener.client(**settings)
+
+    def _run(self, function, *arguments):
+        async def call():
+            return await do(function(*arguments))
+
+        return self.group.run(call())
+
+    def kill(self, unwind=lambda: None):
+        """End the client's session without any cleanup. ``unwind`` ends its call, if it has one."""
+        if self.is_dead:
+            return
+        self.is_dead = True
+        # The crash waits for the background loops, which may wait for a lock of the stopped call.
+        with ThreadPoolExecutor(1) as pool:
+            crashing = pool.submit(self._run, crash, self.jobs)
+            until(lambda: self.state.closing)
+            unwind()
+            crashing.result()
+
+    def expire(self):
+        """End the session in the store, as after a long freeze. The client does not know yet."""
+        if session := self.state.session:
+            self._run(self._connection.store.close_session, session.id)
+
+    def notice_time(self):
+        """Wake the loop that enforces hold limits, after the clock has advanced."""
+        self._run(self.state.outbox.callback_wakeup.set)
+
+    def finish_cleanup(self):
+        """Wait until the client has done what a failed call has left to the background."""
+        until(lambda: self.is_dead or not self._run(self._has_work))
+
+    def _has_work(self):
+        state = self.state
+        with getattr(self._connection.runner, "lock", nullcontext()):
+            return bool(state.holdings.by_key or state.holdings.dropped or state.cleanup.pending)
+
+    def in_call(self, coroutine):
+        """Return what the client's driver expects of an effect: an awaitable, or the result."""
+        return coroutine if self.group.loop else run_sync(coroutine)
+
+    def _wait(self, wait, signal, seconds):
+        if (call := _current.get()) is None or signal is self.state.sessions.ready:
+            return wait(signal, seconds)
+        return self.in_call(call.sleep(seconds, partial(_is_set, signal)))
+
+
+def _is_set(signal):
+    if isinstance(signal, AsyncEvent):
+        return signal._is_set
+    return signal is not None and signal.is_set()
+
+
+class _StoppingStore:
+    def __init__(self, store, process):
+        self._store, self._process = store, process
+
+    def __getattr__(self, name):
+        method, call = getattr(self._store, name), _current.get()
+        if call is None or name not in (*REQUESTS, "receive"):
+            return method
+        send = self._receive if name == "receive" else partial(self._request, name)
+        return lambda *arguments: self._process.in_call(send(call, method, *arguments))
+
+    async def _request(self, name, call, method, *arguments):
+        await call.stop(f"before {name}")
+        reply = await do(method(*arguments))
+        await call.stop(f"after {name}")
+        return reply
+
+    async def _receive(self, call, receive, session, timeout):
+        events = []
+
+        async def has_events():
+            events.extend(await do(receive(session, 0.002)))
+            return events
+
+        await call.sleep(timeout, has_events)
+        return events
+
+
+class Call:
+    """Runs ``body(call)``. ``point`` names where it has stopped, and is None after its end."""
+
+    def __init__(self, process, body):
+        self.process, self.jobs, self._body = process, process.jobs, body
+        self.point, self.result, self.error = "start", None, None
+        self._stops, self._resume = queue.SimpleQueue(), None
+
+    def advance(self, error=None):
+        """Run to the next point. ``error`` is raised at the present one."""
+        if self._resume is not None:
+            self._resume.set_result(error)
+        elif loop := self.process.group.loop:
+            asyncio.run_coroutine_threadsafe(self._run(), loop.loop)
+        else:
+            threading.Thread(target=run_sync, args=(self._run(),), daemon=True).start()
+        self.point, self._resume = self._stops.get(timeout=EVENT_TIMEOUT)
+
+    def kill(self):
+        def unwind():
+            while self.point not in (None, "start"):
+                self.advance(Killed())
+
+        self.process.kill(unwind)
+
+    def cancellation(self):
+        """Return the exception with which this API interrupts a call."""
+        return asyncio.CancelledError() if self.process.group.loop else KeyboardInterrupt()
+
+    async def _run(self):
+        _current.set(self)
+        try:
+            self.result = await self._body(self)
+        except BaseException as error:  # noqa: BLE001  the test judges it
+            self.error = error
+        self._stops.put((None, None))
+
+    async def stop(self, point):
+        """Wait until the test continues the call."""
+        resume = Future()
+        self._stops.put((point, resume))
+        error = await asyncio.wrap_future(resume) if self.process.group.loop else resume.result()
+        if error is not None:
+            raise error
+
+    async def sleep(self, seconds, is_woken):
+        clock = self.process.group.clock
+        wake_at = clock.monotonic() + seconds
+        await self.stop(SLEEP)
+        if not await do(is_woken()):
+            clock.advance(max(0.001, wake_at - clock.monotonic()))
