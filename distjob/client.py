@@ -549,7 +549,8 @@ class Client(BaseClient):
             vm: The VM's name.
             operation: The id that was passed to `reserve`.
             last_step: The number of the step after which the operation ends. If a higher step has
-                begun, such as a rollback, this call is late and is refused.
+                begun, such as a rollback, this call is late and is refused. If your steps start
+                at 1, then 0 ends only an operation that has not begun a step.
             wait: The timeout, as for `begin`.
 
         Raises:

@@ -68,6 +68,7 @@ from distjob.rules.ownerless import (
     RESERVATION_PREFIX,
     Reservation,
     find_reservation,
+    is_late,
     reservation_of,
     with_fields,
 )
@@ -237,6 +238,8 @@ class _StepRequest(AdoptRequest, frozen=True, gc=False):
     """An adoption for one step of the reservation with the ticket ``last_ticket``."""
 
     number: int = 0
+    title: str = ""
+    """What the call asks for, in messages: ``step 2``, or ``the end after step 3``."""
     confirms: bool = False
     """The adoption itself makes the job outlive its owner, which saves a round trip."""
 
@@ -261,7 +264,8 @@ def begin_step(
     on_granted: Callable[[HeldJob], None],
 ) -> Op[HeldJob]:
     """Build the operation that adopts the job for one step. After any error, it is not held."""
-    request = _StepRequest("", number=_check_number(operation, "step", step), on_granted=on_granted)
+    number = _check_number(operation, "step", step)
+    request = _StepRequest("", number=number, title=f"step {number}", on_granted=on_granted)
     if hold is not None:
         request = replace(request, hold=check_hold(hold))
     return _adopt(state, operation, request, state.wait if wait is None else check_wait(wait))
@@ -276,14 +280,14 @@ def _adopt(
         try:
             result = yield from _try_adopt(state, operation, request)
         except (BackendUnavailable, OutcomeUnknown) as error:
-            is_late = state.clock.monotonic() >= started_at + wait
-            if is_late or getattr(error, "refused", False):
+            is_overdue = state.clock.monotonic() >= started_at + wait
+            if is_overdue or getattr(error, "refused", False):
                 raise
         else:
             if isinstance(result, HeldJob):
                 return result
             if (waited := state.clock.monotonic() - started_at) >= wait:
-                raise _timeout(state, operation, result, request.number, waited)
+                raise _timeout(state, operation, result, request.title, waited)
         time_left = started_at + wait - state.clock.monotonic()
         yield from perform(Wait(max(0.0, min(interval, time_left))))
         interval = min(2 * interval, MAX_INTERVAL)
@@ -299,10 +303,10 @@ def _try_adopt(
         if (job := operation.job_in(record)) is None:
             raise _refusal(operation, entry)
         reservation = reservation_of(job.more)
-        if was_refused and reservation and reservation.has_passed(request.number):
+        if was_refused and reservation and is_late(request.number, reservation):
             raise StepRefused(
-                f"{operation}: step {request.number} is late, because step {reservation.step} has"
-                " begun. Drop this message",
+                f"{operation}: {request.title} is late, because step {reservation.step} has begun."
+                " Do not repeat the call",
                 vm=operation.vm,
                 reason="late",
             )
@@ -326,13 +330,13 @@ def _try_adopt(
 
 
 def _timeout(
-    state: ClientState, operation: Operation, record: JobRecord, number: int, waited: float
+    state: ClientState, operation: Operation, record: JobRecord, title: str, waited: float
 ) -> JobTimeout:
     job, wall = cast("AsyncHolder", record.async_), state.clock.wall()
     cause = f"blocked by {describe_holder(Slot.ASYNC, job, wall)}"
     text = f"cannot acquire state change lock (held by monitor={shown(job.ticket.api)})"
     return JobTimeout(
-        f"{text}: {operation}: step {number} waited {waited:.1f} s;"
+        f"{text}: {operation}: {title} waited {waited:.1f} s;"
         f" {state.describe_pause() if state.paused() else cause}",
         vm=operation.vm,
         job=job_name(job.ticket),
@@ -351,7 +355,8 @@ def end(state: ClientState, operation: Operation, last_step: int, wait: Seconds 
     timeout = state.wait if wait is None else check_wait(wait)
     granted: list[HeldJob] = []
     number = _check_number(operation, "last_step", last_step)
-    request = _StepRequest("", number=number, on_granted=granted.append)
+    title = f"the end after step {number}"
+    request = _StepRequest("", number=number, title=title, on_granted=granted.append)
     try:
         if not (yield from _try_end(state, operation, request, timeout)):
             yield from _try_end(state, operation, request, timeout)

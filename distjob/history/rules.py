@@ -96,7 +96,7 @@ class HistoryBlocker(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     controller: str
     """The name of the controller that held the job."""
     job_name: str | None = None
-    """The ``name`` that was passed to `distjob.worker.accept`; None if there is none."""
+    """The ``name`` of `distjob.worker.accept` or the ``operation`` of `Client.reserve`, if any."""
 
 
 class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -277,13 +277,15 @@ def error_fields(text: str) -> dict[str, Any]:
 
 def blocker_of(holder: Holder) -> HistoryBlocker:
     """Describe a holder that blocks a request."""
-    ticket = holder.ticket
+    ticket, reservation = holder.ticket, reservation_of(holder.more)
     return HistoryBlocker(
         ticket=ticket.id,
         job=job_name(ticket),
         api=str(ticket.api),
         controller=ticket.owner.controller,
-        job_name=accepted_name(ticket, holder.more) or None,
+        job_name=reservation.operation
+        if reservation
+        else accepted_name(ticket, holder.more) or None,
     )
 
 

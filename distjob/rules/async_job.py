@@ -25,6 +25,7 @@ from distjob.rules.labels import (
 )
 from distjob.rules.ownerless import (
     find_reservation,
+    is_late,
     is_manual_hold,
     tickets_of,
     was_manual_hold,
@@ -153,7 +154,7 @@ def adopt_for_step(
     """
     job = record.async_
     reservation = find_reservation(job, reserved_as)
-    if job is None or reservation is None or reservation.has_passed(step):
+    if job is None or reservation is None or is_late(step, reservation):
         return Verdict.WRONG_JOB, record
     verdict, new = adopt(record, ticket)
     if new is record or new.async_ is None:

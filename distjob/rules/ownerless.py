@@ -65,10 +65,6 @@ class Reservation(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     left_at: float = 0.0
     """When the job last lost its owner, in seconds since the epoch. For display and alerts."""
 
-    def has_passed(self, step: int) -> bool:
-        """Return whether a step with a higher number than ``step`` has begun."""
-        return self.step is not None and self.step > step
-
 
 class _Extension(msgspec.Struct):
     accepted: Acceptance | None = None
@@ -112,6 +108,11 @@ def find_reservation(job: Holder | None, ticket: str = "") -> Reservation | None
     """Return the reservation that ``job`` has or requests, if it has this ticket ("" means any)."""
     reservation = job and (reservation_of(job.more) or reservation_of(job.ticket.more))
     return reservation if reservation and ticket in ("", reservation.ticket) else None
+
+
+def is_late(step: int, reservation: Reservation) -> bool:
+    """Return whether a step with a higher number than ``step`` has begun."""
+    return reservation.step is not None and reservation.step > step
 
 
 def leave_reservation(job: AsyncHolder, wall: float) -> AsyncHolder:

@@ -207,8 +207,12 @@ def test_permits_stay_taken_from_the_reservation_to_its_end(jobs, other):
 def test_history_names_the_operation_and_its_steps(jobs):
     ticket = reserve(jobs, api="resize")
     step(jobs, 1).end()
+    with pytest.raises(JobTimeout):
+        jobs.begin("vm", "modify", wait=0)
     end(jobs, 1)
-    entries = jobs.history("vm").entries
+    [waiter] = [entry for entry in jobs.history("vm").entries if entry.job == "modify"]
+    assert "timed out behind resize-17 (resize)" in waiter.summary
+    entries = [entry for entry in jobs.history("vm").entries if entry.job != "modify"]
     assert {entry.job_name for entry in entries} == {"resize-17"}
     assert {entry.api for entry in entries} == {"resize", "resize, step 1"}
     assert [entry.outcome for entry in entries if entry.ticket == ticket] == [Outcome.ENDED]

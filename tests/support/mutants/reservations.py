@@ -11,7 +11,7 @@ from distjob.errors import DistjobError, StepRefused
 from distjob.lease import AsyncJobLease, _StepLease
 from distjob.protocol import async_job, lease
 from distjob.rules.async_job import adopt_for_step
-from distjob.rules.ownerless import Reservation, reservation_of, with_fields
+from distjob.rules.ownerless import is_late, reservation_of, with_fields
 from distjob.rules.ticket import Left
 from support.mutants.async_jobs import with_async_job
 from support.mutants.mutation import Mutation
@@ -55,7 +55,8 @@ def steps_take_the_job_from_its_owner(patch: Mutation) -> None:
 
 
 def numbers_unchecked(patch: Mutation) -> None:
-    patch.setattr(Reservation, "has_passed", lambda self, step: False)
+    for module in ("distjob.reservations", "distjob.rules.async_job"):
+        patch.setattr(f"{module}.is_late", lambda step, reservation: False)
 
 
 def numbers_checked_only_before_the_commit(patch: Mutation) -> None:
@@ -72,7 +73,7 @@ def numbers_checked_only_before_the_commit(patch: Mutation) -> None:
         record, entry = yield from look_up(state, operation)
         job, number = operation.job_in(record), numbers.get(id(state))
         reservation = job and reservation_of(job.more)
-        if reservation and number is not None and reservation.has_passed(number):
+        if reservation and number is not None and is_late(number, reservation):
             raise StepRefused("late", reason="late")
         return record, entry
 
