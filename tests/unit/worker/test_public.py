@@ -11,7 +11,7 @@ from distjob import errors, worker
 
 STATUSES = {
     400: "BadRequest",
-    409: "JobTimeout JobEvicted StaleToken WrongJob NotOwner WrongHost StaleDefinition",
+    409: "JobTimeout JobEvicted StaleToken WrongJob StepRefused NotOwner WrongHost StaleDefinition",
     429: "QueueFull",
     500: "DistjobError RecordError ConfigError JobFailed",
     503: "BackendUnavailable ClientClosed JobCancelled",
