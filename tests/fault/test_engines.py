@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import distjob
+from distjob.fencing import Guard
 from support.engines import (
     EXAMPLES,
     UNWRAPPED,
@@ -136,6 +137,26 @@ def test_attempt_that_wakes_after_its_retry_changes_nothing(prepare, kind, fault
     start_with_rival(engine)
     engine.await_event(refusal)
     check_end(engine, RESIZED, "COMPLETED")
+    assert "before step 4" not in engine.events
+
+
+@third_tier
+@pytest.mark.parametrize(("is_fenced", "error"), [(True, "StaleToken"), (False, "LeaseLost")])
+def test_flow_that_wakes_after_a_takeover_does_not_roll_back(prepare, is_fenced, error):
+    engine = prepare(TaskFlow, "abort")  # the flow hangs in "resize"
+    replace_in(engine.program, "hold=60", "hold=1 if number == 2 else 60")
+    start_with_rival(engine)
+    engine.await_event("in resize")
+    operation = engine.jobs.status(VM).long.reservation.operation
+    with (
+        engine.jobs.begin_step(VM, operation=operation, step=3) as lease,
+        Guard(engine.folder / "marks.db", volatile=True) as guard,
+    ):
+        if is_fenced:
+            guard.admit(VM, lease.fence)
+    engine.note("disturbed")
+    check_kept(engine, 3)
+    assert f"failed {error}" in engine.events
     assert "before step 4" not in engine.events
 
 

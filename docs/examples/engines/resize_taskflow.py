@@ -29,8 +29,9 @@ class Reserve(task.Task):
     def revert(
         self, vm: str, operation: str, memory: int, result: object, flow_failures: dict
     ) -> None:
-        if any(failure.check(distjob.StepRefused) for failure in flow_failures.values()):
-            return
+        outdated = distjob.StepRefused, distjob.StaleToken, distjob.LeaseLost
+        if any(failure.check(*outdated) for failure in flow_failures.values()):
+            return  # another process may have taken the flow over
         if isinstance(result, Failure):  # a failed `reserve` may have reserved the VM
             jobs.end_reservation(vm, operation=operation, last_step=0)
         else:
