@@ -542,8 +542,9 @@ class Client(BaseClient):
         """End the job of an operation, which frees its VM and its permits.
 
         The call waits like `begin_step`. A repeat succeeds, and never affects another job of the
-        VM. With the history, the operation cannot reserve the VM afterwards, even if its call of
-        `reserve` has not arrived yet.
+        VM. The call also succeeds if the VM was never reserved for this id. With the history, the
+        operation cannot reserve the VM afterwards, even if its call of `reserve` has not arrived
+        yet. Call this outside of a step's block, or it waits for that step.
 
         Args:
             vm: The VM's name.

@@ -56,6 +56,7 @@ from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.replication import confirm
 from distjob.protocol.requests import AdoptRequest, JobRequest
 from distjob.protocol.retry import GRACE, with_retries, with_session
+from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, HeldJob, Session, Waiter
 from distjob.protocol.status import holder_statuses
 from distjob.protocol.update import read_record
@@ -79,6 +80,8 @@ from distjob.rules.vm import VM
 
 FIRST_INTERVAL, MAX_INTERVAL = 0.05, 0.5
 """Seconds between two reads of a job that a call waits for. The interval doubles."""
+_END_AFTER = "the end after step "
+"""Precedes ``last_step`` in messages, and in the ``reason`` of an entry that has ended."""
 
 
 class Operation(NamedTuple):
@@ -143,9 +146,12 @@ class _RepeatWatch(Supervisor):
         return self._due
 
     def run(self, state: ClientState, _record: Record, _ticket_id: str) -> Op[None]:
-        self._due = state.clock.monotonic() + MAX_INTERVAL
-        record = (yield from read_record(state, self._operation.key)).record
-        if self._operation.is_reserved_in(cast("JobRecord", record)):
+        if (now := state.clock.monotonic()) < self._due:
+            return
+        self._due, key = now + MAX_INTERVAL, self._operation.key
+        # During the wait for a permit, ``state`` belongs to the shard of the resource.
+        snapshot = yield from on_shard(state, key.name, partial(read_record, key=key))
+        if self._operation.is_reserved_in(cast("JobRecord", snapshot.record)):
             raise _ReservedMeanwhile
 
 
@@ -176,7 +182,6 @@ def reserve(
         [(_, job)] = yield from limits.begin_limited(permits, items, now, max(0.0, deadline - now))
         yield runner, _complete(state, operation, job)
     except (_ReservedMeanwhile, JobTimeout) as error:
-        # A call with permits has no `_RepeatWatch`, and so notices the other call only here.
         if (yield runner, _is_repeat(state, operation, request)):
             return operation.ticket
         if isinstance(error, JobTimeout):
@@ -304,12 +309,7 @@ def _try_adopt(
             raise _refusal(operation, entry)
         reservation = reservation_of(job.more)
         if was_refused and reservation and is_late(request.number, reservation):
-            raise StepRefused(
-                f"{operation}: {request.title} is late, because step {reservation.step} has begun."
-                " Do not repeat the call",
-                vm=operation.vm,
-                reason="late",
-            )
+            raise _late(operation, request, reservation.step)
         request = replace(
             request,
             api=job.ticket.api,
@@ -327,6 +327,11 @@ def _try_adopt(
             if state.paused():
                 return record
             raise
+
+
+def _late(operation: Operation, request: _StepRequest, step: int | None) -> StepRefused:
+    text = f"{request.title} is late, because step {step} has begun. Do not repeat the call"
+    return StepRefused(f"{operation}: {text}", vm=operation.vm, reason="late")
 
 
 def _timeout(
@@ -355,14 +360,18 @@ def end(state: ClientState, operation: Operation, last_step: int, wait: Seconds 
     timeout = state.wait if wait is None else check_wait(wait)
     granted: list[HeldJob] = []
     number = _check_number(operation, "last_step", last_step)
-    title = f"the end after step {number}"
+    title = f"{_END_AFTER}{number}"
     request = _StepRequest("", number=number, title=title, on_granted=granted.append)
     try:
         if not (yield from _try_end(state, operation, request, timeout)):
             yield from _try_end(state, operation, request, timeout)
-    finally:
-        for job in granted:  # unless its end has begun, the job is detached again
-            lease.end_later(state, job)
+    except BaseException:
+        for job in granted:
+            if not job.ended:
+                lease.end_later(state, job)  # this detaches the job again
+            elif job.dependency is not None:  # the release of its permits may be unfinished
+                job.dependency.note_interrupted(job)
+        raise
 
     def is_gone(record: JobRecord) -> bool:
         # A late `reserve` may have a grant now, but gives it up when it reads the entry.
@@ -379,26 +388,29 @@ def _try_end(
         job = yield from _adopt(state, operation, request, wait)
     except StepRefused as refusal:
         if refusal.reason == "finished":
+            # Success would tell the caller that its steps are in effect, despite a later rollback.
+            if (last_step := (yield from _read_last_step(state, operation))) > request.number:
+                raise _late(operation, request, last_step) from None
             yield from _confirm_end(state, operation)
             return True
         if refusal.reason != "unknown":
             raise
     else:
         job.end_note = "the end of the reservation"
-        yield from _report_end(state, operation, job.ticket)
+        yield from _report_end(state, operation, job.ticket, request.title)
         yield from lease.end(state, job)
         return True
     # The operation has no job yet, but a call of `reserve` may be waiting or delayed.
     caller = Ticket("end", Job.ASYNC, id="", session="", owner=state.owner, asked=0.0)
-    return not (yield from _report_end(state, operation, caller))
+    return not (yield from _report_end(state, operation, caller, "the VM had not been reserved"))
 
 
-def _report_end(state: ClientState, operation: Operation, owner: Ticket) -> Op[bool]:
+def _report_end(state: ClientState, operation: Operation, owner: Ticket, reason: str) -> Op[bool]:
     """Write the end into the history. Return False if there is no history."""
     wall = round(state.clock.wall(), 3)
-    entry = replace(_new_entry(operation, owner, wall, Outcome.ENDED), ended=wall)
+    entry = replace(_new_entry(operation, owner, wall, Outcome.ENDED), ended=wall, reason=reason)
     if owner.kind is None:
-        entry = replace(entry, job="reservation", reason="the VM had not been reserved")
+        entry = replace(entry, job="reservation")
     elif start := (yield from _read_entry(state, operation)):
         entry = replace(entry, requested=start.requested, granted=start.granted)
     is_kept = yield from with_session(state, partial(_write_entry, state, operation, entry))
@@ -447,6 +459,13 @@ def _read_entry(state: ClientState, operation: Operation) -> Op[HistoryEntry | N
 
     entries = yield from with_retries(state, read)
     return next((entry for entry in entries or () if entry.ticket == operation.ticket), None)
+
+
+def _read_last_step(state: ClientState, operation: Operation) -> Op[int]:
+    """Return the ``last_step`` with which the operation has ended, or 0 if it had no job."""
+    entry = yield from _read_entry(state, operation)
+    number = ((entry and entry.reason) or "").removeprefix(_END_AFTER)
+    return int(number) if number.isdecimal() else 0
 
 
 def _new_entry(operation: Operation, owner: Ticket, since: float, outcome: Outcome) -> HistoryEntry:

@@ -130,7 +130,8 @@ class _ResourceKind(RecordKind):
         if vms := _vms_of(permit):
             text += f", for VM {', '.join(map(repr, vms))}"
         if permit.owner_gone:
-            text += f", {permit.owner_gone}: adopt or discard that job"
+            # The permit does not show whether a worker or an engine will continue its job.
+            text += f", {permit.owner_gone}: see the status of that VM"
         return text
 
 

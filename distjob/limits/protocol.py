@@ -559,13 +559,16 @@ class _Wait(Supervisor):
 
     def __init__(self, call: _Call[Any], key: Key) -> None:
         self._call, self._key = call, key
+        self._callers = call.items[0][1].request.supervisor
+        """The supervisor of the job's own request, which this one replaces."""
         self._advanced = ""
         """The ticket that was moved to the front."""
         self._retry_at = self._check_at = -math.inf
         self._give_way_at = math.inf
 
-    def due_at(self, state: ClientState, waiter: Waiter) -> float:  # noqa: ARG002
+    def due_at(self, state: ClientState, waiter: Waiter) -> float:
         due = self._check_at if self._call.permits else math.inf
+        due = min(due, self._callers.due_at(state, waiter))
         if self._must_advance(waiter.ticket_id):
             return -math.inf
         return min(due, self._retry_at) if self._must_announce(waiter.ticket_id) else due
@@ -574,6 +577,7 @@ class _Wait(Supervisor):
         call, now = self._call, state.clock.monotonic()
         call.check_job(state, self._key)
         with suppress(*STORE_ERRORS):  # another shard may be down; the request keeps its turn
+            yield from self._callers.run(state, record, ticket_id)
             if self._must_advance(ticket_id):
                 # The ticket has joined at the end, which needs no compare-and-set.
                 self._advanced = ticket_id

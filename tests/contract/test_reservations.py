@@ -70,14 +70,17 @@ def test_reservation_outlives_its_client_and_is_neither_a_hold_nor_an_orphan(cli
     assert caught.value.libvirt_text.endswith("(held by monitor=resize)")
 
 
-def test_reserve_waits_for_a_busy_vm_and_leaves_nothing_after_a_timeout(jobs, other, pool):
+@pytest.mark.parametrize("limits", [None, {"pool": 1}, {"pool": 2}])
+def test_concurrent_calls_of_reserve_wait_for_a_busy_vm_but_not_for_each_other(
+    jobs, other, pool, limits
+):
     with other.begin("vm", "modify"):
         with pytest.raises(JobTimeout):
             reserve(jobs, wait=0)
         assert refusal(step, jobs, 1) == "unknown"
-        calls = [pool.submit(reserve, client, wait=EVENT_TIMEOUT) for client in (jobs, other)]
+        calls = [pool.submit(reserve, each, limits=limits, wait=3600) for each in (jobs, other)]
         until(lambda: len(other.status("vm").waiters) == 2)
-    assert calls[0].result() == calls[1].result()
+    assert calls[0].result(EVENT_TIMEOUT) == calls[1].result(EVENT_TIMEOUT)
     until(lambda: not other.status("vm").waiters)
 
 
@@ -143,6 +146,8 @@ def test_late_step_and_late_end_are_refused_even_while_the_later_step_runs(jobs,
     assert [refusal(call, other, 3) for call in (step, end)] == ["late", "late"]
     end(other, 4)
     assert other.status("vm").idle
+    assert refusal(end, jobs, 3) == "late"
+    end(jobs, 4)
 
 
 @pytest.mark.parametrize("history", [True, False])
@@ -198,7 +203,7 @@ def test_permits_stay_taken_from_the_reservation_to_its_end(jobs, other):
     reserve(other, limits={"pool": 1}, wait=0)
     with pytest.raises(ValueError, match="failed"), step(other, 1):
         raise ValueError("failed")
-    with pytest.raises(JobTimeout):
+    with pytest.raises(JobTimeout, match="for VM 'vm', detached: see the status of that VM"):
         other.reserve("vm-2", "maintenance", **OPERATION, limits={"pool": 1}, wait=0)
     end(jobs, 1)
     other.acquire("pool", limit=1, wait=EVENT_TIMEOUT).end()

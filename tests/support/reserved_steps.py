@@ -480,7 +480,8 @@ class Run:
         message, operation = call.message, call.operation
         reasons = call.reasons | operation.reasons
         if message.verb != "reserve" and message.number < operation.highest_sent:
-            reasons |= set() if call.was_over else {"late"}
+            # An end also stays late after the operation has finished with a later step.
+            reasons |= set() if call.was_over and message.verb == "step" else {"late"}
         if message.verb == "step" and not (call.was_reserved or call.was_over):
             reasons.add("unknown")
         return reasons

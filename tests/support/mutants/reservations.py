@@ -55,8 +55,7 @@ def steps_take_the_job_from_its_owner(patch: Mutation) -> None:
 
 
 def numbers_unchecked(patch: Mutation) -> None:
-    for module in ("distjob.reservations", "distjob.rules.async_job"):
-        patch.setattr(f"{module}.is_late", lambda step, reservation: False)
+    patch.replace(is_late, lambda step, reservation: False)
 
 
 def numbers_checked_only_before_the_commit(patch: Mutation) -> None:
@@ -111,16 +110,16 @@ def end_ignores_the_last_step(patch: Mutation) -> None:
 def end_written_after_the_job_is_gone(patch: Mutation) -> None:
     report_end, end, reports = reservations._report_end, lease.end, {}
 
-    def report_later(state, operation, owner):
+    def report_later(state, operation, owner, reason):
         if owner.kind is None:  # the end has found no job
-            return (yield from report_end(state, operation, owner))
-        reports[owner.id] = operation
+            return (yield from report_end(state, operation, owner, reason))
+        reports[owner.id] = operation, owner, reason
         return True
 
     def end_and_report(state, held):
         yield from end(state, held)
-        if operation := reports.pop(held.ticket.id, None):
-            yield from report_end(state, operation, held.ticket)
+        if report := reports.pop(held.ticket.id, None):
+            yield from report_end(state, *report)
 
     patch.replace(report_end, report_later)
     patch.replace(end, end_and_report)
@@ -137,7 +136,7 @@ def history_not_read_again_after_the_grant(patch: Mutation) -> None:
 def early_end_writes_nothing(patch: Mutation) -> None:
     original = reservations._report_end
 
-    def report_end(state, operation, owner):
-        return owner.kind is not None and (yield from original(state, operation, owner))
+    def report_end(state, operation, owner, reason):
+        return owner.kind is not None and (yield from original(state, operation, owner, reason))
 
     patch.replace(original, report_end)

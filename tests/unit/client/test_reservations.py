@@ -7,9 +7,11 @@ import threading
 import pytest
 
 from distjob import Client, JobCancelled, WrongJob, worker
+from distjob.limits.permit_set import PermitSet
+from distjob.protocol.state import HeldJob
 from distjob.testing import crash
 from distjob.testing.memory import MemoryServer, MemoryStore
-from support.store_requests import before_request
+from support.store_requests import before_request, fail_once
 from support.wait import until
 
 OPERATION = {"operation": "resize-17"}
@@ -53,6 +55,17 @@ def test_cancelled_step_stops_waiting_for_an_earlier_attempt(jobs):
         pytest.raises(JobCancelled, match="the wait for step 1 was cancelled"),
     ):
         jobs.begin_step("vm", **OPERATION, step=1, wait=3600, cancel=cancel)
+
+
+def test_end_that_is_interrupted_while_it_releases_a_permit_finishes_in_the_background(
+    jobs, monkeypatch
+):
+    jobs.reserve("vm", "save", **OPERATION, limits={"pool": 1})
+    fail_once(monkeypatch, PermitSet, "release", KeyboardInterrupt())
+    monkeypatch.setattr(HeldJob, "wake_watchers", lambda _: None)  # the signal has cut it short
+    with pytest.raises(KeyboardInterrupt):
+        jobs.end_reservation("vm", **OPERATION, last_step=0)
+    until(lambda: jobs.resource("pool").idle)
 
 
 def test_time_without_an_owner_starts_when_a_crash_is_stored(server, jobs, monkeypatch):
