@@ -402,7 +402,7 @@ def test_reserved_job_is_one_bar_until_and_after_its_end(
     assert only_bar().startswith("backup-17 (async backup) (backup, step 1)")
     with connect(recording) as client:
         client.end_reservation("db-8", operation="backup-17", last_step=1)
-    assert only_bar().endswith("ended")
+    assert only_bar().endswith("ended: the end after step 1")
 
 
 @pytest.mark.parametrize("width", [1280, 375])
