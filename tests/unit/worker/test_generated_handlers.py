@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 from collections import Counter
 from functools import partial
 from pprint import pformat
@@ -110,5 +111,12 @@ def test_many_disturbed_jobs_end_as_in_plain_python(check, part):
 )
 def test_check_fails_without_a_rule(check, monkeypatch, owner, name, bug, violation):
     monkeypatch.setattr(owner, name, bug)
-    with pytest.raises(AssertionError, match=violation):
-        check(range(200))
+
+    def shows_violation(seed):
+        try:
+            check([seed])
+        except AssertionError as error:  # a seed can show another symptom of the bug
+            return re.search(violation, str(error))
+        return False
+
+    assert any(map(shows_violation, range(200)))
