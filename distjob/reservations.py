@@ -244,7 +244,7 @@ class _StepRequest(AdoptRequest, frozen=True, gc=False):
 
     number: int = 0
     title: str = ""
-    """What the call asks for, in messages: ``step 2``, or ``the end after step 3``."""
+    """The name of the call in messages, such as ``step 2`` or ``the end after step 3``."""
     confirms: bool = False
     """The adoption itself makes the job outlive its owner, which saves a round trip."""
 

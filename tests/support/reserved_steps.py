@@ -57,7 +57,7 @@ POINTS = {"reserve": 14, "step": 10, "end": 16, "discard": 6, "evict": 4, "modif
 
 
 class Fault(NamedTuple):
-    """What happens to a call at one point."""
+    """A disturbance of a call, and the point at which it happens."""
 
     at: int | str
     """The number of the point, or its name."""
@@ -143,7 +143,7 @@ class StepFailed(Exception):
 
 @dataclass
 class Operation:
-    """What the checks know about an operation."""
+    """The state of an operation, as the checks have observed it."""
 
     ticket: str | None = None
     """The first result of ``reserve``."""

@@ -1,4 +1,4 @@
-"""What only the blocking API or the workers add to reservations; see also tests/contract."""
+"""Test reservations with ``cancel=``, Ctrl-C, sweeps and workers; see also tests/contract."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ import pytest
 
 import distjob
 from distjob.testing.memory import MemoryStore
-from support.libvirt_guest import job_state
+from support.libvirt_guest import crash_in_call, job_state
 
 OPERATION = {"operation": "resize-17"}
 
@@ -41,3 +41,12 @@ def test_reconciliation_keeps_the_job_of_a_step_that_died_in_a_long_call(env, me
         dom.coreDump("file")
     assert not any(orphan.ended for orphan in me.do(me.domains.reconcile(env.conn)))
     assert env.jobs.status(env.vm).long.reservation.step == 1
+
+
+def test_reconciliation_keeps_a_reservation_whose_labels_describe_a_finished_call(env, me, guest):
+    """The caller has copied the labels of an earlier job, including those of the wrapper."""
+    crash_in_call(env, guest, "dump", "coreDump")
+    labels = env.jobs.discard(env.vm).labels
+    env.jobs.reserve(env.vm, "dump", **OPERATION, labels=labels)
+    me.do(me.domains.reconcile(env.conn))
+    assert job_state(env) == "detached"
