@@ -131,6 +131,11 @@ def _status_code(error: DistjobError) -> int:
     return next((status for kind, status in _ERROR_STATUS_CODES if isinstance(error, kind)), 500)
 
 
+def _identity(poller: Poller) -> dict[str, str]:
+    """Return the namespace and the kind of store, which the pages show in their header."""
+    return {"namespace": poller.namespace, "backend": poller.backend}
+
+
 def _static_routes() -> list[Route]:
     """Return a route for each file of the web page. The files are read once, here."""
     folder = files("distjob.serve") / "page"
@@ -180,7 +185,7 @@ class _EventStreams:
             await response(scope, receive, send)
 
     async def _event_frames(self) -> AsyncIterator[bytes]:
-        hello = {"writable": self._writable, "namespace": self._poller.namespace}
+        hello = {"writable": self._writable, **_identity(self._poller)}
         yield b"event: hello\ndata: " + msgspec.json.encode(hello) + b"\n\n"
         async for update in self._poller.stream():
             async for chunk in _paced(chain([b"data: "], update, [b"\n\n"])):
@@ -207,7 +212,7 @@ class _ReadHandlers:
         if entry := snapshot.vms.get(busy_vm_named(vm, snapshot.names)):
             return Response(entry.json, media_type="application/json")
         idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
-        # "strip" is the VM's recent history, which the page draws as a coloured strip.
+        # "strip" has the VM's states in the last few minutes.
         return JSONResponse(status_to_dict(idle, clock.wall()) | {"name": None, "strip": []})
 
     async def resources(self, _: Request) -> Response:
@@ -225,10 +230,9 @@ class _ReadHandlers:
 
     async def readyz(self, _: Request) -> Response:
         """Readiness probe. Returns 503 with the store's state unless the snapshot is current."""
-        snapshot = self._poller.snapshot
-        if self._poller.ready:
-            return JSONResponse({"ready": True, "store": snapshot.store_state(clock.wall())})
-        return JSONResponse({"ready": False, "store": snapshot.store_state(clock.wall())}, 503)
+        ready, store = self._poller.ready, self._poller.snapshot.store_state(clock.wall())
+        body = {"ready": ready, "store": store, **_identity(self._poller)}
+        return JSONResponse(body, 200 if ready else 503)
 
     async def _snapshot(self) -> NamespaceSnapshot:
         snapshot = await self._poller.fresh_snapshot()

@@ -37,6 +37,7 @@ class Poller:
         """Create a poller that polls every ``interval`` seconds while a stream is open."""
         self.snapshot = NamespaceSnapshot()
         self.namespace = settings.namespace
+        self.backend = settings.backend
         self.client: AsyncClient | None = None
         self.stream_count = 0
         """The number of open event streams."""

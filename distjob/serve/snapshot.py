@@ -22,7 +22,7 @@ from distjob.placement.names import name_in_labels
 from distjob.rules.status import JobStatus, VMStatus
 
 HISTORY_SECONDS = 300.0
-"""Seconds of history that are kept for each VM. The page draws them as a coloured strip."""
+"""Seconds of history that are kept for each VM, and returned as its ``strip``."""
 MAX_HISTORY_ITEMS = 60
 """The maximum number of state changes in one VM's history. The oldest are dropped."""
 MAX_IDLE_VMS = 5_000

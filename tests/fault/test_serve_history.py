@@ -30,7 +30,16 @@ from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Left, Owner
 from distjob.store import ABSENT, Committed
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
-from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text, texts
+from support.page import (
+    FIND_LOW_CONTRAST,
+    click_when_present,
+    find,
+    names,
+    open_rows,
+    sign_in,
+    text,
+    texts,
+)
 from support.wait import until
 from support.workers import Worker, ending
 
@@ -181,8 +190,9 @@ def test_any_vm_name_works_in_a_path_and_on_the_page(
     with connect(recording) as client, client.begin(vm, "modify", api="resize"):
         until(lambda: server.request(f"/v1/vms/{quote(vm, safe='')}").json["holders"])
         page.get(server.url)
-        until(lambda: texts(page, "#vms h2 a") == [vm])
-        page.get(find(page, "#vms h2 a").get_property("href"))
+        until(lambda: names(page) == [vm])
+        open_rows(page, f"vm {vm}")
+        page.get(find(page, "[data-key=history]").get_property("href"))
         until(lambda: texts(page, "#rows td:last-child") == ["»running"])
     assert apis(server, "/" + quote(vm, safe="")) == apis(server, "/" + quote(vm)) == ["resize"]
     find(page, "#show").click()
@@ -555,7 +565,8 @@ def test_html_from_users_is_shown_as_text(page: Any, server: ServeProcess, recor
     with connect(recording | {"controller": controller}) as jobs:
         with jobs.acquire(resource, api=api):
             page.get(server.url)
-            until(lambda: texts(page, "#vms h2") == [resource])
+            until(lambda: names(page) == [resource])
+            open_rows(page, f"resource {resource}")
             assert api in text(page, ".owner")
             assert controller in text(page, ".owner")
             sign_in(page, TOKEN)
@@ -589,12 +600,14 @@ def test_permit_of_a_detached_job_has_no_owner_and_links_to_its_vm(
 ) -> None:
     jobs.begin_async("db-9", "migration out", on_owner_loss="orphan", limits={"hv9": 2}).detach()
     page.get(server.url + "?only=lost&filter=db-9")
-    until(lambda: texts(page, ".lost h2") == ["db-9", "hv9"])
+    until(lambda: names(page) == ["db-9", "hv9"])
+    assert texts(page, "td.state") == ["detached", "detached"]
+    open_rows(page, "resource hv9")
     save_screenshot(page, "resources-detached")
     assert text(page, ".hosts") == "for db-9"
     assert find(page, ".hosts a").get_property("href") == f"{server.url}history?vm=db-9"
     jobs.discard("db-9")
-    until(lambda: not texts(page, "#vms > li"))
+    until(lambda: not names(page))
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -606,7 +619,7 @@ def test_page_shows_resources_and_evicts_a_holder(
     with ThreadPoolExecutor(1) as pool, ExitStack() as held:
         held.enter_context(jobs.begin("image-3", "modify", api="resize"))
         held.enter_context(jobs.acquire("image-3", api="update"))
-        for _ in range(6):
+        for _ in range(8):
             held.enter_context(jobs.acquire("template-7", shared=True, api="clone"))
         permits = [jobs.acquire("hv1/out", limit=2, api="evacuate") for _ in range(2)]
         held.callback(permits[1].end)
@@ -614,24 +627,27 @@ def test_page_shows_resources_and_evicts_a_holder(
         page.get(server.url)
         sign_in(page, TOKEN)
         until(lambda: text(page, "#count") == "1 VM, 3 resources, 1 waiting")
+        resources = ["hv1/out", "image-3", "template-7"]
+        open_rows(page, "vm image-3", *(f"resource {name}" for name in resources))
         until(lambda: len(texts(page, "[data-key=evict]")) == 4)
         save_screenshot(page, f"resources-{width}-{scheme}")
-        assert texts(page, "#vms h2") == ["hv1/out", "image-3", "template-7", "image-3"]
-        uses = ["2 of 2 permits taken", "held exclusively", "6 holders, no limit"]
-        assert texts(page, ".use") == uses
+        assert names(page) == [*resources, "image-3"]
+        uses = ["2 of 2 permits taken", "held exclusively", "8 holders, no limit"]
+        assert texts(page, "td.what") == [*uses, "modify resize"]
         assert "waits for a permit" in text(page, ".waiters")
-        assert texts(page, "summary") == ["3 more holding"]
+        assert texts(page, "summary") == ["3 more"]
         assert page.execute_script("return document.documentElement.scrollWidth") <= width
         assert page.execute_script(FIND_LOW_CONTRAST) == []
         find(page, "#only").send_keys("resources")
         until(lambda: text(page, "#count") == "0 VMs of 1, 3 resources, 1 waiting")
         find(page, "[data-key=evict]").click()
+        assert texts(page, "#target > *")[2:] == ["Resource", "hv1/out"]
         find(page, "#body input").click()
         find(page, "#confirm").click()
         waiter.result(60).end()
         until(lambda: permits[0].lost)
         until(lambda: text(page, "#notice") == "Resource hv1/out: evicted: shared of ctl-a")
-    until(lambda: not texts(page, "#vms > li"))
+    until(lambda: not names(page))
 
 
 def test_page_shows_requests_that_wait_for_a_permit_and_cancels_one(
@@ -649,11 +665,9 @@ def test_page_shows_requests_that_wait_for_a_permit_and_cancels_one(
             calls.append(pool.submit(jobs.begin_async, vm, "migration out", **options))
             until(lambda count=count: f"(position {count})" in text(page, "#vms"))  # type: ignore[misc]
         assert text(page, "#count") == "2 VMs, 1 resource, 2 waiting"
-        assert len(texts(page, ".waiters .job")) == 2
-        assert text(page, "p.waiters") == "2 waiters are listed under their VMs"
-        page.get(server.url + "?only=resources")
-        until(lambda: "for <i>web-2" in texts(page, ".waiters .hosts"))
-        page.get(server.url)
+        assert texts(page, "td.state") == ["in use", "waiting for permits", "waiting for permits"]
+        open_rows(page, f"resource {name}", "vm web-1", "vm <i>web-2")
+        assert "for <i>web-2" in texts(page, ".waiters .hosts")
         until(lambda: len(texts(page, "[data-key=abort]")) == 2)
         save_screenshot(page, "permit-waiters")
         find(page, "[data-row='vm web-1'] [data-key=abort]").click()
@@ -663,4 +677,4 @@ def test_page_shows_requests_that_wait_for_a_permit_and_cancels_one(
         row = "[data-row='vm <i>web-2']"
         until(lambda: f"waits for resource {name} (position 1)" in text(page, row))
     calls[1].result().end()
-    until(lambda: not texts(page, "#vms > li"))
+    until(lambda: not names(page))

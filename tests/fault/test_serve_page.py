@@ -7,10 +7,9 @@ import itertools
 import json
 import re
 import socket
-import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -28,12 +27,20 @@ from distjob.placement.conflicts import publish
 from distjob.placement.host import Host
 from distjob.rules import async_job
 from distjob.store import ABSENT, Committed
-from distjob.testing import crash
 from support.accepted import ERROR, store_job
 from support.cli import invoke
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.leases import keep
-from support.page import FIND_LOW_CONTRAST, click_when_present, find, sign_in, text, texts
+from support.page import (
+    FIND_LOW_CONTRAST,
+    click_when_present,
+    find,
+    names,
+    open_rows,
+    sign_in,
+    text,
+    texts,
+)
 from support.wait import until
 
 BUSY = 2_000
@@ -66,8 +73,7 @@ def env(redis_server: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @asynccontextmanager
 async def busy_vms(settings: Any) -> AsyncIterator[None]:
-    names = ("ctl-a", "ctl-b", "ctl-c")
-    clients = [await aio.connect(settings | {"controller": name}) for name in names]
+    clients = [await aio.connect(settings | {"controller": f"ctl-{name}"}) for name in "abc"]
     await asyncio.gather(*(begin(clients[number % 3], number) for number in range(BUSY)))
     waiting = [
         asyncio.create_task(clients[(number + place) % 3].begin(f"vm-{number:04}", Job.MODIFY))
@@ -118,15 +124,16 @@ def load_page(browser: Any, env: PageEnv, query: str) -> None:
 
 
 def row_count(browser: Any) -> int:
-    return browser.execute_script("return document.querySelectorAll('#vms > li').length")
+    return browser.execute_script("return document.querySelectorAll('#vms > tbody').length")
 
 
-def filter_rows(browser: Any, words: str, count: int = 1) -> None:
-    """Type ``words`` into the filter, and wait until ``count`` rows remain."""
+def filter_rows(browser: Any, words: str) -> None:
+    """Type ``words`` into the filter, wait until one row remains, and open that row."""
     field = find(browser, "#filter")
     field.send_keys(Keys.CONTROL, "a")
     field.send_keys(words)
-    until(lambda: row_count(browser) == count)
+    until(lambda: row_count(browser) == 1)
+    find(browser, "tbody .state").click()
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -162,16 +169,18 @@ def test_controls_have_accessible_names_and_work_by_keyboard(page: Any, env: Pag
     assert [node for node in controls if not node["name"]["value"]] == []
     type_in = ActionChains(page).send_keys
     reached = []
-    for _ in range(5):
+    focused = "const { id, value } = document.activeElement; return id || value || 'skip'"
+    for _ in range(9):
         type_in(Keys.TAB).perform()
-        reached.append(page.execute_script("return document.activeElement.id || 'skip'"))
-    assert reached == ["skip", "account", "filter", "only", "sort"]
+        reached.append(page.execute_script(focused))
+    counts = ["operator", "waited", "held", "hold"]
+    assert reached == ["skip", "account", *counts, "filter", "only", "sort"]
     outline = page.execute_script("return getComputedStyle(document.activeElement).outlineStyle")
     assert outline != "none"
     find(page, "#more").send_keys(Keys.ENTER)
     until(lambda: row_count(page) == 200)
     assert page.execute_script(
-        "return document.activeElement === document.querySelectorAll('#vms > li')[100]"
+        "return document.activeElement === document.querySelectorAll('#vms .name button')[100]"
     )
 
 
@@ -222,10 +231,10 @@ def test_migration_shows_its_name_hosts_size_and_the_age_of_stale_progress(
         lease.set_progress(1.2 * 2**30, 4 * 2**30, "bytes")
         filter_rows(page, "web-1 hv2.example")
         until(lambda: "30 %, 1.2 of 4.0 GiB" in text(page, ".progress"))
-        assert (text(page, "#vms h2"), text(page, ".id")) == ("web-1", vm)
+        assert (names(page), text(page, ".id")) == (["web-1"], f"web-1 ({vm})")
         assert text(page, ".hosts") == "hv1.example.org → hv2.example.org"
         assert re.search(r"started \d\d:\d\d:\d\d,", text(page, ".job-title"))
-        until(lambda: text(page, ".stalled:not([hidden])").startswith("unchanged for "), 60.0)
+        until(lambda: text(page, ".stalled").startswith("unchanged for "), 60.0)
         assert page.execute_script("return document.documentElement.scrollWidth") <= width
         assert page.execute_script(FIND_LOW_CONTRAST) == []
         save_screenshot(page, f"serve-migration-{width}")
@@ -236,8 +245,8 @@ def test_manual_hold_is_not_shown_as_lost(page: Any, env: PageEnv) -> None:
     config = env.server.log.with_name("serve.json")
     assert invoke("hold", "vm-hold", "--reason", "new disk", "--config", config).exit_code == 0
     filter_rows(page, "vm-hold new disk")
-    until(lambda: text(page, ".name .badge") == "on hold")
-    assert page.find_elements(By.CSS_SELECTOR, "#vms > .lost, .ownerless") == []
+    until(lambda: text(page, "td.state") == "on hold")
+    assert page.find_elements(By.CSS_SELECTOR, "#vms > .operator, .ownerless") == []
     save_screenshot(page, "serve-hold")
     env.jobs.discard("vm-hold")
     until(lambda: not row_count(page))
@@ -247,7 +256,7 @@ def test_manual_hold_is_not_shown_as_lost(page: Any, env: PageEnv) -> None:
 def test_click_on_abort_survives_an_update_between_press_and_release(
     page: Any, env: PageEnv, width: int, height: int
 ) -> None:
-    """On the narrow screen the update also moves the button."""
+    """On the narrow screen the update also moves the button, because the line above it grows."""
     set_screen(page, width, height)
     sign_in(page, TOKEN)
     until(lambda: text(page, "#account") == "Sign out anna")
@@ -347,7 +356,7 @@ def test_html_in_names_is_shown_as_text(page: Any, env: PageEnv) -> None:
     name = "<img src=x onerror=alert(1)>"
     with env.jobs.begin(name, Job.MODIFY, api="<script>alert(2)</script>"):
         filter_rows(page, "onerror")
-        assert text(page, "#vms h2") == name
+        assert names(page) == [name]
         assert page.find_elements(By.CSS_SELECTOR, "#vms img, #vms script") == []
     until(lambda: not row_count(page))
 
@@ -369,9 +378,9 @@ def test_page_cannot_load_resources_from_other_origins(browser: Any, env: PageEn
     set_screen(browser, 1400, 900)
     load_page(browser, env, "")
     entries = "return performance.getEntriesByType('resource').map((entry) => entry.name)"
-    names = browser.execute_script(entries)
-    assert len(names) >= 5
-    assert [name for name in names if not name.startswith(env.server.url)] == []
+    urls = browser.execute_script(entries)
+    assert len(urls) >= 5
+    assert [url for url in urls if not url.startswith(env.server.url)] == []
     refused = ["connect-src", "require-trusted-types-for", "style-src-elem"]
     assert browser.execute_async_script(TRIGGER_CSP_VIOLATIONS) == refused
     with pytest.raises(Exception, match="TrustedScriptURL"):
@@ -399,75 +408,16 @@ def test_page_shows_why_a_drain_is_stuck(browser: Any, quick_folder: Path, monke
             until(lambda: jobs.status(stalled).long.progress)
         set_screen(browser, 1400, 600)
         browser.get(server.url)
-        until(lambda: texts(browser, "#vms h2") == ["web-2", "web-1"])
+        until(lambda: names(browser) == ["web-3", "web-2", "web-1"])
+        open_rows(browser, f"vm {claimed}", f"vm {stalled}")
         until(lambda: f"placement release {claimed} --host host-b" in text(browser, "#conflicts"))
-        assert text(browser, ".stalled:not([hidden])").startswith("unchanged for ")
-        assert texts(browser, ".name .badge") == ["waiting for a worker"]
-        assert texts(browser, "#vms > .lost, .ownerless") == []
+        assert f"placement release {claimed} --host host-b" in text(browser, ".advice")
+        assert text(browser, ".stalled").startswith("unchanged for ")
+        assert texts(browser, "td.state") == ["host conflict", "stalled", "waiting for a worker"]
+        assert texts(browser, "#vms > .operator .name") == ["web-3"]
+        assert text(browser, "[value=operator] b") == "1 VM"
         assert browser.execute_script(FIND_LOW_CONTRAST) == []
         save_screenshot(browser, "serve-drain")
-        browser.get("about:blank")
-
-
-@pytest.fixture
-def incident(quick_folder: Path) -> Iterator[Any]:
-    """The settings of a store with a healthy drain, and with problems whose names sort last."""
-    settings: Any = {"sqlite": {"path": str(quick_folder / "jobs.db")}, "session": {"ttl": 600}}
-    settings |= {"history": True, "controller": "ctl-a"}
-    stop, route = threading.Event(), {"source": "hv1", "target": "hv2"}
-
-    def drain(job: Any) -> None:
-        worker.delegate(job, "migration out", dict.fromkeys(("app-1", "app-2", "app-3"), route))
-
-    def migrate(job: Any) -> None:
-        job.add_limits({"hv1/out": 1}, wait=600)
-        stop.wait()
-
-    with ThreadPoolExecutor(2) as pool, connect(settings) as jobs, ExitStack() as stack:
-        store = open_backend(load(settings))
-        stack.callback(store.close)
-        store.commit("web-9", ABSENT, b"junk", store.open_session(60.0, "corrupter"), ())
-        store_job(jobs, "web-8", "backup", attempts=5, error="OSError: disk full", given_up=True)
-        with connect(settings | {"controller": "ctl-b"}) as dying:
-            keep(dying.begin_async("web-7", "snapshot", on_owner_loss="orphan"))
-            crash(dying)
-        stack.enter_context(jobs.begin_async("web-6", "dump")).set_progress(1, 4, "GiB")
-        hung = jobs.begin("web-5", "modify", api="attach-disk")
-        stack.callback(pool.submit(lambda: jobs.begin("web-5", "destroy", wait=600).end()).result)
-        stack.callback(hung.end)
-        worker.accept(jobs, "web-4", "maintenance", name="resize")
-        hold = jobs.begin_async("web-3", "maintenance", api="held by eve")
-        hold.set_phase("new disk")
-        hold.detach()
-        stack.enter_context(jobs.begin("db-1", "modify", api="set-memory"))
-        worker.accept(jobs, "hv1", "maintenance", name="drain")
-        handlers = {"drain": drain, "migration out": migrate}
-        stack.callback(pool.submit(worker.run, jobs, handlers, stop=stop).result)
-        stack.callback(stop.set)
-        yield settings
-
-
-def test_urgent_rows_come_first_and_each_job_appears_once(browser, incident, quick_folder) -> None:
-    urgent = ["web-9", "web-7", "web-8", "web-6", "web-5", "web-4", "web-3"]
-    healthy = ["hv1/out", "app-1", "app-2", "app-3", "db-1", "hv1"]
-    # By the server's clock, all jobs are a minute old.
-    later = "import time; from distjob._util import clock; clock.wall = lambda: time.time() + 60"
-    with run_serve(incident, quick_folder, setup=later) as server:
-        browser.get(server.url)
-        until(lambda: "0 of 3 jobs" in text(browser, "[data-row='vm hv1']"))
-        until(lambda: text(browser, "p.waiters") == "2 waiters are listed under their VMs")
-        until(lambda: texts(browser, "#vms h2") == urgent + healthy)
-        assert texts(browser, "#vms > :has(.stalled:not([hidden])) h2") == ["web-6"]
-        assert len(texts(browser, "[data-row^='vm app-'] .job")) == 3
-        assert len(texts(browser, "[data-row='resource hv1/out'] .job")) == 1
-        assert text(browser, "#vms").count("waits for resource hv1/out (position") == 2
-        for width, scheme in itertools.product((1400, 390), ("light", "dark")):
-            set_screen(browser, width, 940, scheme)
-            assert browser.execute_script("return document.documentElement.scrollWidth") <= width
-            assert browser.execute_script(FIND_LOW_CONTRAST) == []
-            save_screenshot(browser, f"serve-{width}-{scheme}")
-        browser.get(server.url + "history?vm=web-4")
-        until(lambda: "resize (async maintenance)" in texts(browser, "td strong"))
         browser.get("about:blank")
 
 
@@ -486,7 +436,8 @@ def test_accepted_jobs_show_their_state_and_a_given_up_one_is_retried(page, env)
     store_job(env.jobs, "b", name="evacuate", attempts=5, error=ERROR, given_up=True)
     try:
         find(page, "input[type=search]").send_keys("evacuate")
-        until(lambda: sorted(texts(page, ".name .badge")) == ["given up", "waiting for permits"])
+        until(lambda: sorted(texts(page, "td.state")) == ["given up", "waiting for permits"])
+        open_rows(page, "vm a", "vm b")
         first, *second = sorted(texts(page, ".attempt"))
         assert re.fullmatch(r"attempt 2, next try [\d:]+, waits for b/in", first)
         assert second == ["attempt 5", f"last error: {ERROR}"]
@@ -499,7 +450,7 @@ def test_accepted_jobs_show_their_state_and_a_given_up_one_is_retried(page, env)
         until(lambda: texts(page, "[data-key=retry]") == ["Retry"])
         find(page, "[data-key=retry]").click()
         find(page, "#confirm").click()
-        until(lambda: "waiting for a worker" in texts(page, ".name .badge"))
+        until(lambda: "waiting for a worker" in texts(page, "td.state"))
     finally:
         for vm in "ab":
             env.jobs.discard(vm)
@@ -518,12 +469,17 @@ def test_reserved_job_shows_its_operation_and_step_and_is_not_lost(browser, tmp_
         jobs.reserve("web-2", "maintenance", operation="resize-18")
         keep(jobs.begin_step("web-2", operation="resize-18", step=0))
         browser.get(server.url)
-        until(lambda: texts(browser, "#vms .name a") == ["web-3", "web-1", "web-2"])
+        until(lambda: names(browser) == ["web-3", "pool", "web-1", "web-2"])
+        assert texts(browser, "#vms > .operator .name") == ["web-3"]
+        until(lambda: text(browser, "[data-row='vm web-2'] .done") == "in step 0")
+        assert text(browser, "[data-row='vm web-1'] .done").startswith("step 0, ")
+        assert text(browser, "[data-row='vm web-1'] .what").startswith(operation)
+        open_rows(browser, "vm web-3", "resource pool", "vm web-1", "vm web-2")
         abandoned, _permit, between, running = texts(browser, ".step")
         assert abandoned.startswith("reserved, before its first step, without an owner for 2 h")
         assert between.startswith("reserved, after step 0, without an owner for ")
         assert running == "reserved, in step 0"
-        assert texts(browser, "#vms .lost, #vms .ownerless, #vms img") == []
+        assert texts(browser, "#vms .ownerless, #vms img") == []
         assert {
             state for vm in server.request("/v1/vms").json["vms"] for _, state in vm["strip"]
         } == {"held"}
@@ -533,7 +489,7 @@ def test_reserved_job_shows_its_operation_and_step_and_is_not_lost(browser, tmp_
         save_screenshot(browser, "reserved")
 
         find(browser, "input[type=search]").send_keys("resize-17")
-        until(lambda: texts(browser, "#vms .name a") == ["web-1"])
+        until(lambda: names(browser) == ["pool", "web-1"])
         assert f"{operation} (async maintenance)" in texts(browser, ".job-title strong")
         sign_in(browser, TOKEN)
         click_when_present(browser, "[data-row='vm web-1'] [data-key=evict]")
@@ -542,7 +498,7 @@ def test_reserved_job_shows_its_operation_and_step_and_is_not_lost(browser, tmp_
         find(browser, "#confirm").click()
         until(lambda: "another step has begun" in text(browser, "#notice"))
         until(lambda: "after step 1" in text(browser, "[data-row='vm web-1'] .step"))
-        find(browser, "[data-key=discard]").click()
+        find(browser, "[data-row='vm web-1'] [data-key=discard]").click()
         assert f"the operation {operation} loses the VM" in text(browser, "#body")
         save_screenshot(browser, "reserved-discard")
         find(browser, "#confirm").click()
@@ -588,7 +544,7 @@ def test_unreadable_vm_shows_the_reason(page: Any, env: PageEnv) -> None:
     assert isinstance(broken, Committed)
     filter_rows(page, "vm-broken")
     assert text(page, ".badge") == "unreadable"
-    assert "the store holds a broken record" in text(page, ".holders")
+    assert "the store holds a broken record" in text(page, ".advice")
     store.commit("vm-broken", broken.version, None, session, ())
     until(lambda: not row_count(page))
     store.close_session(session)

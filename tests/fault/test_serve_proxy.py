@@ -6,7 +6,7 @@ from selenium.webdriver import Keys
 
 from distjob import connect
 from support.fixtures.serve import TOKEN, run_serve, set_screen
-from support.page import click_when_present, find, sign_in, text, texts
+from support.page import click_when_present, find, open_rows, sign_in, text
 from support.servers.proxies import nginx
 from support.wait import until
 
@@ -69,7 +69,7 @@ def test_updates_actions_and_history_work_below_a_prefix(page, url, settings):
     protocol = "return performance.getEntriesByType('navigation')[0].nextHopProtocol"
     assert page.execute_script(protocol) == "h2"
     with connect(settings) as jobs, jobs.begin_async("web-1", "backup") as lease:
-        until(lambda: texts(page, "#vms h2 a") == ["web-1"])
+        open_rows(page, "vm web-1")
         assert links_outside(page, url) == []
 
         sign_in(page, TOKEN)
@@ -78,7 +78,7 @@ def test_updates_actions_and_history_work_below_a_prefix(page, url, settings):
         assert lease.wait_abort(30).reason == "anna: the target is full"
         until(lambda: "the target is full" in text(page, ".abort"))
 
-        page.get(find(page, "#vms h2 a").get_property("href"))
-        until(lambda: "async backup" in text(page, "#rows"))
+        page.get(find(page, "[data-key=history]").get_property("href"))
+        until(lambda: "async backup" in text(page, "#rows") and text(page, "#namespace"))
         assert links_outside(page, url) == []
     assert page.get_log("browser") == []

@@ -31,6 +31,23 @@ def click_when_present(browser: Any, css: str) -> None:
     find(browser, css).click()
 
 
+def names(browser: Any) -> list[str]:
+    """Return the names in the table's rows, from the top."""
+    return texts(browser, "#vms .name button")
+
+
+def open_rows(browser: Any, *keys: str) -> None:
+    """Wait for each row, such as "vm web-1" or "resource hv1/out", and open it."""
+    script = """
+    const rows = [...document.querySelectorAll("[data-row]")];
+    const row = rows.find((one) => one.dataset.row === arguments[0]);
+    row?.querySelector("[aria-expanded=false]")?.click();
+    return Boolean(row);
+    """
+    for key in keys:
+        until(lambda key=key: browser.execute_script(script, key))
+
+
 def sign_in(browser: Any, token: str) -> None:
     click_when_present(browser, "#account:not([hidden])")
     find(browser, "#token").send_keys(token, Keys.ENTER)

@@ -1,14 +1,14 @@
 // Sign-in, and the dialogs for abort, retry, discard and evict. The token is kept until the tab is closed.
 
 import { element, jobTitle } from "./dom.js";
-import { asyncJob, awaitsStep, displayName, guestName, isResource, uniqueJobs } from "./row.js";
+import { asyncJob, awaitsStep, displayName, fullName, guestName, isResource, uniqueJobs } from "./jobs.js";
 
 const $ = (id) => document.getElementById(id);
 const TOKEN_KEY = "distjob token";
 let userName = "";
 let onChange = () => {}; // called after a sign-in, sign-out or action, with a notice or ""
 
-export const signedIn = () => userName !== "";
+const signedIn = () => userName !== "";
 
 async function callApi(path, token, body) {
   const headers = { authorization: `Bearer ${token}` };
@@ -47,7 +47,7 @@ function restoreFocus(row, key) {
   const focused = document.activeElement;
   if (focused !== document.body && !$("dialog").contains(focused)) return;
   const item = document.querySelector(`#vms > [data-row="${CSS.escape(row)}"]`);
-  (item?.querySelector(`[data-key="${key}"]`) ?? $("vms")).focus();
+  (item?.querySelector(`[data-key="${key}"]`) ?? item?.querySelector("button") ?? $("vms")).focus();
 }
 
 function showDialog(title, confirmLabel, content, onConfirm) {
@@ -75,6 +75,14 @@ function showDialog(title, confirmLabel, content, onConfirm) {
   $("body").querySelector("input")?.focus();
 }
 
+// Show a dialog that changes `vm`. It repeats the namespace, because two namespaces can have VMs of
+// the same name, and their dashboards look alike.
+function confirmChange(vm, title, confirmLabel, content, onConfirm) {
+  const facts = [["Namespace", `${$("namespace").textContent} (${$("backend").textContent})`], [isResource(vm) ? "Resource" : "VM", fullName(vm)]];
+  const target = element("dl", { id: "target" }, ...facts.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]));
+  showDialog(`${title} ${displayName(vm)}`, confirmLabel, [target, ...content], onConfirm);
+}
+
 function signIn() {
   const input = element("input", { type: "password", id: "token", autocomplete: "off" });
   showDialog("Sign in", "Sign in", [element("label", {}, "Token ", input)], () => authenticate(input.value.trim()));
@@ -91,14 +99,14 @@ function abort(vm, job) {
   const [text, confirmLabel, result] = job.resource
     ? [`waits for resource ${job.resource}, and will be cancelled. Its caller gets an error that names ${userName}.`, "Cancel the request", "cancelled:"]
     : [`will be asked to stop. ${awaitsStep(job) ? "Its next step" : "Its owner"} sees that ${userName} sent the request, and decides whether to stop.`, "Ask to abort", "asked to abort:"];
-  showDialog(`Abort on ${displayName(vm)}`, confirmLabel, [element("p", {}, `${jobTitle(job)} of ${job.controller} ${text}`), element("label", {}, "Reason ", reason)], () =>
+  confirmChange(vm, "Abort on", confirmLabel, [element("p", {}, `${jobTitle(job)} of ${job.controller} ${text}`), element("label", {}, "Reason ", reason)], () =>
     runAction("v1/abort", { vm: vm.vm, ticket: job.ticket, reason: reason.value }, result),
   );
 }
 
 function retry(vm, job) {
   const text = `${job.accepted.name ?? job.job} was given up. A worker will continue it with new attempts, so first remove the cause of its error.${job.abort ? " The request to abort it remains." : ""}`;
-  showDialog(`Retry on ${displayName(vm)}`, "Retry", [element("p", {}, text)], () => runAction("v1/retry", { vm: vm.vm, ticket: job.ticket }, "retried:"));
+  confirmChange(vm, "Retry on", "Retry", [element("p", {}, text)], () => runAction("v1/retry", { vm: vm.vm, ticket: job.ticket }, "retried:"));
 }
 
 // Return a paragraph for each of the jobs that is reserved, for a dialog that can remove it.
@@ -108,8 +116,8 @@ const lossWarnings = (jobs) =>
 function discard(vm, job) {
   const text = job.on_hold
     ? `The VM is on hold${job.phase ? `: "${job.phase}"` : ""}. Discarding releases the hold.`
-    : `${jobTitle(job)} has no owner; its last owner was ${job.controller}. Discarding ends the job. It does not undo the job's changes.`;
-  showDialog(`Discard on ${displayName(vm)}`, "Discard", [element("p", {}, text), ...lossWarnings([job])], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
+    : `${jobTitle(job)} has no owner; its last owner was ${job.controller}. Discarding ends the job. It neither stops the job's work nor undoes its changes.`;
+  confirmChange(vm, "Discard on", "Discard", [element("p", {}, text), ...lossWarnings([job])], () => runAction("v1/discard", { vm: vm.vm, ticket: job.ticket }, "discarded:"));
 }
 
 function evict(vm) {
@@ -123,7 +131,7 @@ function evict(vm) {
     ? ["Evict from resource", "It may still be using the resource when the next waiter gets its permit."]
     : ["Evict jobs on", "It may still be changing the VM, and only a guard at the resource can refuse it."];
   const text = `Stop the holder first if you can. ${risk}`;
-  showDialog(`${title} ${displayName(vm)}`, "Evict by force", [element("p", {}, text), ...lossWarnings(isResource(vm) ? [] : jobs), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
+  confirmChange(vm, title, "Evict by force", [element("p", {}, text), ...lossWarnings(isResource(vm) ? [] : jobs), ...labels, element("label", {}, "Reason (shown to evicted waiters) ", reason)], async () => {
     const tickets = boxes.filter((box) => box.checked).map((box) => box.value);
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
@@ -137,7 +145,7 @@ function evict(vm) {
 
 // Return the buttons for the actions that the signed-in user can take on this VM or resource.
 export function actionButtons(vm) {
-  if (!signedIn() || vm.unreadable) return [];
+  if (!signedIn() || vm.holders.length + vm.waiters.length === 0) return [];
   const job = asyncJob(vm) ?? vm.waiters.find((waiter) => waiter.resource && waiter.alive && waiter.job.startsWith("async "));
   const button = (text, key, onclick) => element("button", { type: "button", "data-key": key, "aria-label": `${text} on ${displayName(vm)}`, onclick }, text);
   return [

@@ -13,6 +13,22 @@ export function element(tag, attributes = {}, ...children) {
   return node;
 }
 
+export const note = (...children) => element("small", {}, ...children);
+
+export function progressBar({ job, progress: { done, total } }) {
+  const isKnown = total > 0;
+  return element("progress", { max: isKnown ? total : 1, value: isKnown ? Math.min(done, total) : null, "aria-label": `progress of ${job}` });
+}
+
+const STORE_NAMES = { redis: "Redis", zookeeper: "ZooKeeper", sqlite: "SQLite" };
+
+// Show in the page's header which namespace the server reads, and from which kind of store.
+export function showNamespace({ namespace, backend }) {
+  document.getElementById("namespace").textContent = namespace;
+  document.getElementById("backend").textContent = STORE_NAMES[backend] ?? backend;
+  document.getElementById("fleet").hidden = false;
+}
+
 // Make the children of `parent` equal to `wanted`, and keep the nodes that are already there. A
 // browser drops a click if its target is replaced between the press and the release.
 export function updateChildren(parent, wanted) {
@@ -23,6 +39,7 @@ export function updateChildren(parent, wanted) {
     else if (node.nodeType === Node.TEXT_NODE) {
       if (node.data !== next.data) node.data = next.data;
     } else {
+      if (node.open) next.open = true; // the user has expanded this <details>
       for (const name of node.getAttributeNames()) if (!next.hasAttribute(name)) node.removeAttribute(name);
       for (const { name, value } of next.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
       node.onclick = next.onclick;
@@ -70,18 +87,7 @@ export function ageElement(timestamp) {
   return element("time", { "data-since": timestamp, title: timeOfDay(timestamp) }, formatDuration(now() - timestamp));
 }
 
-const STALE_SECONDS = 10; // must match STALE_PROGRESS in cli/output/rows.py
-
-export const isStale = (timestamp) => timestamp != null && now() - timestamp >= STALE_SECONDS;
-
-// Create a note with the time since the progress changed. It is hidden until the progress is stale.
-export function staleElement(timestamp) {
-  const hidden = now() - timestamp < STALE_SECONDS;
-  return element("small", { class: "stalled", "data-changed": timestamp, hidden }, "unchanged for ", ageElement(timestamp));
-}
-
 export function updateAges(root) {
-  for (const note of root.querySelectorAll("[data-changed]")) note.hidden = now() - Number(note.dataset.changed) < STALE_SECONDS;
   for (const time of root.querySelectorAll("time[data-since]")) {
     const text = formatDuration(now() - Number(time.dataset.since));
     if (time.textContent !== text) time.textContent = text;

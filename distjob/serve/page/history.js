@@ -1,7 +1,7 @@
 // The history page's entry point: loads the history that the URL selects, and handles zoom and selection.
 
 import { joinAccepted } from "./accepted.js";
-import { element, plural } from "./dom.js";
+import { element, plural, showNamespace } from "./dom.js";
 import { details, symbol, tableRow, withPeriods } from "./entry.js";
 import { describeGap, drawTimeline } from "./timeline.js";
 import { dateTime, period } from "./times.js";
@@ -29,6 +29,8 @@ async function load() {
   $("trouble").hidden = $("result").hidden = $("json").hidden = true;
   data = null;
   $("show").textContent = query.get("vm") ? "Loading" : "Show";
+  // This route also answers while the store is down. A failure of the server is reported below.
+  fetch("readyz").then((response) => response.json()).then(showNamespace, () => {});
   if (!query.get("vm")) return $("vm").focus();
   document.title = `${query.get("vm")} – history – distjob`;
   if (query.has("since") || query.has("at")) query.set("tz", ZONE);

@@ -1,9 +1,11 @@
-// The page's entry point: receives the server's event stream, and renders the list of busy resources and VMs.
+// The page's entry point: receives the server's event stream, and renders the summary and the table.
 
 import * as actions from "./actions.js";
-import { asyncJob, displayName, guestName, guestNames, historyUrl, isResource, renderHistory, renderRow, rowKey, uniqueJobs, vmState } from "./row.js";
-import { element, now, plural, setServerTime, timeOfDay, updateAges } from "./dom.js";
-import { shownWaiters, triage } from "./triage.js";
+import { element, now, plural, setServerTime, showNamespace, timeOfDay, updateAges } from "./dom.js";
+import { FILTERS, filterRows, sortRows } from "./filters.js";
+import { displayName, guestNames, historyUrl, isResource, queue, rowKey } from "./jobs.js";
+import { renderRow } from "./row.js";
+import { triage } from "./triage.js";
 
 const $ = (id) => document.getElementById(id);
 const PAGE_SIZE = 100; // rows shown at first, and added by each click on "more"
@@ -11,11 +13,14 @@ const MAX_CONFLICTS = 5;
 const STREAM_TIMEOUT_MS = 15_000; // the server sends a message at least every 5 s
 
 const vms = new Map(); // the status of each busy VM and resource, by rowKey
-const items = new Map(); // the <li> of each rendered row, by rowKey
+const items = new Map(); // the <tbody> of each rendered row, by rowKey
+const opened = new Set(history.state?.opened); // the rowKey of each open row; a reload keeps them
 const controls = { filter: "", only: "all", sort: "name" };
 let store = null; // whether the server can read the store; null before the first update
 let namespace = "";
-let span = 300; // seconds of history
+let conflicts = []; // the guests that are stranded, or that several hosts claim
+let rows = []; // all rows in the selected order, so that a keystroke only has to filter them
+let rowsOutdated = false;
 let limit = PAGE_SIZE;
 let lastMessageAt = Date.now();
 let source = null;
@@ -31,6 +36,7 @@ function connect() {
   source.addEventListener("hello", (event) => {
     const message = JSON.parse(event.data);
     ({ namespace } = message);
+    showNamespace(message);
     if (message.writable && $("account").hidden) actions.init(onAction);
   });
   source.onmessage = (event) => {
@@ -38,14 +44,15 @@ function connect() {
     streamFailed = false;
     const message = JSON.parse(event.data);
     setServerTime(message.now);
-    ({ store, span } = message);
+    ({ store, conflicts } = message);
     if (message.whole) vms.clear();
     for (const vm of [...message.vms, ...message.resources]) vms.set(rowKey(vm), vm);
     for (const vm of message.gone) vms.delete(rowKey({ vm }));
     for (const resource of message.gone_resources) vms.delete(rowKey({ resource }));
     updateNames(message);
-    renderConflicts(message.conflicts);
+    renderConflicts();
     renderStatus();
+    rowsOutdated = true;
     scheduleRender();
   };
   source.onerror = () => {
@@ -64,7 +71,7 @@ function updateNames(message) {
 }
 
 // List the guests that several hosts claim. An unchanged list is kept, so that a selection stays.
-function renderConflicts(conflicts) {
+function renderConflicts() {
   const lines = conflicts.slice(0, MAX_CONFLICTS).map(({ message }) => message.replace(/^guest/, "Guest"));
   if (conflicts.length > lines.length) lines.push(`${conflicts.length - lines.length} more: see distjob ls`);
   const list = $("conflicts");
@@ -112,55 +119,15 @@ function setText(id, text) {
 
 // -- rendering ------------------------------------------------------------------------------------
 
-const FILTERS = {
-  all: () => true,
-  vms: (vm) => !isResource(vm),
-  resources: isResource,
-  waited: (vm) => vm.waiters.length > 0,
-  async: (vm) => Boolean(asyncJob(vm)),
-  abort: (vm) => vm.holders.some((job) => job.abort),
-  lost: (vm) => vmState(vm) === "lost",
-};
-const oldest = (jobs) => Math.min(Infinity, ...jobs.map((job) => job.since));
-const byName = new Intl.Collator(undefined, { numeric: true }).compare;
-const compare = (a, b) => (a === b ? 0 : a < b ? -1 : 1);
-const SORTS = {
-  name: (a, b) => a.rank - b.rank,
-  held: (a, b) => compare(oldest(a.holders), oldest(b.holders)),
-  waiting: (a, b) => compare(oldest(a.waiters), oldest(b.waiters)),
-  crowd: (a, b) => b.waiters.length - a.waiters.length,
-  new: (a, b) => compare(newest(b), newest(a)),
-};
-const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => job.since));
-
-// Return the lower-case text that the filter searches, cached on the VM.
-function searchText(vm) {
-  vm.searchText ??= [vm.vm, vm.name, vm.resource, ...uniqueJobs([...vm.holders, ...vm.waiters]).flatMap((job) => [job.job, job.controller, job.host, job.api, job.phase, job.accepted?.name, job.reservation?.operation, job.labels.name, job.labels.source, job.labels.target, job.resource, ...(job.vms ?? []).flatMap((key) => [key, guestName(key)])])]
-    .join("\n")
-    .toLowerCase();
-  return vm.searchText;
-}
-
-// Set the `rank` and `isWorking` of each row. Return whether a rank has changed.
-function updateRanks() {
-  const { rank, isWorking } = triage([...vms.values()]);
-  let changed = false;
-  for (const vm of vms.values()) {
-    const before = vm.rank;
-    [vm.rank, vm.isWorking] = [rank(vm), isWorking(vm)];
-    changed ||= vm.rank !== before;
+// Return the busy VMs and resources. A guest with a conflict needs an operator even if it has no
+// job, so it also gets a row.
+function allRows() {
+  const all = new Map(vms);
+  for (const conflict of conflicts) {
+    const idle = { vm: conflict.vm, name: conflict.name || null, holders: [], waiters: [] };
+    all.set(rowKey(idle), { ...(vms.get(rowKey(idle)) ?? idle), conflict });
   }
-  return changed;
-}
-
-function matchingVms() {
-  updateRanks();
-  const words = controls.filter.toLowerCase().split(/\s+/).filter(Boolean);
-  const passesFilter = FILTERS[controls.only];
-  const sort = SORTS[controls.sort];
-  return [...vms.values()]
-    .filter((vm) => (vm.unreadable || passesFilter(vm)) && words.every((word) => searchText(vm).includes(word)))
-    .sort((a, b) => sort(a, b) || isResource(b) - isResource(a) || byName(displayName(a), displayName(b)));
+  return [...all.values()];
 }
 
 function scheduleRender() {
@@ -168,36 +135,77 @@ function scheduleRender() {
   renderPending = true;
   requestAnimationFrame(() => {
     renderPending = false;
-    renderList(matchingVms());
+    render();
   });
 }
 
-function renderList(all) {
-  const list = $("vms");
-  const visible = all.slice(0, limit);
-  const names = new Set(visible.map(rowKey));
-  const shownElsewhere = shownWaiters(all);
-  let focusRemoved = false; // whether a removed row had the keyboard focus
-  for (const [name, item] of items) {
-    if (names.has(name)) continue;
-    focusRemoved ||= item.contains(document.activeElement);
-    item.remove();
-    items.delete(name);
+function render() {
+  if (rowsOutdated) {
+    rowsOutdated = false;
+    const unsorted = allRows();
+    triage(unsorted);
+    rows = sortRows(unsorted, controls.sort);
+    if (store?.seen) renderSummary();
   }
-  visible.forEach((vm, index) => {
-    let item = items.get(rowKey(vm));
-    if (!item) {
-      items.set(rowKey(vm), (item = document.createElement("li")));
-      item.dataset.row = rowKey(vm);
-    }
-    const elsewhere = shownElsewhere(vm);
-    const context = [vm.isWorking, ...elsewhere].join(); // what a change of other rows can change
-    if (item.vm !== vm || item.context !== context) renderRow(item, vm, span, actions.actionButtons(vm), new Set(elsewhere));
-    [item.vm, item.context] = [vm, context];
-    if (list.children[index] !== item) list.insertBefore(item, list.children[index] ?? null);
-  });
-  if (focusRemoved) (visible.length ? list : $("filter")).focus();
-  renderCounts(all, visible);
+  const matching = filterRows(rows, controls.only, controls.filter);
+  const focused = document.activeElement;
+  const focusedRow = focused.closest("[data-row]")?.dataset.row;
+  // An update must not push a row that is in use out of the table.
+  const visible = matching.filter((vm, index) => index < limit || opened.has(rowKey(vm)) || rowKey(vm) === focusedRow);
+  renderTable(visible);
+  if (focusedRow) keepFocus(focused, items.get(focusedRow));
+  renderCounts(matching, visible);
+}
+
+function renderTable(visible) {
+  const table = $("vms");
+  const keys = new Set(visible.map(rowKey));
+  for (const [key, item] of items) {
+    if (keys.has(key)) continue;
+    item.remove();
+    items.delete(key);
+  }
+  let previous = table.tHead;
+  for (const vm of visible) {
+    const key = rowKey(vm);
+    if (!items.has(key)) items.set(key, element("tbody", { "data-row": key }));
+    const item = items.get(key);
+    // The rank can change without a new status, as time passes or as other rows change.
+    if (item.vm !== vm || item.rank !== vm.rank) renderRow(item, vm, opened.has(key));
+    [item.vm, item.rank] = [vm, vm.rank];
+    if (previous.nextElementSibling !== item) previous.after(item);
+    previous = item;
+  }
+  table.hidden = visible.length === 0;
+}
+
+// An element loses the focus if it is moved or replaced. `item` is its row, if that still exists.
+function keepFocus(focused, item) {
+  if (document.activeElement === focused) return;
+  const sameControl = focused.isConnected ? focused : item?.querySelector(`[data-key="${focused.dataset.key}"]`);
+  (sameControl ?? item?.querySelector("button") ?? $(items.size ? "vms" : "filter")).focus({ preventScroll: true });
+}
+
+// Count the VMs of the whole namespace, whatever the filter is.
+function renderSummary() {
+  $("summary").hidden = false;
+  for (const button of $("summary").children) {
+    const matching = rows.filter(FILTERS[button.value]);
+    const guests = matching.filter((vm) => !isResource(vm));
+    const resources = matching.length - guests.length;
+    const notes = [resources > 0 && `and ${plural(resources, "resource")}`, button.value === "waited" && longestQueue(guests)];
+    const [count, label, note] = button.children;
+    count.textContent = plural(guests.length, "VM");
+    label.textContent = guests.length === 1 ? label.dataset.one : label.dataset.many;
+    note.textContent = notes.filter(Boolean).join("; ");
+    button.classList.toggle("found", matching.length > 0);
+  }
+}
+
+function longestQueue(guests) {
+  if (!guests.length) return "";
+  const longest = guests.reduce((a, b) => (queue(b).length > queue(a).length ? b : a));
+  return `most: ${queue(longest).length.toLocaleString()} on ${displayName(longest)}`;
 }
 
 function renderCounts(all, visible) {
@@ -205,15 +213,15 @@ function renderCounts(all, visible) {
   const listed = new Set(all.filter(isResource).map((row) => row.resource));
   const waiting = all.reduce((sum, vm) => sum + vm.waiters.filter((job) => !listed.has(job.resource)).length, 0);
   const countResources = (rows) => rows.filter(isResource).length;
-  const [resources, totalResources] = [countResources(all), countResources([...vms.values()])];
-  const totalVms = vms.size - totalResources;
+  const [resources, totalResources] = [countResources(all), countResources(rows)];
+  const totalVms = rows.length - totalResources;
   const share = (count, total, noun) => `${plural(count, noun)}${count < total ? ` of ${total.toLocaleString()}` : ""}, `;
   const counts = share(all.length - resources, totalVms, "VM") + (totalResources ? share(resources, totalResources, "resource") : "");
   const more = all.length - visible.length;
   setText("count", store ? `${counts}${waiting.toLocaleString()} waiting${more ? `; ${visible.length.toLocaleString()} shown` : ""}` : "");
   setText("more", `Show ${Math.min(more, PAGE_SIZE)} more of ${more.toLocaleString()}`);
   $("more").hidden = more === 0;
-  setText("empty", vms.size ? "No VM matches." : `All VMs are idle in namespace ${namespace}.`);
+  setText("empty", rows.length ? "No VM matches." : `All VMs are idle in namespace ${namespace}.`);
   $("empty").hidden = all.length > 0 || !store?.seen;
   document.title = `${totalVms.toLocaleString()} – ${namespace} – distjob`;
 }
@@ -221,39 +229,56 @@ function renderCounts(all, visible) {
 // -- user input and timers ------------------------------------------------------------------------
 
 function applyControls() {
+  rowsOutdated ||= controls.sort !== $("sort").value;
   for (const id of Object.keys(controls)) controls[id] = $(id).value;
+  for (const button of $("summary").children) button.setAttribute("aria-pressed", button.value === controls.only);
   limit = PAGE_SIZE;
   // An idle VM has no row, so this link leads to its history.
   const name = controls.filter.trim();
   setText("history", name ? `History of VM “${name}”` : "History of a VM");
   $("history").href = name ? historyUrl(name) : "history";
   const query = new URLSearchParams(Object.entries(controls).filter(([, value]) => value && value !== "all" && value !== "name"));
-  history.replaceState(null, "", query.size ? `?${query}` : location.pathname);
+  history.replaceState(history.state, "", query.size ? `?${query}` : location.pathname);
   scheduleRender();
+}
+
+function toggleRow(item) {
+  if (!opened.delete(item.dataset.row)) opened.add(item.dataset.row);
+  history.replaceState({ opened: [...opened] }, "");
+  item.vm = null;
+  render();
 }
 
 for (const [id, value] of new URLSearchParams(location.search)) if (id in controls) $(id).value = value;
 for (const id of ["only", "sort"]) if (!$(id).value) $(id).selectedIndex = 0;
 $("controls").addEventListener("input", applyControls);
 $("controls").addEventListener("submit", (event) => event.preventDefault());
+$("summary").addEventListener("click", (event) => {
+  const only = event.target.closest("button")?.value;
+  if (!only) return;
+  // The counts ignore the text in the filter, so the rows have to ignore it too.
+  [$("only").value, $("filter").value] = [only === controls.only ? "all" : only, ""];
+  applyControls();
+});
+$("vms").addEventListener("click", (event) => {
+  const item = event.target.closest("tbody > .line")?.parentElement;
+  // A drag that selects text also ends with a click.
+  if (item && (event.target.closest("button") || getSelection().isCollapsed)) toggleRow(item);
+});
 // An update can move a button while it is pressed. The capture still delivers the click to it.
 $("vms").addEventListener("pointerdown", (event) => event.target.closest("button")?.setPointerCapture(event.pointerId));
 $("more").addEventListener("click", () => {
   const first = limit;
   limit += PAGE_SIZE;
-  renderList(matchingVms());
-  const next = $("vms").children[first];
-  next?.setAttribute("tabindex", "-1");
-  next?.focus();
+  render();
+  $("vms").tBodies[first]?.querySelector("button").focus();
 });
 setInterval(() => {
   updateAges($("vms"));
   // A job stalls without an update from the server.
-  if (updateRanks()) scheduleRender();
+  rowsOutdated ||= triage(rows);
+  if (rowsOutdated) scheduleRender();
 }, 1_000);
-setInterval(() => {
-  for (const item of items.values()) if (item.vm) renderHistory(item, item.vm, span);
-}, 5_000);
 setInterval(() => {
   if (!source) return;
   renderStatus();

@@ -1,0 +1,55 @@
+// Selects and orders the rows, and counts them for the summary. Each count is also a filter.
+
+import { asyncJob, displayName, guestName, isLost, isResource, queue } from "./jobs.js";
+
+// The keys are the values of the control "Show".
+export const FILTERS = {
+  all: () => true,
+  operator: (vm) => vm.level === "operator",
+  waited: (vm) => queue(vm).length > 0,
+  held: (vm) => !isResource(vm) && vm.holders.length > 0,
+  hold: (vm) => Boolean(asyncJob(vm)?.on_hold),
+  vms: (vm) => !isResource(vm),
+  resources: isResource,
+  async: (vm) => Boolean(asyncJob(vm)),
+  abort: (vm) => vm.holders.some((job) => job.abort),
+  lost: (vm) => vm.holders.some(isLost),
+};
+
+const oldest = (jobs) => Math.min(Infinity, ...jobs.map((job) => job.since));
+const newest = (vm) => Math.max(...[...vm.holders, ...vm.waiters].map((job) => job.since));
+
+// The keys are the values of the control "Sort". The row with the lowest number comes first.
+const SORT_KEYS = {
+  name: (vm) => vm.rank,
+  held: (vm) => oldest(vm.holders),
+  waiting: (vm) => oldest(vm.waiters),
+  crowd: (vm) => -queue(vm).length,
+  new: (vm) => -newest(vm),
+};
+
+const byName = new Intl.Collator(undefined, { numeric: true }).compare;
+
+export function sortRows(rows, order) {
+  const keyed = rows.map((vm) => ({ vm, key: SORT_KEYS[order](vm), name: displayName(vm) }));
+  // The difference of two infinite keys is NaN, which also counts as a tie.
+  keyed.sort((a, b) => a.key - b.key || isResource(b.vm) - isResource(a.vm) || byName(a.name, b.name));
+  return keyed.map(({ vm }) => vm);
+}
+
+export function filterRows(rows, only, text) {
+  const words = text.toLowerCase().split(/\s+/).filter(Boolean);
+  return rows.filter((vm) => FILTERS[only](vm) && words.every((word) => searchText(vm).includes(word)));
+}
+
+// Return the lower-case text that the filter searches, cached on the VM.
+function searchText(vm) {
+  vm.searchText ??= [vm.vm, vm.name, vm.resource, ...[...vm.holders, ...vm.waiters].flatMap(jobWords)].join("\n").toLowerCase();
+  return vm.searchText;
+}
+
+function jobWords(job) {
+  const names = [job.job, job.accepted?.name, job.reservation?.operation, job.api, job.phase];
+  const guests = (job.vms ?? []).flatMap((key) => [key, guestName(key)]);
+  return [...names, job.controller, job.host, job.resource, ...Object.values(job.labels), ...guests];
+}
