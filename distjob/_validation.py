@@ -61,7 +61,10 @@ DURATION_PATTERN = rf"^\s*({_NUMBER}\s*|({_NUMBER_WITH_UNIT}\s*)+)$"
 """Matches the text, in lower case, that `parse_duration` accepts."""
 _warned: dict[str, object] = {}
 
+_HYPHENATED = {job.replace(" ", "-"): job.value for job in (*PLAIN_JOBS, *AsyncJob) if " " in job}
+
 E = TypeVar("E", bound=StrEnum)
+T = TypeVar("T")
 
 # For each enum: the noun for its members, and the calls that accept them. If several enums share a
 # value, an error message names the first one.
@@ -232,6 +235,14 @@ def _truncate(vm: str) -> str:
     return repr(vm) if len(vm) <= 40 else f"{vm[:40]!r}..."
 
 
+def stored_spelling(job: T) -> T | str:
+    """Convert the command's spelling of a job type, such as "migration-out", to the type's value.
+
+    Any other argument is returned unchanged.
+    """
+    return _HYPHENATED.get(job, job) if isinstance(job, str) else job
+
+
 def parse_enum(enum: type[E], value: object, vm: str) -> E:
     """Convert ``value``, a member of ``enum`` or its string value, to the member.
 
@@ -242,7 +253,7 @@ def parse_enum(enum: type[E], value: object, vm: str) -> E:
         BadRequest: ``value`` is anything else. ``vm`` is only used in the message.
     """
     if isinstance(value, str) and (isinstance(value, enum) or type(value) not in _USAGE):
-        member = _public_members(enum).get(value)
+        member = _public_members(enum).get(stored_spelling(value))
         if isinstance(member, enum):
             return member
     raise BadRequest(f"VM {vm!r}: {_explain_invalid(enum, value)}")

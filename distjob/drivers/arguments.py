@@ -26,6 +26,7 @@ from distjob._validation import (
     is_label,
     parse_enum,
     plain_text,
+    stored_spelling,
 )
 from distjob.errors import BadRequest
 from distjob.hooks import Hook
@@ -278,7 +279,7 @@ def _infer_request(
             return sync_request(vm, sync_job, agent_job, api, labels=labels)
         case AsyncJob():
             return async_request(vm, job, None, policy, api, labels=labels)
-        case str() if not isinstance(job, Job) and job in {*AsyncJob}:
+        case str() if not isinstance(job, Job) and stored_spelling(job) in {*AsyncJob}:
             return async_request(vm, job, None, policy, api, labels=labels)
     return sync_request(vm, job, None, api, labels=labels)
 

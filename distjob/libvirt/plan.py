@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
 from distjob._util.text import suggestion
-from distjob._validation import parse_enum
+from distjob._validation import parse_enum, stored_spelling
 from distjob.drivers.arguments import parse_mask
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
@@ -164,6 +164,7 @@ def jobs_for_block(
                 f"VM {vm!r}: dom.job() needs a job type, such as 'modify', or agent=..."
             )
         return RequiredJobs(agent=agent_job)
+    job = stored_spelling(job)
     if job in list(AsyncJob):
         kind = parse_enum(AsyncJob, job, vm)
         return RequiredJobs(

@@ -76,13 +76,14 @@ JobLike: TypeAlias = (
     Job
     | Literal["query", "destroy", "suspend", "modify", "abort"]
     | Literal["migration operation", "modify migration safe"]
+    | Literal["migration-operation", "modify-migration-safe"]
 )
-"""A sync job that a caller may request, as a `Job` or as its string value."""
+"""A sync job that a caller may request, as a `Job` or its value, with spaces or hyphens."""
 AgentJobLike: TypeAlias = AgentJob | Literal["query", "modify"]
 AsyncJobLike: TypeAlias = (
     AsyncJob
     | Literal["migration out", "migration in", "save", "dump", "snapshot", "start", "backup"]
-    | Literal["maintenance"]
+    | Literal["maintenance", "migration-out", "migration-in"]
 )
 AnyJobLike: TypeAlias = JobLike | AgentJob | AsyncJobLike | tuple[JobLike, AgentJobLike]
 """A job of any kind. The strings "query" and "modify" mean sync jobs, not agent jobs."""

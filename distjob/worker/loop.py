@@ -88,7 +88,10 @@ def check_handlers(handlers: object) -> dict[str, Handler]:
             parse_enum(AsyncJob, name, "*")
         if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
             raise BadRequest(f"the handler for {check_name(name)!r} {_GENERATOR}")
-    return {check_name(name): handler for name, handler in handlers.items()}
+    named = {check_name(name): handler for name, handler in handlers.items()}
+    if len(named) < len(handlers):
+        raise BadRequest(f"handlers has two spellings of one job type in {[*handlers]}; remove one")
+    return named
 
 
 def check_result(result: object, subject: str = "the handler") -> None:

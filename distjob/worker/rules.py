@@ -10,6 +10,7 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from distjob._validation import stored_spelling
 from distjob.errors import BadRequest, JobCancelled, JobEvicted, JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
 from distjob.rules.jobs import AsyncJob, Slot
@@ -92,6 +93,8 @@ def check_name(name: object, kind: AsyncJob | None = None) -> str:
             f" got {name!r:.60}"
         )
     name = str.__str__(name)  # the value of an enum member
+    if stored_spelling(name) in set(AsyncJob):  # the type of a sync job is an ordinary name here
+        name = stored_spelling(name)
     if (meant := re.sub(r"[-_]", " ", name.lower()).strip()) != name and meant in set(AsyncJob):
         raise BadRequest(f"the name {name!r} resembles a type of job; did you mean {meant!r}?")
     if kind not in (None, name) and name in set(AsyncJob):

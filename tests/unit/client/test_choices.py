@@ -12,6 +12,7 @@ import pytest
 from distjob import AgentJob, AsyncJob, BadRequest, Client, Job, OnOwnerLoss, Slot
 from distjob._util.text import suggestion
 from distjob.fencing import Guard
+from distjob.libvirt.plan import jobs_for_block
 from distjob.rules import jobs
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
@@ -164,7 +165,7 @@ def test_unknown_value_is_rejected_with_the_accepted_names(client: Any, call: st
         ("begin_agent", "querry", "query"),
         ("agent of begin", "Modify", "modify"),
         ("begin_async", "migration_out", "migration out"),
-        ("begin_async", "migration-in", "migration in"),
+        ("begin_async", "Migration-In", "migration in"),
         ("adopt", "bakcup", "backup"),
         ("on_owner_loss", "orphaned", "orphan"),
     ],
@@ -210,6 +211,31 @@ def test_each_call_accepts_the_members_of_its_enum_and_their_strings(client: Any
         assert {holder.slot for holder in client.status("vm").holders} == {Slot.SYNC, Slot.AGENT}
 
 
+@pytest.mark.parametrize("job", [Job.MIGRATION_OP, Job.MODIFY_MIGRATION_SAFE])
+def test_sync_job_with_hyphens_means_the_job_with_spaces(client, job):
+    text = job.replace(" ", "-")
+    for begin in (client.begin, client.try_begin, lambda vm, job: client.begin_many({vm: job})):
+        with begin("vm", text):
+            assert [holder.job for holder in client.status("vm").holders] == [job.value]
+    with client.begin_async("vm", "save", mask=[text]) as lease:
+        assert client.status("vm").mask == (Job.DESTROY, job)
+        lease.allow("query", text)
+        assert client.status("vm").mask == (Job.QUERY, Job.DESTROY, job)
+    assert jobs_for_block("vm", text, None, None).job is job
+
+
+@pytest.mark.parametrize("kind", [AsyncJob.MIGRATION_OUT, AsyncJob.MIGRATION_IN])
+def test_async_job_with_hyphens_means_the_job_with_spaces(client, kind):
+    text = kind.replace(" ", "-")
+    client.begin_async("vm", text).detach()
+    for begin in (client.adopt, lambda vm, job: client.begin_many({vm: job})):
+        with begin("vm", text):
+            assert client.status("vm").long.job == f"async {kind}"
+    ticket = client.reserve("vm", text, operation="move")
+    assert client.reserve("vm", kind, operation="move") == ticket
+    assert jobs_for_block("vm", text, None, None) == jobs_for_block("vm", kind, None, None)
+
+
 def test_guard_accepts_only_slots(tmp_path: Any) -> None:
     with Guard(tmp_path / "marks.db", volatile=True) as guard:
         for value, shown in (
@@ -239,7 +265,8 @@ def test_type_aliases_list_the_string_of_every_member(alias: Any, members: Any) 
     kind, *literals = get_args(alias)
     assert {type(member) for member in members} == {kind}
     texts = [text for literal in literals for text in get_args(literal)]
-    assert texts == [member.value for member in members]
+    hyphenated = [member.replace(" ", "-") for member in members if " " in member]
+    assert texts == [*(member.value for member in members), *hyphenated]
 
 
 def test_suggestion_finds_similar_settings_keys() -> None:

@@ -23,6 +23,7 @@ from distjob.protocol.retry import SessionEnded
 from distjob.testing import crash
 from distjob.testing.memory import MemoryServer, MemoryStore
 from distjob.worker import aio, protocol
+from distjob.worker.loop import check_handlers
 from support.store_requests import before_request, begin_closing, fail_once, failing
 from support.wait import until
 from support.workers import InterruptedStore
@@ -275,6 +276,19 @@ def test_unknown_ticket_is_refused(jobs):
             worker.outcome(jobs, "vm", ticket)
 
 
+def test_type_with_hyphens_gives_the_same_job_and_selects_the_same_handler(jobs):
+    ticket = worker.accept(jobs, "vm", "migration-out", key="request 7")
+    assert worker.accept(jobs, "vm", "migration out", key="request 7", wait=0) == ticket
+    assert check_handlers({"migration-out": print}) == {"migration out": print}
+
+
+@pytest.mark.parametrize("name", ["migration-operation", "move-disk"])
+def test_name_that_is_no_type_of_async_job_keeps_its_hyphens(jobs, name):
+    worker.accept(jobs, "vm", "maintenance", name=name)
+    assert jobs.status("vm").long.accepted.name == name
+    assert check_handlers({name: print}) == {name: print}
+
+
 async def later(_job):
     pass
 
@@ -289,6 +303,8 @@ async def later(_job):
         (lambda jobs: worker.outcome(jobs, "vm", ""), "ticket must be"),
         (lambda jobs: worker.run(jobs, print), "handlers must map"),
         (lambda jobs: worker.run(jobs, {"migration_out": print}), "mean 'migration out'"),
+        (lambda jobs: worker.run(jobs, {"migration-in": id, "migration in": id}), "two spellings"),
+        (lambda jobs: worker.accept(jobs, "vm", "save", name="migration-in"), "another name"),
         (lambda jobs: worker.run(jobs, {distjob.Job.MODIFY: print}), "sync job"),
         (lambda jobs: worker.run(jobs, {"backup": print}, hold=0), "hold"),
         (lambda jobs: worker.accept(jobs, "vm", "backup", name=""), "name"),
