@@ -117,6 +117,7 @@ class Client(BaseClient):
             BackendUnavailable: The store is unreachable.
             BadRequest: An argument is invalid.
         """
+        arguments.check_store(store, "Client", "distjob.connect")
         try:
             self._limits = resource_args.check_limits(limits)
         except BadRequest:

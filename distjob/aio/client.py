@@ -99,6 +99,7 @@ class AsyncClient(BaseClient):
         Raises:
             BadRequest: An argument is invalid. The store is not closed in this case.
         """
+        arguments.check_store(store, "AsyncClient", "distjob.aio.connect")
         self._limits = resource_args.check_limits(limits)
         options: dict[str, Any] = {
             "controller": controller,

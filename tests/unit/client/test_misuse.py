@@ -5,20 +5,24 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
+import sqlite3
 import ssl
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 
 import distjob
 from distjob import Client, Job, aio, connect
+from distjob.config import load
 from distjob.errors import BadRequest, ConfigError, JobTimeout
 from distjob.hooks.logs import LogHook
 from distjob.testing.memory import MemoryServer, MemoryStore
@@ -29,6 +33,21 @@ from support.leases import keep
 def client() -> Iterator[Client]:
     with Client(MemoryStore(MemoryServer())) as new_client:
         yield new_client
+
+
+@pytest.mark.parametrize(
+    ("kind", "function"), [(Client, "distjob.connect"), (aio.AsyncClient, "distjob.aio.connect")]
+)
+def test_client_of_anything_but_a_store_says_to_call_connect(kind, function, client, tmp_path):
+    url = "redis://:secret@localhost"
+    settings = {"redis": {"url": url}}
+    # Like a store of 0.1.0, an SQLite connection has the method `commit`.
+    with closing(sqlite3.connect(":memory:")) as database, redis.Redis.from_url(url) as server:
+        for value in (url, tmp_path, settings, load(settings), server, database, client, None):
+            with pytest.raises(BadRequest) as error:
+                kind(value)
+            assert f"got {type(value).__name__}; call {function}(source)" in str(error.value)
+            assert "secret" not in str(error.value)
 
 
 # -- the memory store, for users' tests ------------------------------------------------------------
