@@ -31,6 +31,9 @@ from distjob.rules.status import JobStatus
 def abort(vm: str, ticket: str | None, reason: str, wait: float | None, source: Source) -> None:
     """Ask the async job of VM to stop.
 
+    \b
+        distjob abort vm-42 --reason "the target host is full"
+
     The job's owner is notified immediately and decides whether to stop. This command does not wait,
     not even for a running nested job. Only the first request is recorded. If the job has no
     owner, the request is kept for its next owner (see "distjob adopt").

@@ -9,16 +9,28 @@ from pathlib import Path
 import click
 
 from distjob._util.redact import redacted
+from distjob.cli.advice import AdvisingGroup
 from distjob.cli.options import Source, group_options, source_origin, store_options
 from distjob.cli.output import printable
 from distjob.config import Settings, load
 from distjob.config.backends import find
 
 
-@click.group()
+@click.group(cls=AdvisingGroup)
 @group_options
 def config() -> None:
-    """Check the settings, or show which ones are used."""
+    """Check the settings, or show which ones are used.
+
+    \b
+        distjob config path
+        distjob config check distjob.yaml
+
+    Settings come from a file (--config or $DISTJOB_CONFIG) or a URL (--store). These options, and
+    -v, are accepted before or after any subcommand. Without settings, the store is an SQLite file
+    that is local to this host and user: /var/lib/distjob/jobs.db for root, else
+    $XDG_STATE_HOME/distjob/jobs.db or ~/.local/state/distjob/jobs.db. The directory is created if
+    necessary, and each command warns that no store is named.
+    """
 
 
 @config.command(short_help="Check settings, and print them.")
@@ -27,6 +39,9 @@ def config() -> None:
 @store_options
 def check(file: Path | None, connect: bool, source: Source) -> None:
     """Check FILE, or the current settings, and print them with all keys.
+
+    \b
+        distjob config check distjob.yaml --connect
 
     The output is equivalent YAML. Environment variables are shown by name, and secrets are hidden.
 
@@ -55,6 +70,9 @@ def check(file: Path | None, connect: bool, source: Source) -> None:
 @click.pass_context
 def path(context: click.Context, source: Source) -> None:
     """Show which configuration, store and namespace the other commands use, and why.
+
+    \b
+        distjob config path
 
     Does not connect to the store. Exit codes: 0 on success; 78 if the settings are invalid.
     """
@@ -90,6 +108,9 @@ def _print_setting(name: str, value: str, reason: str) -> None:
 def backends(short: bool, markdown: bool) -> None:
     """Print the guarantees of each store.
 
+    \b
+        distjob config backends
+
     On a terminal, the table is split to fit the width. Otherwise it is printed as Markdown.
     """
     from distjob.config.guarantees_table import cells, table
@@ -104,7 +125,11 @@ def backends(short: bool, markdown: bool) -> None:
 
 @config.command(short_help="Print the JSON Schema of the settings file.")
 def schema() -> None:
-    """Print the JSON Schema of the settings file, with the sections of all installed backends."""
+    """Print the JSON Schema of the settings file, with the sections of all installed backends.
+
+    \b
+        distjob config schema > distjob.schema.json
+    """
     from distjob.config import json_schema
 
     click.echo(json.dumps(json_schema(), indent=2))

@@ -26,6 +26,10 @@ from distjob.rules.status import JobStatus
 def discard(vm: str, ticket: str | None, source: Source) -> None:
     """End the async job of VM if it has no owner, or release a hold.
 
+    \b
+        distjob status vm-42
+        distjob discard vm-42
+
     Its nested jobs end, too, and its permits in resources are released. The job's work is not
     undone, so check "distjob status VM" first. If the job is reserved, its operation loses the VM.
 

@@ -55,6 +55,9 @@ _LEVEL_LABELS = {"ok": "ok     ", "warning": "WARNING", "danger": "DANGER "}
 def doctor(source: Source, as_json: bool, strict: bool, host: bool) -> None:
     """Check the store for safety and latency problems, and suggest fixes.
 
+    \b
+        distjob doctor --config distjob.yaml
+
     Connects, measures the round-trip time, checks the server's configuration, reads all records,
     and hands a job from one client to another on a VM with a random name. Leaves no data behind.
 

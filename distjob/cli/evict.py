@@ -56,7 +56,7 @@ def evict(
 
     \b
         distjob evict vm-42 --slot sync
-        distjob evict --resource host-a/out --ticket ID
+        distjob evict --resource host-a/out --ticket "$TICKET"
 
     The holder may still be changing the VM, which only a guard can prevent: stop it first if you
     can. The holder is notified immediately that its lease is lost. Evicting an async job also

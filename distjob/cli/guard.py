@@ -13,6 +13,7 @@ from pathlib import Path
 
 import click
 
+from distjob.cli.advice import AdvisingGroup
 from distjob.cli.options import Seconds
 from distjob.cli.output import printable
 from distjob.fencing import Fence, Guard
@@ -32,7 +33,7 @@ _volatile_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=AdvisingGroup)
 def guard() -> None:
     """Reject changes from a controller that no longer holds its job.
 
@@ -92,6 +93,9 @@ def admit(
 def marks(*, file: Path, vm: str, wait: float, volatile: bool) -> None:
     """Show the marks of VM, one for each slot.
 
+    \b
+        distjob guard marks /var/lib/vms/marks.db vm-42
+
     A token below the mark is rejected. A mark of 0 means that no fence has been seen.
     """
     with Guard(file, wait=wait, volatile=volatile) as file_guard:
@@ -106,6 +110,9 @@ def marks(*, file: Path, vm: str, wait: float, volatile: bool) -> None:
 @_volatile_option
 def forget(*, file: Path, vm: str, wait: float, volatile: bool) -> None:
     """Delete the marks of VM.
+
+    \b
+        distjob guard forget /var/lib/vms/marks.db vm-42
 
     The next fence is then accepted regardless of its tokens, so stop all previous holders first.
     Use this if the marks are too high for every holder: after a wrong hand-made fence, or after a

@@ -28,6 +28,9 @@ from distjob.store import Store
 def init(source: Source, force: bool) -> None:
     """Create or restore the identity of the namespace, and print it.
 
+    \b
+        distjob init --config distjob.yaml
+
     Without store_id in the settings, this gives the namespace a random identity if it has none.
     Copy the output into the settings of every controller, as store_id. They then refuse any other
     store, and one that has lost its data.

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import click
 
 from distjob._util import clock
+from distjob.cli.advice import AdvisingGroup
 from distjob.cli.libvirt_agent import agent, hook_settings_option, host_option
 from distjob.cli.libvirt_exec import exec_
 from distjob.cli.libvirt_setup import setup
@@ -68,10 +69,14 @@ METRICS = {
 _GAUGE = "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n"
 
 
-@click.group()
+@click.group(cls=AdvisingGroup)
 @group_options
 def libvirt() -> None:
-    """Put libvirt programs and hosts under distjob."""
+    """Put libvirt programs and hosts under distjob.
+
+    \b
+        distjob libvirt setup --config /etc/distjob/distjob.yaml --dry-run
+    """
 
 
 libvirt.add_command(agent)
@@ -113,6 +118,9 @@ def sync(
     source: Source,
 ) -> None:
     """Make this host's claims and orphaned jobs agree with libvirt.
+
+    \b
+        distjob libvirt sync
 
     Claims the guests that are active on this host, and releases the host's claims on all others.
     Run it after installing the hook, at boot, and then periodically. It is safe beside starts and

@@ -43,6 +43,9 @@ hook_settings_option = click.option(
 def agent(path: Path, host: str | None, hook_settings: Path | None, source: Source) -> None:
     """Decide which guests may run, for libvirt's lock driver.
 
+    \b
+        distjob libvirt agent --socket /run/distjob-agent/socket
+
     The driver asks before a start and a migration, and before the resume of a copy that may be
     outdated. Running guests do not need the agent.
 

@@ -51,6 +51,9 @@ def _parse_pair(_ctx: click.Context, _param: click.Parameter, text: str | None) 
 def exec_(command: tuple[str, ...], keepalive: KeepAlive | None, source: Source) -> None:
     """Run a Python program, and put each of its changing libvirt calls under a job.
 
+    \b
+        distjob libvirt exec -- virt-xml web-1 --edit --vcpus 4
+
     This applies to every Python process below COMMAND, from its import of libvirt. If no store is
     named, or that Python cannot import distjob, its changing calls are refused.
 
@@ -59,10 +62,6 @@ def exec_(command: tuple[str, ...], keepalive: KeepAlive | None, source: Source)
 
     Exit codes: that of COMMAND; 78 if the settings are invalid; 126 if COMMAND cannot be executed;
     127 if it is not found.
-
-    \b
-    Example:
-      distjob libvirt exec -- virt-xml web-1 --edit --vcpus 4
     """
     environment = dict(os.environ)
     if source_origin(click.get_current_context()) == "DISTJOB_CONFIG":

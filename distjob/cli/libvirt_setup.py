@@ -34,6 +34,10 @@ def setup(
 ) -> None:
     """Protect this host: install the hook and the timer of sync.
 
+    \b
+        distjob libvirt setup --config /etc/distjob/distjob.yaml --dry-run
+        distjob libvirt setup --config /etc/distjob/distjob.yaml
+
     Checks the store, writes the files, reloads the daemon, tests the hook and runs sync. It never
     restarts the daemon. It can be repeated, and keeps the files that you have edited.
 

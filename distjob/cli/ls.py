@@ -89,6 +89,11 @@ def ls(
 ) -> None:
     """List the jobs of all busy VMs and resources, or of those with the given names.
 
+    \b
+        distjob ls --sort age
+        distjob ls --orphans
+        distjob ls --watch
+
     On a terminal each job takes one line, and "distjob status VM" shows the rest. Other output is
     that of "distjob status". Without VM names, it reads the whole namespace.
 

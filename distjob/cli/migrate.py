@@ -33,6 +33,9 @@ _PROGRESS_INTERVAL = 5.0
 def migrate(source: Source, dry_run: bool) -> None:
     """Convert a namespace of an earlier release to the current layout.
 
+    \b
+        distjob migrate --config distjob.yaml --dry-run
+
     This moves placements and histories away from the busy VMs, so that listings and name lookups no
     longer read them all. It also converts the records of 0.1.0. It moves no guest.
 

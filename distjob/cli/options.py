@@ -89,7 +89,7 @@ def _source_options(*, expose: bool) -> Callable[[F], F]:
         expose_value=False,
         callback=_remember_store,
         metavar="URL",
-        help="Store URL, instead of a settings file: redis://HOST, sqlite:///FILE, ...",
+        help="Store URL, such as redis://HOST or sqlite:///FILE.",
     )
     config = click.option(
         "--config",
@@ -100,7 +100,7 @@ def _source_options(*, expose: bool) -> Callable[[F], F]:
         expose_value=expose,
         callback=_resolve_source,
         metavar="FILE",
-        help="Settings file (YAML). For the default, see `distjob config path`.",
+        help="Settings file (YAML)." + (' See "distjob config --help".' if expose else ""),
     )
     return lambda command: config(store(command))
 
@@ -364,7 +364,10 @@ literal_option = click.option(
     show_envvar=True,
     expose_value=False,
     callback=_remember_literal,
-    help="Do not resolve a guest's libvirt name to its UUID.",
+    help=(
+        "Do not resolve a guest's libvirt name to its UUID. For a name that is not a UUID, that"
+        " lookup can read every busy VM."
+    ),
 )
 
 

@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from distjob._internal import run_with_vms_of_shard
+from distjob.cli.advice import AdvisingGroup
 from distjob.cli.names import resolve
 from distjob.cli.options import Source, group_options, location_suffix, store_options
 from distjob.cli.output import (
@@ -38,10 +39,14 @@ _COLUMNS = ("vm", "name", "host", "since", "state")
 _json_option = click.option("--json", "json_", is_flag=True, help="Print a JSON array.")
 
 
-@click.group()
+@click.group(cls=AdvisingGroup)
 @group_options
 def placement() -> None:
     """Show on which host each guest runs.
+
+    \b
+        distjob placement ls
+        distjob placement show web-1
 
     A claim is an entry in the store that says that a host runs a guest. libvirt's hook on each host
     claims a guest before it starts, and refuses the start if another host has a claim. The hook
@@ -57,6 +62,9 @@ def placement() -> None:
 @store_options
 def ls(host: str | None, json_: bool, source: Source) -> None:
     """List the claims of all guests.
+
+    \b
+        distjob placement ls --host host-a
 
     The column "vm" is the guest's UUID, and "name" is its name in libvirt. The state is "active",
     "migrating", "leftover" (the migration is over), "duplicated" (on several hosts outside a
@@ -79,6 +87,9 @@ def ls(host: str | None, json_: bool, source: Source) -> None:
 @store_options
 def show(vm: str, json_: bool, source: Source) -> None:
     """Show the claims of one guest.
+
+    \b
+        distjob placement show web-1
 
     VM is the guest's UUID or its name in libvirt.
     """

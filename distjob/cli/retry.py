@@ -20,6 +20,9 @@ from distjob.worker.retry import retry as retry_job
 def retry(vm: str, ticket: str | None, source: Source) -> None:
     """Give new attempts to the job of VM that the workers have given up.
 
+    \b
+        distjob retry vm-42
+
     The job keeps its ticket, phase, permits and any request to abort it. First remove the cause of
     its error, which "distjob status VM" shows. To end the job instead, use "distjob discard".
 

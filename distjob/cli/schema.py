@@ -12,6 +12,9 @@ import click
 def schema(what: str) -> None:
     """Print the JSON Schema of the settings file, or of a command's output.
 
+    \b
+        distjob schema status > status.schema.json
+
     "status" is the output of "distjob status --json" and "distjob ls --json". "history" and
     "doctor" are the JSON output of these commands. Each has a format_version: a new minor version
     only adds keys, and a new major version may remove keys.

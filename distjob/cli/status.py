@@ -42,6 +42,10 @@ def status(
 ) -> None:
     """Show the holders and waiters of the given VMs, or of all busy VMs and resources.
 
+    \b
+        distjob status vm-42
+        distjob status vm-42 --json
+
     A busy resource that has one of the given names is shown, too.
 
     This command is read-only. "session ended" means that the controller is dead: its job blocks

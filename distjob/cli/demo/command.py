@@ -47,6 +47,9 @@ _SYNC = Slot.SYNC.value
 def demo(source: Source) -> None:
     """Show what happens when controllers compete, die or freeze. Takes about ten seconds.
 
+    \b
+        distjob demo
+
     Starts three processes that work on one VM, kills one, and freezes another. The VM's disk is a
     temporary file. So is the store, unless you give --config or --store. Nothing is left behind.
 

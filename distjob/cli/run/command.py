@@ -107,9 +107,15 @@ def run(
             --shared template-7 -- ./clone.sh
         distjob run --limit host-a/builds=10 -- ./build.sh
 
+    A job is the right to work on a VM. Only one modifying job is granted at a time, across all
+    hosts.
+
     With a VM, give --job, --agent (or both), or --async. For work of several steps, and for work
     that continues without COMMAND, give --async and --on-owner-loss orphan. Otherwise the job ends
     even if COMMAND is stopped halfway.
+
+    A name that is not a UUID is looked up as that of a libvirt guest. Unless a running guest has
+    the name, the lookup reads every busy VM. On other platforms, give --literal to skip it.
 
     --limit, --shared and --exclusive can be repeated, and need no VM. COMMAND starts when all jobs
     and permits are held, and is stopped if one of them is lost. The permits end with the job, and

@@ -62,12 +62,13 @@ def _in_file(path):
     return _commands(text) or ([text] if USES_JOB.search(text) else [])
 
 
-def _help_texts(command, name):
+def help_texts(command, name):
+    """Yield the name and the help text of a command, and of each of its subcommands."""
     yield name, command.help or ""
     if isinstance(command, click.Group):
         context = click.Context(command)
         for each in command.list_commands(context):
-            yield from _help_texts(command.get_command(context, each), f"{name} {each}")
+            yield from help_texts(command.get_command(context, each), f"{name} {each}")
 
 
 def _files():
@@ -86,7 +87,7 @@ def examples():
     found = [
         Example(str(path.relative_to(ROOT)), text) for path in _files() for text in _in_file(path)
     ]
-    for name, text in _help_texts(cli, "distjob"):
+    for name, text in help_texts(cli, "distjob"):
         found += [Example(name, line) for line in _commands(text)]
     return tuple(found)
 

@@ -177,8 +177,6 @@ RECIPES = [
     readers_script((CLI, "finish-migration.sh"), ("distjob adopt", "finish-migration.sh")),
     readers_script((RUNBOOKS, "clean-up.sh")),
     Repair,
-    readers_script(("distjob", "./backup.sh")),
-    readers_script(("distjob", "finish-backup.sh")),
     readers_script(("distjob run", "backup.sh")),
     readers_script(("distjob run", "clone.sh")),
 ]
@@ -198,7 +196,6 @@ NO_RECIPES = [
     NoRecipe(CLI, "build.sh", "The command holds a permit, and no VM."),
     NoRecipe(CLI, "qemu-system", "The command starts one process."),
     NoRecipe(CLI, "--job abort", NO_WORK),
-    NoRecipe("distjob", "virsh attach-disk", ONE_CALL),
     NoRecipe("distjob run", "virsh attach-disk", ONE_CALL),
     NoRecipe("distjob run", "compare-disks.sh", NO_WORK),
     NoRecipe("distjob run", "build.sh", "The command holds a permit, and no VM."),

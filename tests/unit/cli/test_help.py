@@ -12,7 +12,8 @@ import click
 import pytest
 
 from distjob import errors
-from distjob.cli.app import cli
+from distjob.cli.advice import _ADVICE
+from distjob.cli.app import _GROUPS, cli
 from distjob.cli.output import exit_code, printable
 from distjob.client import Client
 from support.cli import invoke, process, python
@@ -23,8 +24,10 @@ from support.leases import keep
     ("command", "phrase"),
     [
         ((), "distjob demo"),
-        ((), "/var/lib/distjob/jobs.db for root, else $XDG_STATE_HOME/distjob/jobs.db"),
+        (("config",), "/var/lib/distjob/jobs.db for root, else $XDG_STATE_HOME/distjob/jobs.db"),
         (("run",), "Exit code"),
+        (("run",), "the lookup reads every busy VM. On other platforms, give --literal"),
+        (("status",), "that lookup can read every busy VM"),
         (("status",), "the next request removes it"),
         (("ls",), "until Ctrl-C"),
         (("abort",), "Only the first request is recorded"),
@@ -121,9 +124,58 @@ def test_unknown_subcommand_gets_a_suggestion() -> None:
     assert "no such command: 'statsu'; did you mean 'status'?" in result.stderr
 
 
+@pytest.mark.parametrize("rest", [(), ("vm-42",), ("vm-42", "--force"), ("--help",)])
+@pytest.mark.parametrize("word", ["unlock", "force-unlock", "FORCE_UNLOCK", "release", "kill"])
+def test_unlock_leads_to_status_first_and_to_evict_last(config, client, word, rest):
+    client.begin_async("vm-42", "maintenance").detach()
+    result = invoke("--config", config, word, *rest)
+    assert (result.exit_code, result.stdout) == (2, "")
+    named = re.findall(r'"distjob (\w+)', result.stderr)
+    assert named[:5] == ["status", "discard", "discard", "abort", "evict"]
+    assert not client.status("vm-42").idle
+
+
+@pytest.mark.parametrize(
+    ("typed", "advice"),
+    [
+        ("lock vm-42", '"distjob hold"'),
+        ("list", '"distjob ls"'),
+        ("show vm-42", '"distjob status"'),
+        ("config show", '"distjob config check"'),
+        ("config pth", "did you mean 'path'?"),
+        ("guard unlock", '"distjob status VM"'),
+        ("libvirt unlock", '"distjob status VM"'),
+        ("libvirt remove", '"distjob libvirt setup --remove"'),
+        ("placement list --json", '"distjob placement ls"'),
+        ("placement unlock web-1", 'first run "distjob placement show VM"'),
+    ],
+)
+def test_word_of_another_tool_names_the_right_command(typed, advice):
+    result = invoke(*typed.split())
+    assert result.exit_code == 2
+    assert advice in result.stderr
+
+
+def test_advice_is_for_unknown_words_and_names_commands_that_exist():
+    for group, table in _ADVICE.items():
+        known = _subcommands(_subcommands(cli)[group] if group else cli)
+        assert known.keys().isdisjoint(" ".join(table).split())
+        for command in re.findall(r'"distjob (.*?)(?: VM)?"', " ".join(table.values())):
+            assert invoke(*command.split(), "--help").exit_code == 0, command
+
+
+def test_help_fits_one_screen_with_each_command_on_one_line_of_one_group():
+    completed = process("--help", capture_output=True, env=os.environ | {"COLUMNS": "80"})
+    lines = completed.stdout.splitlines()
+    assert len(lines) < 40  # the prompt needs a line
+    assert max(map(len, lines)) < 80
+    assert [line for line in lines if line.startswith("   ")] == [], "a description is wrapped"
+    listed = re.findall(r"(?m)^  ([a-z]+)  +[A-Z].*\.$", completed.stdout)
+    assert listed == [name for group in _GROUPS.values() for name in group]
+    assert sorted(listed) == sorted(_subcommands(cli))
+
+
 def test_subcommand_summaries_are_not_truncated() -> None:
-    listed = invoke("--help").output.partition("Commands:")[2]
-    assert "..." not in listed
     for group in ("config", "guard"):
         assert "..." not in invoke(group, "--help").output.partition("Commands:")[2]
     for name in cli.list_commands(None):  # type: ignore[arg-type]
@@ -148,6 +200,7 @@ def test_shell_completes_subcommands_values_and_busy_vms(config: Path, client: C
     for shell in ("bash", "zsh", "fish"):
         assert "_DISTJOB_COMPLETE" in invoke("completion", shell).output
     assert _completions("distjob d") == ["discard", "doctor", "demo"]
+    assert _completions("distjob unlock vm") == []
     assert "migration-out" in _completions("distjob run vm --async m")
     keep(client.begin("web-1", "modify"))
     keep(client.begin("db-1", "modify"))
@@ -207,6 +260,7 @@ def test_every_command_has_a_manual_page(tmp_path: Path) -> None:
             if line.startswith((".", "'")) and not re.match(r"\.(TH|SH|PP|TP|B|nf|fi)\b", line)
         ]
         assert unknown == [], name
+    assert "/var/lib/distjob/jobs.db for root" in written["distjob-config.1"]
     assert r"\-\-until" in written["distjob-hold.1"]
     assert r"distjob discard vm\-42" in written["distjob-hold.1"]
 
