@@ -100,6 +100,21 @@ def words_of_status(book):
     return set(re.findall(r"[\w.-]+", book.run("status")))
 
 
+def test_locked_vm_is_released_from_a_hold_but_not_from_a_live_holder(site):
+    with runbook("A VM is locked", site.terminal) as book:
+        assert "is idle" in book.run("status")
+        assert site.terminal.execute(f"distjob hold {VM} --config distjob.yaml --reason x")[0] == 0
+        status = book.run("status")
+        assert "held by a person" in status
+        site.assert_is_blocked()
+        book.run("discard", TICKET=re.search(r"ticket\s+([\w.]+)", status)[1])
+        site.assert_is_free(book)
+
+        _, ticket = site.holder(BACKS_UP)
+        book.run("discard", TICKET=ticket, codes=(1,))
+        site.assert_is_blocked()
+
+
 def test_stuck_vm_is_freed_by_a_kill_an_abort_or_an_eviction(site):
     with runbook("A VM is stuck", site.terminal) as book:
         holder, ticket = site.holder(HANGS)
