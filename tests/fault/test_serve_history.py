@@ -633,7 +633,7 @@ def test_page_shows_resources_and_evicts_a_holder(
         save_screenshot(page, f"resources-{width}-{scheme}")
         assert names(page) == [*resources, "image-3"]
         uses = ["2 of 2 permits taken", "held exclusively", "8 holders, no limit"]
-        assert texts(page, "td.what") == [*uses, "modify resize"]
+        assert texts(page, "td.what") == [*(f"resource {use}" for use in uses), "modify resize"]
         assert "waits for a permit" in text(page, ".waiters")
         assert texts(page, "summary") == ["3 more"]
         assert page.execute_script("return document.documentElement.scrollWidth") <= width

@@ -16,6 +16,7 @@ from anyio.from_thread import start_blocking_portal
 from selenium.webdriver import ActionChains, Keys
 
 from distjob import DistjobError, aio, connect, worker
+from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.store import ABSENT
 from distjob.testing import crash
@@ -41,6 +42,7 @@ RUNBOOKS = Path(__file__).parents[2] / "docs/howto/runbooks.md"
 SCREENS = [(1400, 1000), (1024, 768), (800, 1000), (390, 844)]
 HEADINGS = ["VM", "State", "Job", "Holder", "Age", "Progress", "Waiters", "Operator's next step"]
 APIS = ("attach-disk", "set-memory", "change-cdrom", "detach-interface")
+DATABASES = [f"db-{number}" for number in range(1, 19)]
 FOCUS = """
 const { activeElement } = document;
 return [activeElement.closest("[data-row]")?.dataset.row, activeElement.dataset.key];
@@ -120,8 +122,8 @@ def incident(settings):
         hold.detach()
         stack.enter_context(jobs.begin_async("web-2", "backup", api="nightly")).set_phase("flush")
         stack.enter_context(waiting(settings, "web-2", 7))
-        for number in range(1, 19):
-            stack.enter_context(jobs.begin(f"db-{number}", "modify", api=APIS[number % 4]))
+        for number, vm in enumerate(DATABASES, 1):
+            stack.enter_context(jobs.begin(vm, "modify", api=APIS[number % 4]))
         worker.accept(jobs, "hv1", "maintenance", name="drain")
         handlers = {"drain": drain, "migration out": migrate}
         stack.callback(pool.submit(worker.run, jobs, handlers, stop=stop).result)
@@ -171,7 +173,7 @@ def test_table_has_one_line_for_each_vm_and_the_urgent_ones_come_first(
     del settings["sqlite"]
     settings |= {"namespace": "production", "redis": {"url": redis_server.url}}
     urgent = ["web-9", "web-7", "web-8", "web-6", "web-5", "web-4", "web-2", "web-3"]
-    healthy = ["hv1/out", "app-1", "app-2", "app-3", *(f"db-{n}" for n in range(1, 19)), "hv1"]
+    healthy = ["hv1/out", "app-1", "app-2", "app-3", *DATABASES, "hv1"]
     with incident(settings), run_serve(settings, quick_folder, setup=later(60)) as server:
         page.get(server.url)
         until(lambda: names(page) == urgent + healthy)
@@ -211,13 +213,13 @@ def test_table_has_one_line_for_each_vm_and_the_urgent_ones_come_first(
     [
         (60, ["web-9", "web-7", "web-8"]),
         (660, ["web-9", "web-7", "web-8", "web-5", "web-4"]),
-        (90_000, ["web-9", "web-7", "web-8", "web-6", "web-5", "web-4"]),
+        (3_700, ["web-9", "web-7", "web-8", "web-6", "web-5", *DATABASES, "web-4"]),
     ],
 )
 def test_only_rows_that_need_an_operator_have_a_next_step_and_its_runbook_exists(
     page, settings, quick_folder, age, expected
 ):
-    """Healthy jobs, their waiters and manual holds never need an operator, however old they are."""
+    """The drain, the backup with its waiters and the manual hold need no operator."""
     with incident(settings), run_serve(settings, quick_folder, setup=later(age)) as server:
         page.get(server.url)
         until(lambda: len(names(page)) == 31)
@@ -230,6 +232,78 @@ def test_only_rows_that_need_an_operator_have_a_next_step_and_its_runbook_exists
         runbooks = [re.search("Runbook: “(.*)”", each)[1] for each in texts(page, ".advice")]
     assert len(runbooks) == len(expected)
     assert [name for name in runbooks if f"\n## {name}\n" not in RUNBOOKS.read_text()] == []
+
+
+def test_old_jobs_need_an_operator_unless_they_progress_or_block_nothing(
+    page, settings, quick_folder, monkeypatch
+):
+    wall = clock.wall
+    with connect(settings) as jobs, run_serve(settings, quick_folder) as server:
+        with monkeypatch.context() as earlier, connect(settings) as dying:
+            earlier.setattr(clock, "wall", lambda: wall() - 3 * 86_400)
+            keep(jobs.begin_async("silent", "snapshot"))
+            keep(jobs.acquire("pool", limit=1))
+            jobs.begin_async("hold", "maintenance", api="held by eve").detach()
+            copying = keep(jobs.begin_async("copying", "dump"))
+            keep(copying.nested())
+            keep(dying.begin_async("dead", "backup")).set_progress(1, 4, "GiB")
+            until(lambda: jobs.status("dead").long.progress)
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(dying.begin, "silent", "modify", wait=600)
+                until(lambda: jobs.status("silent").waiters)
+                crash(dying)
+                dying.close()
+        copying.set_progress(1, 4, "GiB")
+        until(lambda: jobs.status("copying").long.progress)
+        with waiting(settings, "copying", 1):
+            page.get(server.url)
+            until(lambda: line(page, "dead")[:1] == ["session ended"])
+            until(lambda: text(page, "[value=waited] small") == "most: 1 on copying")
+            assert texts(page, "#vms > .operator .name") == ["pool", "silent"]
+            counts = check_counts_are_filters(page)
+            assert counts == {"operator": "1 VM", "waited": "1 VM", "held": "3 VMs", "hold": "1 VM"}
+            find(page, "#filter").send_keys("Very Long")
+            until(lambda: names(page) == ["pool", "silent"])
+
+
+def test_outage_of_the_store_does_not_make_a_job_stalled(page, quick_folder, redis_server):
+    settings = {"namespace": "outage", "session": {"ttl": 600}}
+    settings |= {"redis": {"url": redis_server.url, "timeout": 1.0}}
+    # The server's clock jumps by two hours when this file appears.
+    jump = quick_folder / "jump"
+    setup = "import os\n" + later(f"7200 * os.path.exists({str(jump)!r})")
+    with connect(settings) as jobs, run_serve(settings, quick_folder, setup=setup) as server:
+        keep(jobs.begin_async("web-1", "backup")).set_progress(1, 4, "GiB")
+        page.get(server.url)
+        until(lambda: line(page, "web-1")[3:4] == ["25 %"])
+        redis_server.pause()
+        try:
+            until(lambda: text(page, "#state") == "store unreachable")
+            jump.touch()
+            until(lambda: text(page, "td.age").startswith("2 h"), 60.0)
+            assert texts(page, "#vms > .operator") == []
+        finally:
+            redis_server.resume()
+        until(lambda: texts(page, "#vms > .operator .name") == ["web-1"], 60.0)
+
+
+def test_long_names_keep_their_ends(page, settings, quick_folder):
+    settings |= {"controller": "vm-controller-7d9f8b6c5d-x2k4q"}
+    ends = """
+    const ends = [...document.querySelectorAll(".shortenable > :last-child")];
+    const right = (node) => node.getBoundingClientRect().right;
+    const visible = ends.filter((end) => right(end) <= right(end.closest("th, td")) + 1);
+    return visible.map((end) => end.textContent);
+    """
+    with connect(settings) as jobs, run_serve(settings, quick_folder) as server:
+        for number in (1, 2):
+            keep(jobs.begin(f"production-eu-west-postgres-replica-0{number}", "modify"))
+        page.get(server.url)
+        until(lambda: len(names(page)) == 2)
+        for width, height in SCREENS:
+            set_screen(page, width, height)
+            assert page.execute_script(ends) == ["ica-01", "-x2k4q", "ica-02", "-x2k4q"]
+            save_screenshot(page, f"long-names-{width}")
 
 
 def test_open_row_shows_the_token_mask_labels_and_queue(page, settings, quick_folder):
@@ -298,7 +372,7 @@ def test_open_row_and_focus_survive_updates_that_change_and_move_the_row(
             until(lambda: texts(page, "#vms > :has(.details) .name") == ["web-1"])
 
 
-def test_row_moves_up_when_its_job_stalls_without_an_update(page, settings, quick_folder):
+def test_row_moves_up_when_its_job_stalls_without_a_new_status(page, settings, quick_folder):
     with connect(settings) as jobs, run_serve(settings, quick_folder) as server:
         keep(jobs.begin("app-1", "modify"))
         keep(jobs.begin_async("web-1", "backup")).set_progress(1, 4, "GiB")
@@ -334,8 +408,10 @@ def test_header_changes_if_another_namespace_is_served_at_the_same_address(
     with run_serve(settings, quick_folder) as server:
         page.get(server.url)
         until(lambda: text(page, "#namespace") == "staging")
+        click_when_present(page, "#account:not([hidden])")
     with run_serve(settings | {"namespace": "prod"}, quick_folder, "--port", str(server.port)):
         until(lambda: text(page, "#namespace") == "prod")
+        assert not find(page, "#dialog").get_property("open")
 
 
 @asynccontextmanager

@@ -1,19 +1,20 @@
 // Selects and orders the rows, and counts them for the summary. Each count is also a filter.
 
-import { asyncJob, displayName, guestName, isLost, isResource, queue } from "./jobs.js";
+import { asyncJob, displayName, guestName, isLost, isResource, waiterCount } from "./jobs.js";
 
 // The keys are the values of the control "Show".
 export const FILTERS = {
   all: () => true,
   operator: (vm) => vm.level === "operator",
-  waited: (vm) => queue(vm).length > 0,
-  held: (vm) => !isResource(vm) && vm.holders.length > 0,
+  waited: (vm) => waiterCount(vm) > 0,
+  held: (vm) => !isResource(vm) && vm.holders.some((job) => job.alive || job.left),
   hold: (vm) => Boolean(asyncJob(vm)?.on_hold),
   vms: (vm) => !isResource(vm),
   resources: isResource,
-  async: (vm) => Boolean(asyncJob(vm)),
-  abort: (vm) => vm.holders.some((job) => job.abort),
-  lost: (vm) => vm.holders.some(isLost),
+  // The jobs of an unreadable record are unknown, so they may match the following filters.
+  async: (vm) => vm.unreadable || asyncJob(vm),
+  abort: (vm) => vm.unreadable || vm.holders.some((job) => job.abort),
+  lost: (vm) => vm.unreadable || vm.holders.some(isLost),
 };
 
 const oldest = (jobs) => Math.min(Infinity, ...jobs.map((job) => job.since));
@@ -24,7 +25,7 @@ const SORT_KEYS = {
   name: (vm) => vm.rank,
   held: (vm) => oldest(vm.holders),
   waiting: (vm) => oldest(vm.waiters),
-  crowd: (vm) => -queue(vm).length,
+  crowd: (vm) => -waiterCount(vm),
   new: (vm) => -newest(vm),
 };
 
@@ -39,7 +40,7 @@ export function sortRows(rows, order) {
 
 export function filterRows(rows, only, text) {
   const words = text.toLowerCase().split(/\s+/).filter(Boolean);
-  return rows.filter((vm) => FILTERS[only](vm) && words.every((word) => searchText(vm).includes(word)));
+  return rows.filter((vm) => FILTERS[only](vm) && words.every((word) => searchText(vm).includes(word) || vm.state.includes(word)));
 }
 
 // Return the lower-case text that the filter searches, cached on the VM.

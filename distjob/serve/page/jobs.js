@@ -22,11 +22,17 @@ export const guestName = (key) => guestNames.get(key) ?? key;
 
 export const asyncJob = (vm) => vm.holders.find((job) => job.slot === "async");
 
+// Return the job that a VM's line describes.
+export const mainJob = (vm) => asyncJob(vm) ?? vm.holders[0] ?? vm.waiters[0];
+
 // A job that holds two slots is listed twice. Keep one entry per ticket.
 export const uniqueJobs = (jobs) => [...new Map(jobs.map((job) => [job.ticket, job])).values()];
 
 // Return the waiters. An async job that waits in add_limits is shown as a holder, and is left out.
 export const queue = (vm) => vm.waiters.filter((job) => !(job.adding && asyncJob(vm)));
+
+// A request whose session has ended stays in the queue until the next write, but it does not wait.
+export const waiterCount = (vm) => queue(vm).filter((job) => job.alive).length;
 
 // A job that was detached or orphaned is not alive. A manual hold has no owner on purpose, and so
 // has a reserved job between two steps.

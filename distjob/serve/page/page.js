@@ -3,7 +3,7 @@
 import * as actions from "./actions.js";
 import { element, now, plural, setServerTime, showNamespace, timeOfDay, updateAges } from "./dom.js";
 import { FILTERS, filterRows, sortRows } from "./filters.js";
-import { displayName, guestNames, historyUrl, isResource, queue, rowKey } from "./jobs.js";
+import { displayName, guestNames, historyUrl, isResource, rowKey, waiterCount } from "./jobs.js";
 import { renderRow } from "./row.js";
 import { triage } from "./triage.js";
 
@@ -35,6 +35,11 @@ function connect() {
   source = new EventSource("v1/events");
   source.addEventListener("hello", (event) => {
     const message = JSON.parse(event.data);
+    // After a reconnection, the same address may serve another namespace.
+    if (message.namespace !== namespace) {
+      $("dialog").close();
+      setText("notice", "");
+    }
     ({ namespace } = message);
     showNamespace(message);
     if (message.writable && $("account").hidden) actions.init(onAction);
@@ -143,7 +148,7 @@ function render() {
   if (rowsOutdated) {
     rowsOutdated = false;
     const unsorted = allRows();
-    triage(unsorted);
+    triage(unsorted, store?.seen);
     rows = sortRows(unsorted, controls.sort);
     if (store?.seen) renderSummary();
   }
@@ -204,14 +209,14 @@ function renderSummary() {
 
 function longestQueue(guests) {
   if (!guests.length) return "";
-  const longest = guests.reduce((a, b) => (queue(b).length > queue(a).length ? b : a));
-  return `most: ${queue(longest).length.toLocaleString()} on ${displayName(longest)}`;
+  const longest = guests.reduce((a, b) => (waiterCount(b) > waiterCount(a) ? b : a));
+  return `most: ${waiterCount(longest).toLocaleString()} on ${displayName(longest)}`;
 }
 
 function renderCounts(all, visible) {
   // A request that waits for a permit is among the waiters of its VM and of its resource, but counts once.
   const listed = new Set(all.filter(isResource).map((row) => row.resource));
-  const waiting = all.reduce((sum, vm) => sum + vm.waiters.filter((job) => !listed.has(job.resource)).length, 0);
+  const waiting = all.reduce((sum, vm) => sum + vm.waiters.filter((job) => job.alive && !listed.has(job.resource)).length, 0);
   const countResources = (rows) => rows.filter(isResource).length;
   const [resources, totalResources] = [countResources(all), countResources(rows)];
   const totalVms = rows.length - totalResources;
@@ -273,12 +278,7 @@ $("more").addEventListener("click", () => {
   render();
   $("vms").tBodies[first]?.querySelector("button").focus();
 });
-setInterval(() => {
-  updateAges($("vms"));
-  // A job stalls without an update from the server.
-  rowsOutdated ||= triage(rows);
-  if (rowsOutdated) scheduleRender();
-}, 1_000);
+setInterval(() => updateAges($("vms")), 1_000);
 setInterval(() => {
   if (!source) return;
   renderStatus();

@@ -4,21 +4,22 @@
 import { actionButtons } from "./actions.js";
 import { details } from "./details.js";
 import { ageElement, element, jobTitle, note, plural, progressBar, updateChildren } from "./dom.js";
-import { amountText, asyncJob, displayName, hostsText, isResource, ownerlessReason, percentText, permitText, queue, uniqueJobs } from "./jobs.js";
+import { amountText, displayName, hostsText, isResource, mainJob, percentText, permitText, uniqueJobs, waiterCount } from "./jobs.js";
 
 const COLUMNS = 8; // as in index.html
+const KEPT_CHARACTERS = 6;
 
 export function renderRow(item, vm, isOpen) {
-  // The line describes one job. The details have all of them.
-  const job = asyncJob(vm) ?? vm.holders[0] ?? vm.waiters[0];
-  const waiters = queue(vm).length;
-  const toggle = element("button", { type: "button", "data-key": "toggle", "aria-expanded": String(isOpen), title: displayName(vm) }, displayName(vm));
+  const job = mainJob(vm);
+  const waiters = waiterCount(vm);
+  const name = displayName(vm);
+  const toggle = element("button", { type: "button", "data-key": "toggle", "aria-expanded": String(isOpen), "aria-label": name, title: name }, shortenable(name));
   const line = element(
     "tr",
     { class: "line" },
-    element("th", { class: "name", scope: "row" }, toggle, isResource(vm) && element("span", { class: "kind" }, "resource")),
-    cell("state", element("span", { class: "badge" }, stateText(vm, job))),
-    cell("what", ...(job ? jobSummary(vm, job) : [])),
+    element("th", { class: "name", scope: "row" }, toggle),
+    cell("state", element("span", { class: "badge" }, vm.state)),
+    cell("what", ...jobSummary(vm, job)),
     cell("who", ...holderSummary(vm, job)),
     cell("age", job && ageElement(job.since)),
     cell("done", ...(job && !isResource(vm) ? progressSummary(vm, job) : [])),
@@ -36,18 +37,17 @@ function cell(name, ...children) {
   return node;
 }
 
-// Return the row's state, in the words of `distjob status` and the runbooks where they have one.
-function stateText(vm, job) {
-  if (vm.problem?.state) return vm.problem.state;
-  if (isResource(vm)) return vm.holders.map(ownerlessReason).find(Boolean) ?? (vm.holders.length ? "in use" : "waiting");
-  if (ownerlessReason(job)) return ownerlessReason(job);
-  if (job.abort) return "abort requested";
-  if (job.resource || vm.waiters.some((waiter) => waiter.adding)) return "waiting for permits";
-  return job.slot ? "running" : "waiting";
+// Return a name that is cut off in the middle if it does not fit. The names of VMs and of pods often
+// differ only at the end.
+function shortenable(name) {
+  const characters = [...name];
+  const end = characters.length > 2 * KEPT_CHARACTERS ? characters.splice(-KEPT_CHARACTERS) : [];
+  return element("span", { class: "shortenable", dir: "auto" }, element("span", {}, characters.join("")), element("span", {}, end.join("")));
 }
 
 function jobSummary(vm, job) {
-  if (isResource(vm)) return [useText(vm)];
+  if (isResource(vm)) return [element("span", { class: "kind" }, "resource"), " ", job && useText(vm)];
+  if (!job) return [];
   if (job.on_hold) return ["manual hold", " ", note(job.phase ?? "")];
   const others = uniqueJobs(vm.holders).filter((other) => other.ticket !== job.ticket);
   // Without an `api`, a job has its own type there.
@@ -62,9 +62,12 @@ function useText({ holders, limit, exclusive }) {
 
 function holderSummary(vm, job) {
   if (!vm.holders.length) return [];
-  if (isResource(vm)) return [[...new Set(vm.holders.map((holder) => holder.controller))].join(", ")];
+  if (isResource(vm)) {
+    const controllers = new Set(vm.holders.map((holder) => holder.controller));
+    return [controllers.size > 1 ? plural(controllers.size, "controller") : shortenable(job.controller)];
+  }
   if (job.on_hold) return [job.api.replace(/^held by /, "")];
-  return job.left ? [note(`last: ${job.controller}`)] : [job.controller];
+  return [job.left ? note(shortenable(`last: ${job.controller}`)) : shortenable(job.controller)];
 }
 
 function progressSummary(vm, job) {
