@@ -164,6 +164,8 @@ def printable(text: str) -> str:
 
     Those are the non-printable characters, and the ones that its encoding lacks.
     """
+    if text.isascii() and text.isprintable():  # A listing has ten such values for each job.
+        return text
     escaped = "".join(
         char if char.isprintable() else char.encode("unicode_escape", "surrogatepass").decode()
         for char in text

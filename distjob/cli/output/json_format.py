@@ -101,6 +101,8 @@ def _encode(data: msgspec.Struct, indent: int | None) -> str:
     encoded = msgspec.json.encode(data)
     # A negative indent puts everything on one line, without spaces.
     text = msgspec.json.format(encoded, indent=indent or -1).decode()
+    if text.isascii() and "\x7f" not in text:  # This is much faster than the search below.
+        return text
     # Escapes keep the output valid JSON in any locale, and keep control characters off a terminal.
     utf8 = stdout_encoding() == "utf-8"
     return re.sub(

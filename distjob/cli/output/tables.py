@@ -277,10 +277,10 @@ class JobList:
         for index, (heading, rows) in enumerate(sections(self._rows)):
             if index:
                 yield Text()
-            yield from self._render(heading, rows, options.max_width)
+            yield from self._render(console, heading, rows, options.max_width)
 
     @staticmethod
-    def _render(heading: str, rows: Sequence[Row], width: int) -> Iterator[Text]:
+    def _render(console: Console, heading: str, rows: Sequence[Row], width: int) -> RenderResult:
         lines, gap = [_list_cells(row, short=False) for row in rows], _GAP
         optional = [name for name in _LIST_OPTIONAL if any(line[name] for line in lines)]
         required = [name for name in _LIST if name not in _LIST_OPTIONAL]
@@ -299,7 +299,9 @@ class JobList:
         yield Text(format_line(titles), "bold")
         for row, cells in zip(rows, lines, strict=True):
             if row["unreadable"] == "-":
-                yield Text(format_line(cells), row_color(row))
+                # The line fits. To wrap it as a Text would take as long as to format it.
+                yield Segment(format_line(cells), console.get_style(row_color(row) or "none"))
+                yield Segment.line()
             else:
                 yield Text(f"{row['vm']}  unreadable: {row['unreadable']}", row_color(row))
 
