@@ -5,7 +5,8 @@ They go through this module, so that they do not depend on a client's private at
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from distjob.drivers.blocking import Connection
 
 T = TypeVar("T")
+Reader: TypeAlias = Callable[[ClientState, list[str]], Op[dict[str, T]]]
 Overview: TypeAlias = tuple[Sequence[VMStatus], Sequence[status.ResourceStatus]]
 
 
@@ -43,6 +45,28 @@ async def run_on_shard_of_async(
     """Do the same as `run_on_shard_of`, for an asyncio client."""
     connection = await client._router.route(check_vm(vm))
     return await connection.runner.run(operation(connection.state))
+
+
+def read_by_shard(client: Client, names: Iterable[str], read: Reader[T]) -> dict[str, T]:
+    """Run ``read`` once on each shard that stores any of ``names``, and merge the results."""
+    groups, found = defaultdict(list), dict[str, T]()
+    for name in names:
+        groups[client._router.route(name)].append(name)
+    for shard, group in groups.items():
+        found |= shard.runner.run(read(shard.state, group))
+    return found
+
+
+async def read_by_shard_async(
+    client: AsyncClient, names: Iterable[str], read: Reader[T]
+) -> dict[str, T]:
+    """Do the same as `read_by_shard`, for an asyncio client."""
+    groups, found = defaultdict(list), dict[str, T]()
+    for name in names:
+        groups[await client._router.route(name)].append(name)
+    for shard, group in groups.items():
+        found |= await shard.runner.run(read(shard.state, group))
+    return found
 
 
 async def run_on_all_shards_async(

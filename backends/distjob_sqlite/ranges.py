@@ -46,6 +46,7 @@ READ_STAGE = f"""
     ELSE ifnull((SELECT stage FROM stage WHERE namespace = ?), {Stage.RANGES:d}) END FROM meta"""  # noqa: S608
 _WHERE = "namespace = ? AND range_name = ? AND name"
 READ = f"SELECT version, value FROM range_value WHERE {_WHERE} = ?"  # noqa: S608
+READ_MANY = f"SELECT name, version, value FROM range_value WHERE {_WHERE}"  # noqa: S608
 LIST = f"SELECT name, version, value FROM range_value WHERE {_WHERE} > ? ORDER BY name LIMIT ?"  # noqa: S608
 DELETE = f"DELETE FROM range_value WHERE {_WHERE} = ?"  # noqa: S608
 UPSERT = """

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
@@ -62,6 +62,7 @@ _SELECT_REMAINING = """
                                     ELSE ifnull(since, now) + ttl END - now)
     FROM (SELECT ? AS me, ? AS now), session
     LEFT JOIN watched ON watched.session = id AND clock = me WHERE id = ?"""
+_SELECT_RECORDS = "SELECT vm, version, value FROM record WHERE namespace = ? AND vm"
 _SELECT_WRITE_STATE = """
     SELECT EXISTS (SELECT 1 FROM session WHERE id = ? AND boot = ? AND deadline > ?),
            meta.version,
@@ -318,6 +319,17 @@ class SqliteStoreConnection:
     async def read_range(self, range_: str, name: str) -> Versioned:
         rows = await self._query(ranges.READ, range_, name.encode())
         return Versioned(*rows[0]) if rows else Versioned(ABSENT, None)
+
+    async def _read_many(self, range_: str | None, names: Sequence[str]) -> list[Versioned]:
+        """Read several values with one query; see `distjob.protocol.effects.ReadMany`."""
+        keys = [name.encode() for name in names]
+        among_keys = f" IN ({', '.join('?' * len(keys))})"
+        if range_ is None:
+            rows = await self._query(_SELECT_RECORDS + among_keys, *keys)
+        else:
+            rows = await self._query(ranges.READ_MANY + among_keys, range_, *keys)
+        found = {key: Versioned(version, value) for key, version, value in rows}
+        return [found.get(key, Versioned(ABSENT, None)) for key in keys]
 
     async def commit_range(
         self, range_: str, name: str, expected: int, value: bytes | None, author: str

@@ -7,26 +7,25 @@ looking for. The same applies to resources.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Collection, Sequence
 from math import inf
 from typing import Any, TypeVar
 
 import click
 
-from distjob._internal import overview, run_with_vms_of_shard
+from distjob._internal import overview, read_by_shard, run_with_vms_of_shard
 from distjob._status_json import with_reservations
 from distjob._util.text import suggestion
-from distjob.cli.names import note_names, resolve
+from distjob._validation import check_vm
+from distjob.cli.names import note_names, resolve_all
 from distjob.cli.options import Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
-from distjob.errors import RecordError
-from distjob.limits.status import ResourceStatus
-from distjob.placement.conflicts import Conflict, conflict_of, find_conflicts
-from distjob.protocol.status import unreadable_status
+from distjob.limits.arguments import check_resource
+from distjob.limits.status import ResourceStatus, resources_of, vm_statuses_of
+from distjob.placement.conflicts import Conflict, conflicts_of, find_conflicts
 from distjob.rules.status import VMStatus
-from distjob.store import ABSENT
 
 F = TypeVar("F", bound=Callable[..., Any])
 SORT_ORDERS = ("vm", "name", "age", "waiting", "controller")
@@ -86,7 +85,12 @@ def _parse_columns(
 
 
 def read_statuses(
-    client: Client, names: Sequence[str], *, resource: bool, columns: Sequence[str]
+    client: Client,
+    names: Sequence[str],
+    *,
+    resource: bool,
+    columns: Sequence[str],
+    needs_guest_names: bool,
 ) -> Sequence[Status]:
     """Return the statuses of VMs, and then those of resources.
 
@@ -100,17 +104,19 @@ def read_statuses(
         resource: Return only resources, and also the idle ones among ``names``.
         columns: The columns to print. If a script selects its columns, it expects only VMs, unless
             it selects ``resource``.
+        needs_guest_names: Read the guests' names even if no table or column shows them.
     """
     if resource:
-        found = [_read_resource(client, name) for name in names] if names else client.resources()
+        found = _read_resources(client, names) if names else client.resources()
         return _with_reservations(client, found, ())
     both = columns is COLUMNS or "resource" in columns
     if not names:
         vms, resources = overview(client)
     else:
-        vms = [_read_status(client, resolve(client, name)) for name in names]
-        resources = [_read_resource(client, name) for name in names if both]
-    note_names(client, vms)
+        vms = _read_vms(client, resolve_all(client, names))
+        resources = _read_resources(client, names) if both else []
+    if needs_guest_names or "name" in columns or sys.stdout.isatty():
+        note_names(client, vms)
     shown = [status for status in resources if both and not status.idle]
     return [*vms, *_with_reservations(client, shown, vms)]
 
@@ -121,7 +127,7 @@ def _with_reservations(
     """Apply `with_reservations`, and read the VMs that it needs besides the ``known`` ones."""
     needed = {vm for each in resources for job in each.holders if job.left for vm in job.vms}
     missing = needed.difference(status.vm for status in known)
-    return with_reservations(resources, [*known, *(_read_status(client, vm) for vm in missing)])
+    return with_reservations(resources, [*known, *_read_vms(client, missing)])
 
 
 def read_conflicts(client: Client, statuses: Sequence[Status] | None) -> list[Conflict]:
@@ -129,28 +135,19 @@ def read_conflicts(client: Client, statuses: Sequence[Status] | None) -> list[Co
     if statuses is None:
         shards = run_with_vms_of_shard(client, (), lambda state, _: find_conflicts(state))
         return sorted((one for shard in shards for one in shard), key=lambda one: one.name)
-    found = []
-    for status in statuses:
-        if isinstance(status, VMStatus):
-            with suppress(RecordError):  # "distjob placement" reports it
-                found.append(conflict_of(client.placement(status.vm)))
-    return [*filter(None, found)]
+    vms = [status.vm for status in statuses if isinstance(status, VMStatus)]
+    found = read_by_shard(client, vms, conflicts_of)
+    return [conflict for vm in vms if (conflict := found[vm])]
 
 
-def _read_resource(client: Client, name: str) -> ResourceStatus:
-    try:
-        return client.resource(name)
-    except RecordError as error:
-        return ResourceStatus(
-            name=name, version=ABSENT, holders=(), waiters=(), limit=None, unreadable=str(error)
-        )
+def _read_resources(client: Client, names: Sequence[str]) -> list[ResourceStatus]:
+    found = read_by_shard(client, map(check_resource, names), resources_of)
+    return [found[name] for name in names]
 
 
-def _read_status(client: Client, vm: str) -> VMStatus:
-    try:
-        return client.status(vm)
-    except RecordError as error:
-        return unreadable_status(vm, error)
+def _read_vms(client: Client, vms: Collection[str]) -> list[VMStatus]:
+    found = read_by_shard(client, map(check_vm, vms), vm_statuses_of)
+    return [found[vm] for vm in vms]
 
 
 def filter_and_sort(

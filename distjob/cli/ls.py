@@ -124,7 +124,10 @@ def ls(
         client = cache(lambda: stack.enter_context(open_client(settings)))
 
         def poll() -> _Listing:
-            result = read_statuses(client(), vms, resource=resource, columns=columns)
+            uses_names = json_ or filters["sort"] == "name"
+            result = read_statuses(
+                client(), vms, resource=resource, columns=columns, needs_guest_names=uses_names
+            )
             conflicts = [] if resource else read_conflicts(client(), result if vms else None)
             if filters["orphans"] and not resource:  # scripts adopt or discard each name
                 result = [status for status in result if isinstance(status, VMStatus)]

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 
 import click
 
-from distjob._internal import run_on_shard_of
+from distjob._internal import read_by_shard
 from distjob.cli.options import LITERAL
 from distjob.cli.output import known_names, print_message
 from distjob.client import Client
@@ -16,9 +15,6 @@ from distjob.errors import BackendUnavailable, RecordError, WrongJob
 from distjob.placement import twins
 from distjob.placement.names import is_uuid, name_in_labels, placed_names
 from distjob.rules.status import VMStatus
-
-MAX_LOOKUPS = 1_000
-"""The number of placements that one listing reads for the names of its VMs."""
 
 
 def resolve(client: Client, name: str) -> str:
@@ -29,6 +25,12 @@ def resolve(client: Client, name: str) -> str:
     else:
         _look_up(client, [vm])
     return vm
+
+
+def resolve_all(client: Client, names: Sequence[str]) -> list[str]:
+    """Apply `resolve` to each of ``names``. The guests' names of UUIDs are read in batches."""
+    _look_up(client, names)
+    return [resolve(client, name) for name in names]
 
 
 @contextmanager
@@ -88,9 +90,9 @@ def guest_name(client: Client, vm: str) -> str:
 
 def _look_up(client: Client, vms: Iterable[str]) -> None:
     names = known_names()
+    unknown = [vm for vm in vms if vm not in names and is_uuid(vm)]
     with suppress(BackendUnavailable):  # the command's own requests report an outage
-        for vm in [vm for vm in vms if vm not in names and is_uuid(vm)][:MAX_LOOKUPS]:
-            names[vm] = run_on_shard_of(client, vm, partial(placed_names, vms=[vm])).get(vm, "")
+        names |= read_by_shard(client, unknown, placed_names)
 
 
 def _is_literal() -> bool:

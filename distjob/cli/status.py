@@ -65,7 +65,9 @@ def status(
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
-        statuses = read_statuses(client, vms, resource=resource, columns=columns)
+        statuses = read_statuses(
+            client, vms, resource=resource, columns=columns, needs_guest_names=json_
+        )
         conflicts = [] if resource else read_conflicts(client, statuses if vms else None)
         # The hint costs a scan, which a script that polls an idle VM must not pay.
         wants_hint = len(vms) == 1 and not resource and sys.stdout.isatty()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import cast
 
@@ -14,7 +15,7 @@ from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.protocol.effects import Op
 from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import busy, scan, status, statuses, unreadable_status
+from distjob.protocol.status import busy, scan, status, statuses, statuses_of, unreadable_status
 from distjob.rules.keys import Key
 from distjob.rules.status import VMStatus
 from distjob.rules.vm import VM
@@ -52,6 +53,12 @@ def resource(state: ClientState, name: str) -> Op[ResourceStatus]:
     return _convert((yield from status(state, name, RESOURCE)))
 
 
+def resources_of(state: ClientState, names: Sequence[str]) -> Op[dict[str, ResourceStatus]]:
+    """Return the statuses of resources by name, including idle and unreadable ones."""
+    found = yield from statuses_of(state, names, RESOURCE)
+    return {name: _convert(record) for name, record in found.items()}
+
+
 def resources(state: ClientState) -> Op[list[ResourceStatus]]:
     """Return the status of every resource that is not idle, sorted by name."""
     return list(map(_convert, (yield from statuses(state, RESOURCE))))
@@ -62,6 +69,19 @@ def vm_status(state: ClientState, vm: str) -> Op[VMStatus]:
     # An announcement is removed after its job was granted, so read them in this order.
     announced = yield from status(state, vm, ANNOUNCEMENT)
     return (yield from _with_waiters(state, (yield from status(state, vm)), announced, {}))
+
+
+def vm_statuses_of(state: ClientState, vms: Sequence[str]) -> Op[dict[str, VMStatus]]:
+    """Return the `vm_status` of each of ``vms``. An unreadable one is included, without jobs."""
+    announced = yield from statuses_of(state, vms, ANNOUNCEMENT)
+    found = yield from statuses_of(state, vms, VM)
+    queues: dict[Key, VMStatus] = {}
+    for vm, own in found.items():
+        if announced[vm].unreadable:
+            found[vm] = announced[vm]
+        elif not own.unreadable:
+            found[vm] = yield from _with_waiters(state, own, announced[vm], queues)
+    return found
 
 
 def vm_statuses(state: ClientState) -> Op[list[VMStatus]]:

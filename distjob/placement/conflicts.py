@@ -151,6 +151,11 @@ def find_conflicts(state: ClientState) -> Op[list[Conflict]]:
     return [*filter(None, map(conflict_of, (yield from with_retries(state, attempt))))]
 
 
+def conflicts_of(state: ClientState, vms: Collection[str]) -> Op[dict[str, Conflict | None]]:
+    """Return the conflict of each of ``vms``. An unreadable placement has none."""
+    return {one.vm: conflict_of(one) for one in (yield from read_many(state, vms))}
+
+
 def publish(state: ClientState, vms: Collection[str]) -> Op[None]:
     """Enter ``vms`` in the range, and remove the guests whose conflict is over.
 

@@ -54,8 +54,8 @@ def name_in_labels(status: VMStatus) -> str:
 
 
 def placed_names(state: ClientState, vms: Collection[str]) -> Op[dict[str, str]]:
-    """Return the name of each of ``vms`` that has a placement. Raises `BackendUnavailable`."""
-    return {one.vm: one.name for one in (yield from read_many(state, vms)) if one.name}
+    """Return the name in the placement of each of ``vms``, or "". Raises `BackendUnavailable`."""
+    return {one.vm: one.name for one in (yield from read_many(state, vms))}
 
 
 def find_named(state: ClientState, name: str, *, scan: bool = True) -> Op[Named]:

@@ -11,7 +11,7 @@ Every change is safe to repeat.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
@@ -30,7 +30,7 @@ from distjob.protocol.retry import (
     with_retries,
     with_session,
 )
-from distjob.protocol.rewrite import commit_value, read_in_batches, replicated, rewrite
+from distjob.protocol.rewrite import BATCH_SIZE, commit_value, read_in_batches, replicated, rewrite
 from distjob.protocol.state import ClientState, Session
 from distjob.ranges import Stage
 from distjob.rules.keys import Location, RangeKey
@@ -91,10 +91,19 @@ def scan(
 
 def read_many(state: ClientState, vms: Collection[str]) -> Op[list[Placement]]:
     """Return the placements of ``vms``, including unreadable ones. Raises `BackendUnavailable`."""
-    found, batched = [], dict[str, Versioned]()
-    if state.session is not None and state.session.stage is Stage.RANGES:
-        names = [vm for vm in vms if 0 < len(vm.encode()) <= rules.MAX_VM_BYTES]
-        batched = yield from with_retries(state, partial(read_in_batches, PLACEMENT.range, names))
+    names = [vm for vm in vms if 0 < len(vm.encode()) <= rules.MAX_VM_BYTES]
+
+    def read_together() -> Op[Mapping[str, Versioned | Unreadable]]:
+        state.check_open()
+        if (yield from ranges.current_stage(state, state.session)) is Stage.RANGES:
+            return (yield from read_in_batches(PLACEMENT.range, names))
+        if len(names) <= BATCH_SIZE:  # A scan would cost more than these single reads.
+            return {}
+        scanned = yield from ranges.read_all(state, PLACEMENT, lambda _, stored: stored)
+        return {vm: scanned.get(vm, Versioned(ABSENT, None)) for vm in names}
+
+    found = []
+    batched = (yield from with_retries(state, read_together)) if len(names) > 1 else {}
     for vm in vms:
         try:
             found.append(

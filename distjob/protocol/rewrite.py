@@ -42,7 +42,8 @@ def read_in_batches(range_: str | None, names: Sequence[str]) -> Op[dict[str, Ve
         with suppress(RecordError):
             if len(batch) > 1 and (values := (yield from perform(ReadMany(range_, batch)))):
                 for name, stored in zip(batch, values, strict=True):
-                    found[name] = Versioned(stored.version, stored.value or None)
+                    is_reservation = range_ is not None and stored.value == RESERVATION
+                    found[name] = Versioned(stored.version, None) if is_reservation else stored
     return found
 
 

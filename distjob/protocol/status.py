@@ -8,6 +8,7 @@ from operator import attrgetter
 from distjob.errors import RecordError
 from distjob.protocol.effects import Op, Read, Scan, Scanned, Wait, perform
 from distjob.protocol.retry import with_retries
+from distjob.protocol.rewrite import read_in_batches
 from distjob.protocol.state import ClientState, Snapshot
 from distjob.protocol.update import interrupt_if_needed
 from distjob.protocol.wait import probe
@@ -43,6 +44,27 @@ def status(state: ClientState, name: str, kind: RecordKind = VM) -> Op[VMStatus]
     if result.unreadable:
         raise RecordError(result.unreadable)
     return result
+
+
+def statuses_of(
+    state: ClientState, names: Sequence[str], kind: RecordKind
+) -> Op[dict[str, VMStatus]]:
+    """Return the statuses by name, including idle and unreadable ones. Raises as `scan`."""
+    keys = [Key(kind, name) for name in names]
+
+    def read() -> Op[dict[str, VMStatus]]:
+        state.check_open()
+        batched = yield from read_in_batches(None, [key.stored for key in keys])
+        records: list[tuple[Key, Versioned | Unreadable]] = []
+        for key in keys:
+            try:
+                records.append((key, batched.get(key.stored) or (yield from perform(Read(key)))))
+            except RecordError as error:
+                records.append((key, Unreadable(str(error))))
+        found = yield from _build_statuses(state, records)
+        return {key.name: result for key, result in found.items()}
+
+    return with_retries(state, read)
 
 
 def statuses(state: ClientState, kind: RecordKind = VM) -> Op[list[VMStatus]]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from itertools import islice
 
-from distjob._internal import run_on_all_shards_async, run_on_shard_of_async
+from distjob._internal import read_by_shard_async, run_on_all_shards_async
 from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.errors import BadRequest
@@ -16,8 +15,6 @@ from distjob.rules.status import VMStatus
 
 CONFLICT_INTERVAL = 5.0
 """The least number of seconds between two reads of the conflicts."""
-MAX_LOOKUPS = 200
-"""The number of names that one poll looks up. Later polls find the rest."""
 
 
 class Guests:
@@ -33,9 +30,8 @@ class Guests:
         """Read what is missing for the busy VMs in ``statuses``. Raises BackendUnavailable."""
         unnamed = [one.vm for one in statuses if is_uuid(one.vm) and not name_in_labels(one)]
         self.names = {vm: self.names[vm] for vm in unnamed if vm in self.names}
-        for vm in list(islice((vm for vm in unnamed if vm not in self.names), MAX_LOOKUPS)):
-            found = await run_on_shard_of_async(client, vm, partial(placed_names, vms=[vm]))
-            self.names[vm] = found.get(vm, "")
+        unknown = [vm for vm in unnamed if vm not in self.names]
+        self.names |= await read_by_shard_async(client, unknown, placed_names)
         if clock.monotonic() >= self._due:
             shards = await run_on_all_shards_async(client, find_conflicts)
             found_conflicts = (one for shard in shards for one in shard)

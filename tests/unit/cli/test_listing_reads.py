@@ -1,0 +1,75 @@
+"""Which names a listing reads, and how it reads them from shards and from older layouts."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+import pytest
+
+from distjob import BackendUnavailable, Client
+from distjob._internal import read_by_shard
+from distjob.bench.fleet import guest
+from distjob.cli import names
+from distjob.limits.status import vm_statuses_of
+from distjob.placement.host import Host
+from distjob.placement.names import placed_names
+from distjob.protocol import retry
+from distjob.protocol.rewrite import BATCH_SIZE
+from distjob.ranges import Stage
+from distjob.testing.memory import MemoryServer, MemoryStore
+from support.cli import invoke
+from support.shards import Shards, sharded_client
+from support.store_requests import intercepted, raises
+
+VMS = [guest(number).vm for number in range(2)]
+
+
+def test_piped_listing_reads_names_only_to_show_them_or_to_sort(client, config, monkeypatch):
+    ls = partial(invoke, "ls", "--config", config, "--no-header")
+    first, second = sorted(VMS)
+    Host(client, "a").start(first, "web")
+    Host(client, "a").start(second, "db")
+    with client.begin_many(dict.fromkeys(VMS, "modify")):
+        assert ls("--columns", "name").stdout.split() == ["web", "db"]
+        assert ls("--columns", "vm", "--sort", "name").stdout.split() == [second, first]
+        monkeypatch.setattr(names, "placed_names", raises(AssertionError()))
+        assert ls("--columns", "vm").stdout.split() == [first, second]
+
+
+def test_json_escapes_the_delete_character_in_ascii_text(client, config):
+    with client.begin("a\x7f", "modify"):
+        output = invoke("ls", "--config", config, "--json").stdout
+    assert "\x7f" not in output
+    assert json.loads(output)["vms"][0]["vm"] == "a\x7f"
+
+
+@pytest.mark.parametrize("stage", [Stage.RESERVED_NAMES, Stage.MOVING])
+def test_many_names_cost_one_scan_until_the_namespace_is_migrated(stage):
+    def record(send, name, *_):
+        requests.append(name)
+        return send()
+
+    server, requests = MemoryServer(), []
+    server.stage = Stage.RESERVED_NAMES
+    expected = {f"vm-{number}": f"web-{number}" for number in range(BATCH_SIZE)}
+    with Client(MemoryStore(server)) as client:
+        for vm, name in expected.items():
+            Host(client, "a").start(vm, name)
+        server.stage = stage
+        Host(client, "a").start("late", "db")
+        with intercepted(client, record):
+            found = read_by_shard(client, [*expected, "late", "stopped"], placed_names)
+    assert found == expected | {"late": "db", "stopped": ""}
+    assert [name for name in requests if name in ("scan", "read", "read_range")] == ["scan"]
+
+
+def test_failed_shard_does_not_stop_a_read_from_the_others(monkeypatch):
+    monkeypatch.setattr(retry, "RETRY_PERIOD", 0.0)
+    shards = Shards(3)
+    shards.dead.add(2)
+    vms = [shards.vm(0), shards.vm(1)]
+    with sharded_client(shards.opens) as client:
+        assert list(read_by_shard(client, vms, vm_statuses_of)) == vms
+        with pytest.raises(BackendUnavailable):
+            read_by_shard(client, [shards.vm(2)], vm_statuses_of)
