@@ -301,7 +301,7 @@ EXPIRED = Failure(
 
 def no_reply(seconds: float) -> Failure:
     """Return the failure of a request that was sent, and timed out after ``seconds``."""
-    return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {seconds:.2g} s")
+    return Failure(Code.DEADLINE_EXCEEDED, f"no reply within {seconds:.1f} s")
 
 
 def channel_closed(where: str, error: Exception) -> StoreError:

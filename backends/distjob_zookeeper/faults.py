@@ -70,7 +70,7 @@ NO_SASL = Cause(
 
 
 def to_fault(
-    error: BaseException, where: str, reason: str, timeout: float, *, change: bool
+    error: BaseException, where: str, reason: str, waited: float, *, change: bool
 ) -> StoreError:
     """Convert a kazoo error to a `StoreError`, whose ``applied`` says whether a write may have been
     applied.
@@ -82,12 +82,12 @@ def to_fault(
         error: The error that a request raised.
         where: The servers, for the message.
         reason: A suffix for the message, such as kazoo's last warning.
-        timeout: The request's timeout in seconds, for the message.
+        waited: The seconds since the request was made, for the message.
         change: Whether the request was a write.
     """
     message, advice = f"{where}: {type(error).__name__} {error}".rstrip() + reason, ""
     if isinstance(error, KazooTimeoutError):
-        message = f"{where} did not answer within {timeout:g} s{reason}"
+        message = f"{where} did not answer within {waited:.1f} s{reason}"
     elif isinstance(error, AuthFailedError):
         message, advice = f"{where}: {LOGIN_REFUSED.text}", LOGIN_REFUSED.advice
     elif isinstance(error, SessionClosedRequireSaslError):

@@ -208,7 +208,7 @@ class Http2Channel:
                 suspect.retire()
         if not sent:
             step = "waiting behind other requests" if connection.established else self._dialer.step
-            text = f"timed out after {timeout:.2g} s while {step}"
+            text = f"timed out after {timeout:.1f} s while {step}"
             advice = SILENT_ADVICE if connection.established else self._dialer.advice(SILENT_ADVICE)
             return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=advice)
         return no_reply(timeout)

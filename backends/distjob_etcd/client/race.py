@@ -75,6 +75,7 @@ class Race:
         self._send = send
         self._rate_limited = rate_limited
         self._renewal = renewal
+        self._started_at = now
         self._deadline = deadline
         self._next_round = inf
         if renewal is not None and (last := now + left(renewal.deadline - now)) > deadline:
@@ -150,7 +151,8 @@ class Race:
         """Report that a timeout has passed, and prepare to ask all members again."""
         cluster = self._cluster
         if self._renewal is not None:
-            self._renewal.on_timeout(no_reply(cluster.timeout).fault(cluster.name, change=False))
+            failure = no_reply(now - self._started_at)
+            self._renewal.on_timeout(failure.fault(cluster.name, change=False))
         for member in cluster.members:
             attempts = [attempt for attempt, asked in self._open.items() if asked is member]
             if attempts and member is cluster.member:  # the others have had less than a timeout

@@ -140,7 +140,9 @@ class AsyncServer(Server):
         # The watchdog limits only the wait for a reply. Connecting has several steps before that.
         is_connected = self.pipeline is not None and not self.pipeline.is_suspect
         if (seconds := left(inf)) < (self.timeout if is_connected else inf):
-            timer = self._loop.call_later(max(0.0, seconds), self._expire_request, request, seconds)
+            # Only this request fails at its caller's deadline. The connection stays open.
+            seconds = max(0.0, seconds)
+            timer = self._loop.call_later(seconds, request.time_out, seconds)
         try:
             await finished
         finally:
@@ -181,10 +183,6 @@ class AsyncServer(Server):
             await asyncio.wait(self._tasks)
         # Open subscriptions close their own connections.
         await self._pool.disconnect(inuse_connections=False)
-
-    def _expire_request(self, request: Request, seconds: float) -> None:
-        """Fail one request at its caller's deadline. The connection stays open for the others."""
-        request.fail(request.failure or TimeoutError(f"no reply within {seconds:.1f} s"))
 
     def flush(self) -> None:
         """Send the requests in the outbox, if a connection can take them."""

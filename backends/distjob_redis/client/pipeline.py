@@ -46,6 +46,10 @@ class Request(msgspec.Struct, eq=False):
             self.failure = ConnectionError("the connection was closed") if is_cancelled else error
             self.finished.set_result(None)
 
+    def time_out(self, waited: float) -> None:
+        """Fail the request after ``waited`` seconds. An earlier error in `failure` is kept."""
+        self.fail(self.failure or TimeoutError(f"no reply within {waited:.1f} s"))
+
 
 class Pipeline:
     """Matches the replies on ``wire`` to requests, and ends it if one takes ``timeout`` seconds."""
@@ -71,7 +75,11 @@ class Pipeline:
             await self.wire.run(self._on_reply)
         except BaseException as error:
             while self.sent:
-                self.sent.popleft().fail(error)
+                request = self.sent.popleft()
+                if isinstance(error, TimeoutError):  # only the oldest has waited the whole timeout
+                    request.time_out(self._loop.time() - request.sent_at)
+                else:
+                    request.fail(error)
             raise
         finally:
             self._cancel_watchdog()
@@ -151,7 +159,7 @@ class Pipeline:
         next_check = oldest.sent_at + self._timeout
         if next_check <= self._loop.time():
             if self._timed_out is oldest:
-                self.wire.fail(TimeoutError(f"no reply within {self._timeout:g} s"))
+                self.wire.fail(TimeoutError("the oldest request has timed out"))
                 return
             self._timed_out = oldest
             next_check = self._loop.time() + GRACE

@@ -98,8 +98,8 @@ class Connection(Requester):
         found = await resolver.first_resolved(hosts, self.timeout, self.runtime, "zookeeper.hosts")
         if not isinstance(found, int):
             raise found.fault(self.where)
-        seconds = self.timeout * len(hosts)
-        deadline = self.runtime.monotonic() + seconds
+        started_at = self.runtime.monotonic()
+        deadline = started_at + self.timeout * len(hosts)
         if await self._try_each_address():
             return
         cause, message = None, self.client.logger.last_message
@@ -108,7 +108,8 @@ class Connection(Requester):
         if not (cause and cause.permanent):
             await self._wait_for(self._has_login_result, deadline - self.runtime.monotonic())
         if not self._check_login():
-            raise cause.fault(self.where) if cause else self.connect_fault(seconds)
+            waited = self.runtime.monotonic() - started_at
+            raise cause.fault(self.where) if cause else self.connect_fault(waited)
 
     async def request_from(self, server: Server, request: Request) -> Any:
         """Send a request to one specific server with a temporary client, and return the result.
@@ -124,9 +125,10 @@ class Connection(Requester):
             return client
 
         temporary = Connection(make_client, self.runtime, self.timeout)
+        started_at = self.runtime.monotonic()
         try:
             if not await temporary._try_each_address():
-                raise temporary.connect_fault(self.timeout)
+                raise temporary.connect_fault(self.runtime.monotonic() - started_at)
             (result,) = await temporary.request(request)
             return result
         finally:
@@ -165,7 +167,7 @@ class Connection(Requester):
         elif logger.last_message.endswith("during the login"):
             advice = "check the network; ZooKeeper 3.5 also does this after a wrong SASL password"
         advice += self._last_warning() or " (no answer)"
-        return StoreError(f"{self.where}: no connection within {seconds:g} s", advice)
+        return StoreError(f"{self.where}: no connection within {seconds:.1f} s", advice)
 
     async def stop(self, *, end_session: bool) -> None:
         """Stop the client for good.

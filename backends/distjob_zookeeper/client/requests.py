@@ -220,7 +220,7 @@ class Requester:
                 ``applied`` says whether a write may have been applied.
         """
         seconds = left(self.timeout)  # the timeout, shortened to the caller's deadline
-        deadline = self.runtime.monotonic() + seconds
+        started_at = self.runtime.monotonic()
         self._leave_silent_server()  # before sending, so that a write does not become in doubt
         self._check_connected()
         limiter, batch = self.limiter, object()
@@ -238,16 +238,15 @@ class Requester:
         except BaseException:  # a signal handler can raise anywhere, also in `acquire`
             _when_all_ready(results, release)
             raise
-        if not await self._wait_for_results(results, deadline):
+        if not await self._wait_for_results(results, started_at + seconds):
             if self._silent_since() > sent_at:  # otherwise an earlier request has waited longer
                 self._unanswered = _Unanswered(results[-1], transport, sent_at)
             self._leave_silent_server()
         try:
             return [_value_of(result) for result in results]
         except faults.ERRORS as error:
-            fault = faults.to_fault(
-                error, self.where, self._last_warning(), self.timeout, change=change
-            )
+            waited = self.runtime.monotonic() - started_at
+            fault = faults.to_fault(error, self.where, self._last_warning(), waited, change=change)
             if change and len(results) > 1:  # the other requests may have been applied
                 fault.applied = "unknown"
             raise fault from error

@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
+from distjob._util import clock
 from distjob._util.deadline import left, suspended
 from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.backoff import MAX_USERS, retries
@@ -139,15 +140,17 @@ class SqliteFile(ABC):
             raise
         return rows
 
-    def translate_error(self, error: sqlite3.Error, *, unanswered: bool = False) -> Exception:
-        """Return the exception for an SQLite ``error``.
+    def translate_error(
+        self, error: sqlite3.Error, *, unanswered: bool = False, waited: float = 0.0
+    ) -> Exception:
+        """Return the exception for an SQLite ``error``, after retries for ``waited`` seconds.
 
         Unless the file was only busy, also disconnect, so that the next use validates the file
         again.
         """
         fault, detail = classify_error(error), str(error)
         if fault is FileFault.BUSY:
-            detail = f"other connections kept it locked for {self.timeout:g} s ({error})"
+            detail = f"other connections kept it locked for {waited:.1f} s ({error})"
         else:
             full = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL
             if full and self._conn is not None:
@@ -189,14 +192,15 @@ class SqliteFile(ABC):
         is released, so that other threads and forks need not wait. SQLite's own busy handler would
         keep it, and would sleep a thousand times longer than a commit takes.
         """
-        backoff = None
+        backoff, busy_since = None, None
         try:
             while True:
-                self._acquire()
+                self._acquire(busy_since)
                 try:
                     return self._attempt(action)
                 except sqlite3.Error as error:
-                    failure = self.translate_error(error)
+                    busy_since = busy_since or clock.monotonic()
+                    failure = self.translate_error(error, waited=clock.monotonic() - busy_since)
                     if backoff is None:
                         users = self.count_users(self._conn) if self._conn else MAX_USERS
                         # left() shortens the timeout to the caller's remaining time, if that is
@@ -233,15 +237,21 @@ class SqliteFile(ABC):
             raise self.make_error(FileFault.DISK, str(error)) from error
         return result
 
-    def _acquire(self) -> None:
-        """Take the lock that gives this thread the connection."""
+    def _acquire(self, busy_since: float | None = None) -> None:
+        """Take the lock that gives this thread the connection.
+
+        For a retry, ``busy_since`` is the time at which the call first found the file locked.
+        """
         if self._permanent_fault is not None:
             raise self.make_error(self._permanent_fault, self._permanent_fault.value)
         if not FORKS.wait_for_fork():
             raise self.make_error(FileFault.REENTERED, FileFault.REENTERED.value)
-        if not self._lock.acquire(timeout=max(0.0, left(self.timeout))):
-            detail = f"other threads of this process kept it locked for {self.timeout:g} s"
-            raise self.make_error(FileFault.BUSY, detail)
+        seconds = max(0.0, left(self.timeout))
+        if not self._lock.acquire(timeout=seconds):
+            holders = "other threads of this process"
+            if busy_since is not None:
+                holders, seconds = "other connections and threads", clock.monotonic() - busy_since
+            raise self.make_error(FileFault.BUSY, f"{holders} kept it locked for {seconds:.1f} s")
         if self._owner_thread is not None:  # This thread already holds it; waiting would deadlock.
             self._lock.release()
             raise self.make_error(FileFault.REENTERED, FileFault.REENTERED.value)

@@ -23,6 +23,7 @@ import yaml
 from kazoo.client import KazooClient
 from kazoo.security import make_acl, make_digest_acl
 
+from distjob._util import clock
 from distjob.backend.wrappers import Blocking
 from distjob.config import load, open_backend, open_backend_async
 from distjob.config._own_client import with_client
@@ -35,6 +36,7 @@ from distjob_zookeeper import backend
 from distjob_zookeeper.layout import Layout
 from support.backends.zookeeper import Open
 from support.connect_errors import documented
+from support.outages import ROUNDING, reported_seconds
 from support.servers import SUPERUSER, ZookeeperCluster, ZookeeperNode, free_port, wait_for
 from support.servers.debian import DEPLOYMENTS
 from support.servers.zookeeper_fixtures import spawning
@@ -297,8 +299,12 @@ def test_tls_handshake_that_a_proxy_cuts_is_an_outage(
 @pytest.mark.third_tier
 def test_silent_server_is_an_outage(connect: Connect, proxy: Proxy) -> None:
     proxy.stall()
-    with pytest.raises(BackendUnavailable, match=r"no connection within 1 s: check zookeeper\."):
+    started_at = clock.monotonic()
+    with pytest.raises(
+        BackendUnavailable, match=r"no connection .* s: check zookeeper\."
+    ) as caught:
         connect(hosts=proxy.address, timeout=1.0)
+    assert 1.0 <= reported_seconds(caught.value) <= clock.monotonic() - started_at + ROUNDING
 
 
 @pytest.mark.third_tier

@@ -74,7 +74,7 @@ def test_threads_of_one_process_queue_for_each_file(tmp_path, monkeypatch):
 def test_interrupted_waiter_leaves_the_queue(tmp_path, monkeypatch):
     file = tmp_path / "jobs.db"
 
-    def interrupt():
+    def interrupt(*_):
         raise KeyboardInterrupt
 
     with closing(Database(file, 60.0)) as waiter, closing(Database(file, 1.0)) as other:

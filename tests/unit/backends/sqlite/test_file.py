@@ -11,16 +11,19 @@ import resource
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from distjob._util import clock
+from distjob._util import clock, deadline
 from distjob.errors import BackendUnavailable, DistjobError, RecordError
 from distjob.store import ABSENT, Committed, Store, Unreadable, Versioned
+from distjob_sqlite.database import Database
 from support.connect_errors import documented
+from support.outages import ROUNDING, reported_seconds
 
 Connect = Callable[..., Store]
 
@@ -55,9 +58,9 @@ def test_commit_fails_if_the_file_is_locked_beyond_the_busy_timeout(
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         started = clock.monotonic()
-        with pytest.raises(BackendUnavailable, match=r"locked for 0\.1 s") as caught:
+        with pytest.raises(BackendUnavailable, match="locked for") as caught:
             store.commit("vm", ABSENT, b"x", session, ())
-        assert clock.monotonic() - started >= 0.1
+        assert 0.1 <= reported_seconds(caught.value) <= clock.monotonic() - started + ROUNDING
         assert not caught.value.unanswered
         assert store.read("vm").version == ABSENT, "readers do not wait for writers"
     assert isinstance(store.commit("vm", ABSENT, b"x", session, ()), Committed)
@@ -67,8 +70,25 @@ def test_wait_for_the_lock_is_limited_by_the_ttl(connect: Connect, path: Path) -
     store = connect(busy_timeout=60.0, ttl=0.1)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
-        with pytest.raises(BackendUnavailable, match=r"locked for 0\.1 s"):
+        started = clock.monotonic()
+        with pytest.raises(BackendUnavailable, match="locked for") as caught:
             store.open_session(0.1, "me")
+        elapsed = clock.monotonic() - started
+        assert 0.1 <= reported_seconds(caught.value) <= elapsed + ROUNDING < 60.0
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_wait_for_another_thread_names_the_elapsed_time(path: Path, is_retry: bool) -> None:
+    def wait() -> None:
+        deadline.wait_until(clock.monotonic() + 0.1)
+        database._acquire(started if is_retry else None)
+
+    with closing(Database(path, 60.0)) as database, ThreadPoolExecutor(1) as pool:
+        started = clock.monotonic() - (2.0 if is_retry else 0.0)
+        with database.transaction():
+            error = pool.submit(wait).exception()
+    assert "threads" in str(error)
+    assert 2.0 * is_retry <= reported_seconds(error) <= clock.monotonic() - started + ROUNDING
 
 
 def test_commit_waits_for_a_briefly_held_lock(connect: Connect, path: Path) -> None:

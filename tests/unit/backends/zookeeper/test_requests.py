@@ -154,7 +154,9 @@ def test_timeout_raises_a_fault_and_leaves_only_a_write_in_doubt(
 ) -> None:
     async def steps(runtime: Runtime) -> None:
         requester = Requester(client(), runtime, 0.05)
-        with pytest.raises(StoreError, match=r"there:2181 did not answer within 0\.05 s") as caught:
+        with pytest.raises(
+            StoreError, match=r"there:2181 did not answer within [\d.]+ s"
+        ) as caught:
             await requester.request(lambda _: new_result(), change=change)
         assert caught.value.applied == ("unknown" if change else "no")
 
