@@ -107,7 +107,7 @@ class OpenStore:
         try:
             await self.listening.reconnect()
         except StoreError as fault:  # `receive` tries again, and reports what was missed
-            log.info("opening a session without a subscription: %s", fault)
+            log.debug("opening a session without a subscription: %s", fault)
         session = await translate_errors(self.connection.open(ttl, owner))
         self._inbox.begin(session)
         return session

@@ -31,6 +31,7 @@ from distjob.drivers.common import (
 )
 from distjob.errors import ClientClosed, DistjobError
 from distjob.hooks import Hook
+from distjob.hooks.logs import _Warnings
 from distjob.protocol import shutdown
 from distjob.protocol.begin_many import Plan
 from distjob.protocol.effects import Op
@@ -127,6 +128,7 @@ class AsyncRunner:
     def __init__(self, state: ClientState, store: AsyncStore, hooks: Sequence[Hook] = ()) -> None:
         self.state = state
         self.hooks = hooks
+        self._warn = _Warnings()
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the connection was opened in, or None before that."""
         self._io = AsyncIO(store, self.run)
@@ -226,7 +228,7 @@ class AsyncRunner:
     def flush_events(self) -> None:
         """Deliver the pending events to the hooks."""
         events, self.state.outbox.events = self.state.outbox.events, []
-        deliver_events(self.hooks, events)
+        deliver_events(self._warn, self.hooks, events)
 
 
 async def run_plan(plan: Plan[AsyncRunner, T]) -> T:

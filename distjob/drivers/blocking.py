@@ -42,6 +42,7 @@ from distjob.drivers.common import (
 )
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
 from distjob.hooks import Event, Hook
+from distjob.hooks.logs import _Warnings
 from distjob.protocol import shutdown
 from distjob.protocol.begin_many import Item, Plan
 from distjob.protocol.effects import Call, DriverIO, Effect, Interrupt, Op, Receive, Wait
@@ -164,6 +165,7 @@ class Runner:
     def __init__(self, state: ClientState, store: Store, hooks: Sequence[Hook] = ()) -> None:
         self.state = state
         self.hooks = hooks
+        self._warn = _Warnings()
         # Reentrant, so that a signal handler cannot deadlock; `_check_reentry` rejects its call.
         self.lock = signal_safe(threading.RLock())
         self._current_op: Op[Any] | None = None
@@ -307,7 +309,7 @@ class Runner:
         """Empty ``events`` and pass them to the hooks."""
         if events:
             batch, events[:] = events[:], ()
-            deliver_events(self.hooks, batch)
+            deliver_events(self._warn, self.hooks, batch)
 
 
 def run_plan(plan: Plan[Runner, T], cancellation: Cancellation | None = None) -> T:

@@ -15,7 +15,6 @@ from distjob._util import deadline
 from distjob.drivers._children import ChildExit
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.hooks import Event, Hook, StoreFailed
-from distjob.hooks.logs import warn
 from distjob.protocol.effects import Effect, OnShard, Op
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
@@ -67,8 +66,8 @@ def check_fork(pid: int) -> None:
         )
 
 
-def deliver_events(hooks: Sequence[Hook], events: Sequence[Event]) -> None:
-    """Log the events that need a warning, and pass every event to every hook.
+def deliver_events(warn: Hook, hooks: Sequence[Hook], events: Sequence[Event]) -> None:
+    """Pass every event to ``warn``, which logs the connection's warnings, and then to every hook.
 
     An exception from a hook is logged and otherwise ignored.
     """

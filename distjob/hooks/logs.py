@@ -1,9 +1,10 @@
 """Log events to the standard logger ``distjob``.
 
 Every client logs severe events as warnings, with or without hooks: a lost lease, the eviction of
-another client's job, a late keep-alive, the first of a series of failed keep-alives or of waits for
-a slow store, dropped history entries, an abort request, and stalled progress. `LogHook` logs all
-other events. Each log record also has the event's fields as attributes, for structured logging.
+another client's job, a late keep-alive, the first of a series of waits for a slow store, dropped
+history entries, an abort request, and stalled progress. It also warns when an outage starts, once a
+minute while it lasts, and when it ends. `LogHook` logs all other events. Each log record also has
+the event's fields as attributes, for structured logging.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from distjob._util import clock
 from distjob.hooks import (
     AbortRequested,
     Begun,
@@ -40,6 +42,9 @@ from distjob.rules.messages import job_title, owner_name, shown
 
 log = logging.getLogger("distjob")
 
+_OUTAGE_INTERVAL = 60.0
+"""Seconds between two warnings about one outage."""
+
 _EVICTION_OUTCOMES = {
     "ended": "was removed: its session had ended",
     "orphaned": "is an orphan: its session has ended; it stays until it is adopted or discarded",
@@ -51,8 +56,8 @@ class LogHook:
     """A hook that logs the events that are not warnings: ``connect(..., hooks=[LogHook()])``.
 
     It logs at INFO: a grant after a long wait, a wait that ended without a grant, a refused
-    request, an opened or lost session, a repeated keep-alive failure, and a job that was still held
-    when the client closed. It logs the remaining events at DEBUG.
+    request, an opened, closed or lost session, and a job that was still held when the client
+    closed. It logs the remaining events at DEBUG, including each failed attempt during an outage.
 
     Args:
         long_wait: The wait, in seconds, from which a grant is logged at INFO. Default: 1.
@@ -69,21 +74,74 @@ class LogHook:
         match event:
             case Begun(waited=waited) if waited < self._long_wait:
                 return logging.DEBUG
-            case Waiting() | Ended() | Concluded() | Renewed() | StoreFailed() | StoreSlow():
+            case Waiting() | Ended() | Concluded() | Renewed():
+                return logging.DEBUG
+            case RenewalFailed() | StoreFailed() | StoreSlow():  # these repeat during an outage
                 return logging.DEBUG
             case _:
                 return logging.INFO
 
 
 def warn(event: Event) -> None:
-    """Log ``event`` as a warning if it is severe. A client calls this before its hooks."""
+    """Log ``event`` as a warning if it is severe."""
     if event.grave:
         _log(logging.WARNING, event)
 
 
-def _log(level: int, event: Event) -> None:
+class _Warnings:
+    """Logs the warnings of one connection: its outages, and the severe events.
+
+    An outage starts with a failed attempt to renew the session, or to replace a lost one. It ends
+    with the first success. Other requests do not count, because some can succeed while others fail.
+    """
+
+    def __init__(self) -> None:
+        self._is_session_lost = False
+        self._outage: tuple[float, float] | None = None
+        """The times of the first failure and of the latest warning."""
+
+    def __call__(self, event: Event) -> None:
+        if isinstance(event, JobEvent):
+            warn(event)
+            return
+        match event:
+            case RenewalFailed():
+                self._note_failure(event)
+            case StoreFailed(verb="open_session") if self._is_session_lost:
+                self._note_failure(event)
+            case SessionLost():
+                self._is_session_lost = event.how != "closed"
+            case SessionOpened():
+                self._is_session_lost = False
+                self._end_outage(event, "the session was lost, and a new one is open")
+            case Renewed() if self._outage:
+                self._end_outage(event, "the session was renewed in time")
+            case _:
+                warn(event)
+
+    def _note_failure(self, event: RenewalFailed | StoreFailed) -> None:
+        now, outage = clock.monotonic(), self._outage
+        if outage is None:
+            self._outage = now, now
+            _log(logging.WARNING, event)
+            return
+        started_at, warned_at = outage
+        if now - warned_at >= _OUTAGE_INTERVAL:
+            self._outage = started_at, now
+            text = "the store is still unavailable %.0f s after the first failure: %s"
+            _log(logging.WARNING, event, text, now - started_at, shown(event.error))
+
+    def _end_outage(self, event: Event, outcome: str) -> None:
+        outage, self._outage = self._outage, None
+        if outage is not None:
+            text = "the store is available again %.1f s after the first failure; %s"
+            _log(logging.WARNING, event, text, clock.monotonic() - outage[0], outcome)
+
+
+def _log(level: int, event: Event, *message: Any) -> None:
+    """Log ``event``. A format string and its arguments in ``message`` replace its usual text."""
     if log.isEnabledFor(level):
-        log.log(level, *_message(event), extra=_extra_fields(event))
+        log.log(level, *(message or _message(event)), extra=_extra_fields(event))
 
 
 def _message(event: Event) -> tuple[Any, ...]:
@@ -152,20 +210,26 @@ def _session_message(event: Event) -> tuple[Any, ...]:
             return text, event.late, event.ttl
         case SessionOpened():
             return "session %s was opened; its TTL is %g s", shown(event.session), event.ttl
+        case SessionLost(how="closed"):
+            return "session %s was closed", shown(event.session)
         case SessionLost():
             return "session %s is lost: %s", shown(event.session), shown(event.why)
+        case RenewalFailed(seconds=seconds) if seconds < 0.05:  # no time is left for a retry
+            return "the session could not be renewed in time: %s", shown(event.error)
         case RenewalFailed():
             text = (
                 "the session could not be renewed; retrying for %.1f s before its jobs are lost: %s"
             )
             return text, event.seconds, shown(event.error)
+        case StoreFailed(verb="open_session"):
+            return "a session could not be opened: %s", shown(event.error)
         case StoreFailed():
             outcome = "outcome unknown" if event.unanswered else "not applied"
             return "store operation %s failed (%s): %s", event.verb, outcome, shown(event.error)
         case StoreSlow():
             text = (
                 "the store is slow or overloaded, or this process is busy:"
-                " a call waited %.1f s, and %d are waiting"
+                " a call waited %.1f s; calls waiting now: %d"
             )
             return text, event.waited, event.waiting
         case HistoryDropped():

@@ -55,6 +55,9 @@ from distjob_etcd.settings import EtcdRecipe, EtcdSettings
 
 log = logging.getLogger("distjob.etcd")
 
+_SWITCH_LOG_INTERVAL = 60.0
+"""The minimum seconds between two lines at INFO about a switch of members."""
+
 _REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
 """With this metadata, a member that has no leader rejects requests at once and ends its streams."""
 _SPARE_TIMEOUTS = 5
@@ -76,6 +79,8 @@ class Cluster:
         """The key prefix on which the user's role needs permissions; for error messages."""
         self.on_failover: Callable[[Member], None] = lambda _: None
         """Called with the unresponsive member after switching to the next one."""
+        self._quiet_until = 0.0
+        """The time until which a switch of members is logged only at DEBUG."""
         self.revision = 0
         """The latest revision that a quorum has confirmed."""
         self.on_revision_drop: Callable[[], None] = lambda: None
@@ -409,7 +414,10 @@ class Cluster:
         if self.member is member and len(self.members) > 1:
             self.member = to or self.members[(self.members.index(member) + 1) % len(self.members)]
             self.keep_spare_connections()
-            log.info("etcd at %s does not answer; switching to %s", member.name, self.name)
+            level, now = logging.DEBUG, self.runtime.monotonic()
+            if now >= self._quiet_until:  # while all members are down, every retry switches
+                level, self._quiet_until = logging.INFO, now + _SWITCH_LOG_INTERVAL
+            log.log(level, "etcd at %s does not answer; switching to %s", member.name, self.name)
             self.on_failover(member)
 
     async def close(self) -> None:

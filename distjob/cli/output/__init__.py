@@ -242,14 +242,14 @@ def mute_evictions() -> None:
 def mute_controller_warnings() -> None:
     """Suppress log records that do not concern a command that holds no job.
 
-    These are session renewal events and the backends' warnings about server configuration.
+    These are the warnings about renewals and outages, and the backends' about server configuration.
     Controllers log both, and ``distjob doctor`` reports the latter.
     """
-    renewal_events = {"RenewalFailed", "Renewed"}
+    session_events = {"RenewalFailed", "Renewed", "SessionOpened", "StoreFailed"}
     mute(
         lambda record: (
             (record.levelno == logging.WARNING and record.name.startswith("distjob."))
-            or getattr(record, "event", "") in renewal_events
+            or getattr(record, "event", "") in session_events
         )
     )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from distjob.hooks import Event, Evicted, Fate
+from distjob.hooks import Event, Evicted, Fate, SessionEvent, StoreFailed
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.extension import Extension
 from distjob.rules.keys import Key
@@ -33,11 +33,12 @@ class Outbox:
         """The features that observe this client."""
 
     def emit(self, event: Event) -> None:
-        """Queue an event. Without hooks, queue only those that are logged as warnings (``grave``).
+        """Queue an event. Without hooks, queue only the warnings and the signs of an outage.
 
         Events about `SWEEPER` are dropped, because it is not a user's VM.
         """
-        if (self.has_hooks or event.grave) and getattr(event, "vm", "") != SWEEPER.name:
+        is_wanted = self.has_hooks or event.grave or isinstance(event, (SessionEvent, StoreFailed))
+        if is_wanted and getattr(event, "vm", "") != SWEEPER.name:
             self.events.append(event)
 
     def emit_evicted(self, key: Key, job: Holder, how: Fate) -> None:

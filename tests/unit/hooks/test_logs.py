@@ -55,7 +55,7 @@ ROUTINE_EVENTS: list[tuple[Event, int]] = [
     (Ended(vm="vm", job="modify", token=5, held=3.0), logging.DEBUG),
     (Lost(vm="vm", job="modify", token=5, held=3.0, how="closed", why="closed"), logging.INFO),
     (Renewed(session="s", late=0.1, ttl=10.0, seconds=9.0), logging.DEBUG),
-    (RenewalFailed(session="s", error="no route", times=2, seconds=5.0), logging.INFO),
+    (RenewalFailed(session="s", error="no route", times=2, seconds=5.0), logging.DEBUG),
     (SessionOpened(session="s", ttl=10.0, seconds=9.0), logging.INFO),
     (SessionLost(session="s", how="session", why="late"), logging.INFO),
     (StoreFailed(verb="commit", error="no route", unanswered=True), logging.DEBUG),

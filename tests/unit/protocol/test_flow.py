@@ -15,6 +15,7 @@ from distjob.backend.interrupts import ThreadEvent
 from distjob.drivers.common import deliver_events
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown
 from distjob.hooks import StoreSlow, Waiting
+from distjob.hooks.logs import warn
 from distjob.hooks.metrics import Metrics
 from distjob.protocol import lease, shutdown
 from distjob.protocol.begin import begin, begin_now
@@ -317,7 +318,7 @@ def test_long_waits_are_counted_and_logged_once(a, caplog):
         start(a, begin, "vm", MODIFY, WAIT).raises(BackendUnavailable)
     registry = CollectorRegistry()
     with caplog.at_level(logging.WARNING):
-        deliver_events([Metrics(registry)], a.events(StoreSlow))
+        deliver_events(warn, [Metrics(registry)], a.events(StoreSlow))
     assert registry.get_sample_value("distjob_store_delayed_total") == 3
     [line] = caplog.messages
     assert line.startswith(
