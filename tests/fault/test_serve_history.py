@@ -626,7 +626,7 @@ def test_page_shows_resources_and_evicts_a_holder(
         waiter = pool.submit(jobs.acquire, "hv1/out", limit=2, api="evacuate", wait=120)
         page.get(server.url)
         sign_in(page, TOKEN)
-        until(lambda: text(page, "#count") == "1 VM, 3 resources, 1 waiting")
+        until(lambda: text(page, "#count") == "1 VM, 3 resources, 1 waiter")
         resources = ["hv1/out", "image-3", "template-7"]
         open_rows(page, "vm image-3", *(f"resource {name}" for name in resources))
         until(lambda: len(texts(page, "[data-key=evict]")) == 4)
@@ -639,7 +639,7 @@ def test_page_shows_resources_and_evicts_a_holder(
         assert page.execute_script("return document.documentElement.scrollWidth") <= width
         assert page.execute_script(FIND_LOW_CONTRAST) == []
         find(page, "#only").send_keys("resources")
-        until(lambda: text(page, "#count") == "0 VMs of 1, 3 resources, 1 waiting")
+        until(lambda: text(page, "#count") == "0 VMs of 1, 3 resources, 1 waiter")
         find(page, "[data-key=evict]").click()
         assert texts(page, "#target > *")[2:] == ["Resource", "hv1/out"]
         find(page, "#body input").click()
@@ -664,7 +664,7 @@ def test_page_shows_requests_that_wait_for_a_permit_and_cancels_one(
             options: Any = {"limits": {name: 1}, "labels": labels, "wait": 120}
             calls.append(pool.submit(jobs.begin_async, vm, "migration out", **options))
             until(lambda count=count: f"(position {count})" in text(page, "#vms"))  # type: ignore[misc]
-        assert text(page, "#count") == "2 VMs, 1 resource, 2 waiting"
+        assert text(page, "#count") == "2 VMs, 1 resource, 2 waiters"
         assert texts(page, "td.state") == ["in use", "waiting for permits", "waiting for permits"]
         open_rows(page, f"resource {name}", "vm web-1", "vm <i>web-2")
         assert "for <i>web-2" in texts(page, ".waiters .hosts")

@@ -455,7 +455,7 @@ def test_summary_and_filter_cover_all_of_10000_vms(page, quick_folder, redis_ser
         run_serve(settings, quick_folder) as server,
     ):
         page.get(server.url)
-        until(lambda: text(page, "#count") == "10,000 VMs, 7 waiting; 100 shown", 60.0)
+        until(lambda: text(page, "#count") == "10,000 VMs, 7 waiters; 100 shown", 60.0)
         assert names(page)[:4] == ["vm-1250", "vm-3750", "vm-6250", "vm-8750"]
         assert text(page, "[value=waited] small") == "most: 5 on vm-9876"
         check_screens(page, "serve-large")

@@ -198,7 +198,7 @@ function renderSummary() {
     const matching = rows.filter(FILTERS[button.value]);
     const guests = matching.filter((vm) => !isResource(vm));
     const resources = matching.length - guests.length;
-    const notes = [resources > 0 && `and ${plural(resources, "resource")}`, button.value === "waited" && longestQueue(guests)];
+    const notes = [button.value === "waited" && longestQueue(guests), resources > 0 && `also ${plural(resources, "resource")}`];
     const [count, label, note] = button.children;
     count.textContent = plural(guests.length, "VM");
     label.textContent = guests.length === 1 ? label.dataset.one : label.dataset.many;
@@ -223,7 +223,7 @@ function renderCounts(all, visible) {
   const share = (count, total, noun) => `${plural(count, noun)}${count < total ? ` of ${total.toLocaleString()}` : ""}, `;
   const counts = share(all.length - resources, totalVms, "VM") + (totalResources ? share(resources, totalResources, "resource") : "");
   const more = all.length - visible.length;
-  setText("count", store ? `${counts}${waiting.toLocaleString()} waiting${more ? `; ${visible.length.toLocaleString()} shown` : ""}` : "");
+  setText("count", store ? `${counts}${plural(waiting, "waiter")}${more ? `; ${visible.length.toLocaleString()} shown` : ""}` : "");
   setText("more", `Show ${Math.min(more, PAGE_SIZE)} more of ${more.toLocaleString()}`);
   $("more").hidden = more === 0;
   setText("empty", rows.length ? "No VM matches." : `All VMs are idle in namespace ${namespace}.`);
