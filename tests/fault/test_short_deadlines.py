@@ -122,7 +122,7 @@ def test_renewal_waits_only_for_the_rest_of_a_silent_servers_timeout(connect, pr
         store.read("vm")
     with pytest.raises(BackendUnavailable) as caught:
         store.keep_alive(session)
-    assert "within 6 s" not in str(caught.value)
+    assert "did not answer within" not in str(caught.value)
 
 
 @pytest.mark.parametrize("kind", ["redis"])
