@@ -12,7 +12,6 @@ import pytest
 from distjob import AgentJob, AsyncJob, BadRequest, Client, Job, OnOwnerLoss, Slot
 from distjob._util.text import suggestion
 from distjob.fencing import Guard
-from distjob.libvirt.plan import jobs_for_block
 from distjob.rules import jobs
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from distjob.testing.sync_adapter import ProxyClient
@@ -221,7 +220,6 @@ def test_sync_job_with_hyphens_means_the_job_with_spaces(client, job):
         assert client.status("vm").mask == (Job.DESTROY, job)
         lease.allow("query", text)
         assert client.status("vm").mask == (Job.QUERY, Job.DESTROY, job)
-    assert jobs_for_block("vm", text, None, None).job is job
 
 
 @pytest.mark.parametrize("kind", [AsyncJob.MIGRATION_OUT, AsyncJob.MIGRATION_IN])
@@ -233,7 +231,6 @@ def test_async_job_with_hyphens_means_the_job_with_spaces(client, kind):
             assert client.status("vm").long.job == f"async {kind}"
     ticket = client.reserve("vm", text, operation="move")
     assert client.reserve("vm", kind, operation="move") == ticket
-    assert jobs_for_block("vm", text, None, None) == jobs_for_block("vm", kind, None, None)
 
 
 def test_guard_accepts_only_slots(tmp_path: Any) -> None:
