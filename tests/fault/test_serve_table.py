@@ -290,7 +290,7 @@ def test_outage_of_the_store_does_not_make_a_job_stalled(page, quick_folder, red
 def test_long_names_keep_their_ends(page, settings, quick_folder):
     settings |= {"controller": "vm-controller-7d9f8b6c5d-x2k4q"}
     ends = """
-    const ends = [...document.querySelectorAll(".shortenable > :last-child")];
+    const ends = [...document.querySelectorAll(".middle-ellipsis > :last-child")];
     const right = (node) => node.getBoundingClientRect().right;
     const visible = ends.filter((end) => right(end) <= right(end.closest("th, td")) + 1);
     return visible.map((end) => end.textContent);

@@ -13,7 +13,7 @@ export function renderRow(item, vm, isOpen) {
   const job = mainJob(vm);
   const waiters = waiterCount(vm);
   const name = displayName(vm);
-  const toggle = element("button", { type: "button", "data-key": "toggle", "aria-expanded": String(isOpen), "aria-label": name, title: name }, shortenable(name));
+  const toggle = element("button", { type: "button", "data-key": "toggle", "aria-expanded": String(isOpen), "aria-label": name, title: name }, withMiddleEllipsis(name));
   const line = element(
     "tr",
     { class: "line" },
@@ -39,10 +39,10 @@ function cell(name, ...children) {
 
 // Return a name that is cut off in the middle if it does not fit. The names of VMs and of pods often
 // differ only at the end.
-function shortenable(name) {
+function withMiddleEllipsis(name) {
   const characters = [...name];
   const end = characters.length > 2 * KEPT_CHARACTERS ? characters.splice(-KEPT_CHARACTERS) : [];
-  return element("span", { class: "shortenable", dir: "auto" }, element("span", {}, characters.join("")), element("span", {}, end.join("")));
+  return element("span", { class: "middle-ellipsis", dir: "auto" }, element("span", {}, characters.join("")), element("span", {}, end.join("")));
 }
 
 function jobSummary(vm, job) {
@@ -64,10 +64,10 @@ function holderSummary(vm, job) {
   if (!vm.holders.length) return [];
   if (isResource(vm)) {
     const controllers = new Set(vm.holders.map((holder) => holder.controller));
-    return [controllers.size > 1 ? plural(controllers.size, "controller") : shortenable(job.controller)];
+    return [controllers.size > 1 ? plural(controllers.size, "controller") : withMiddleEllipsis(job.controller)];
   }
   if (job.on_hold) return [job.api.replace(/^held by /, "")];
-  return [job.left ? note(shortenable(`last: ${job.controller}`)) : shortenable(job.controller)];
+  return [job.left ? note(withMiddleEllipsis(`last: ${job.controller}`)) : withMiddleEllipsis(job.controller)];
 }
 
 function progressSummary(vm, job) {

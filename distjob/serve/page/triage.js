@@ -19,14 +19,14 @@ const levelAfter = (seconds, operatorSeconds) => (seconds >= operatorSeconds ? "
 
 const blocks = (vm, holder) => vm.waiters.some((waiter) => waiter.alive && waiter.waits_for.includes(holder.ticket));
 
-// Return the time since which a holder has shown no sign of work. An async job's progress counts
+// Return the time of a holder's grant, or of its latest progress. An async job's progress counts
 // for that job, and for the nested job of the same owner.
-const quietSince = (holder, job) => Math.max(holder.since, (holder.session === job?.session && job.progress_since) || 0);
+const lastActivity = (holder, job) => Math.max(holder.since, (holder.session === job?.session && job.progress_since) || 0);
 
 // Return whether a holder is older than the alerts allow. A VM's permits are judged in its own row.
 function isHeldVeryLong(vm, holder, { job, age }) {
   if (!holder.alive || holder.vms?.length) return false;
-  return age(quietSince(holder, job)) >= (isResource(vm) || holder.slot === "async" ? DAY : HOUR);
+  return age(lastActivity(holder, job)) >= (isResource(vm) || holder.slot === "async" ? DAY : HOUR);
 }
 
 const IF_IT_HANGS = "If an async job hangs, first ask it to stop with `distjob abort`. If a job still hangs, kill the holder's process, which affects all jobs of that process, on all VMs. Evict a job only if you cannot kill the process.";
@@ -80,7 +80,7 @@ const PROBLEMS = [
     // Waiters time out and are replaced, so the age of the job that blocks them is what counts.
     level(vm, { job, age }) {
       const blockers = isResource(vm) ? [] : vm.holders.filter((holder) => holder !== job && holder.alive && blocks(vm, holder));
-      return levelAfter(Math.max(...blockers.map((holder) => age(quietSince(holder, job)))), TEN_MINUTES);
+      return levelAfter(Math.max(...blockers.map((holder) => age(lastActivity(holder, job)))), TEN_MINUTES);
     },
     state: "blocking",
     next: "Check whether the job hangs",
@@ -116,7 +116,7 @@ export function triage(rows, readAt) {
 
   // Whether the async job should make progress. One that waits for an owner, for a permit or for
   // its delegated jobs is not stalled.
-  const isWorking = (vm, job) => job?.alive && !isAdding(vm) && !parents.has(`${vm.vm}\n${job.accepted?.ticket}`);
+  const isWorking = (vm, job) => job?.alive && !waitsInAddLimits(vm) && !parents.has(`${vm.vm}\n${job.accepted?.ticket}`);
   const age = (timestamp) => readAt - timestamp;
 
   for (const vm of rows) {
@@ -126,7 +126,7 @@ export function triage(rows, readAt) {
   }
 }
 
-const isAdding = (vm) => vm.waiters.some((waiter) => waiter.adding);
+const waitsInAddLimits = (vm) => vm.waiters.some((waiter) => waiter.adding);
 
 function judge(vm, context) {
   const levels = PROBLEMS.map((problem) => problem.level(vm, context));
@@ -146,6 +146,6 @@ function jobState(vm) {
   const job = mainJob(vm);
   if (ownerlessReason(job)) return ownerlessReason(job);
   if (job.abort) return "abort requested";
-  if (job.resource || isAdding(vm)) return "waiting for permits";
+  if (job.resource || waitsInAddLimits(vm)) return "waiting for permits";
   return job.slot ? "running" : "waiting";
 }
