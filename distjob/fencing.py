@@ -16,6 +16,8 @@ Limits:
 
 - Deleting the file, or restoring an older copy, loses marks.
 - A stale fence is admitted until a newer one has arrived, so admit yours before the first read.
+- A fence does not name its VM. A newer fence of another VM is admitted, and the valid holder is
+  then rejected.
 - Access to the resource that bypasses the guard is not checked.
 - `Guard.admit` does not stop a change that is still running when a newer fence arrives.
   `Guard.exclusively` makes the newer fence wait.
