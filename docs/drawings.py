@@ -125,7 +125,7 @@ def slots() -> Drawing:
         drawing.box(20, 52 + 84 * index, 190, 60, color, f"{job} of ctl-{'bc'[index]}", label)
     drawing.box(300, 40, 150, 190, AMBER, "mask", *DEFAULT_MASK)
     drawing.text(375, 254, "allows these sync jobs", FAINT, anchor="middle")
-    drawing.text(375, 272, "while the long job runs", FAINT, anchor="middle")
+    drawing.text(375, 272, "while the async job runs", FAINT, anchor="middle")
     drawing.line(212, 82, 294, 82, RED, dashed=True)
     drawing.text(252, 74, "no", RED, anchor="middle")
     drawing.line(212, 166, 296, 166, arrow=True)
@@ -227,43 +227,49 @@ def components() -> Drawing:
 
 
 def job_states() -> Drawing:
-    """Draw the states of a long job, without and with workers."""
+    """Draw the states of a job of ``begin_async``."""
     drawing = Drawing(
-        610,
-        "The states of a long job",
-        "A running job can be detached or orphaned, and is then adopted or discarded. An accepted"
-        " job waits for a worker instead. Once it is given up, it is retried or discarded.",
+        290,
+        "The states of an async job",
+        "A running job can be detached or orphaned, and is then adopted or discarded.",
     )
-    drawing.text(20, 30, "A job of begin_async", bold=True)
-    drawing.box(20, 50, 130, 240, GREEN, "running")
-    drawing.box(620, 50, 120, 240, FAINT, "ended")
-    drawing.arrow(152, 616, 76, "end(), distjob evict, or by default the owner's death")
+    drawing.box(20, 20, 130, 240, GREEN, "running")
+    drawing.box(620, 20, 120, 240, FAINT, "ended")
+    drawing.arrow(152, 616, 46, "end(), distjob evict, or by default the owner's death")
     for y, state, cause in (
-        (110, "detached", "detach()"),
-        (210, "orphaned", "the owner dies *"),
+        (80, "detached", "detach()"),
+        (180, "orphaned", "the owner dies *"),
     ):
         drawing.box(340, y, 130, 70, AMBER, state)
         drawing.arrow(152, 336, y + 18, cause)
         drawing.arrow(338, 154, y + 56, "adopt()")
         drawing.arrow(472, 616, y + 38, "distjob discard")
-    drawing.text(170, 304, '* with on_owner_loss="orphan"', FAINT)
+    drawing.text(170, 274, '* with on_owner_loss="orphan"', FAINT)
+    return drawing
 
-    drawing.line(20, 324, 740, 324, dashed=True)
-    drawing.text(20, 354, "A job of worker.accept", bold=True)
-    drawing.box(20, 372, 130, 220, BLUE, "waiting", "for a worker")
-    drawing.box(620, 372, 120, 220, FAINT, "ended", "done, failed", "or aborted")
-    drawing.box(340, 412, 130, 70, GREEN, "running")
-    drawing.box(340, 542, 130, 50, RED, "given up")
-    drawing.arrow(152, 616, 392, "distjob abort, before the first attempt")
-    drawing.arrow(152, 336, 432, "a worker adopts it")
-    drawing.arrow(338, 154, 468, "error, stop or crash")
-    drawing.arrow(472, 616, 444, "return, JobFailed")
-    drawing.text(544, 464, "or the last error", anchor="middle")
-    drawing.line(405, 484, 405, 538, arrow=True)
-    drawing.text(415, 506, "no attempt is left, and")
-    drawing.text(415, 524, "work may be unfinished")
-    drawing.arrow(338, 154, 572, "distjob retry")
-    drawing.arrow(472, 616, 572, "distjob discard")
+
+def worker_states() -> Drawing:
+    """Draw the states of a job of ``worker.accept``."""
+    drawing = Drawing(
+        260,
+        "The states of an accepted job",
+        "An accepted job waits for a worker, and runs until it has ended or is given up. A job"
+        " that is given up is retried or discarded.",
+    )
+    drawing.box(20, 20, 130, 220, BLUE, "waiting", "for a worker")
+    drawing.box(620, 20, 120, 220, FAINT, "ended", "done, failed", "or aborted")
+    drawing.box(340, 60, 130, 70, GREEN, "running")
+    drawing.box(340, 190, 130, 50, RED, "given up")
+    drawing.arrow(152, 616, 40, "distjob abort, before the first attempt")
+    drawing.arrow(152, 336, 80, "a worker adopts it")
+    drawing.arrow(338, 154, 116, "error, stop or crash")
+    drawing.arrow(472, 616, 92, "return, JobFailed")
+    drawing.text(544, 112, "or the last error", anchor="middle")
+    drawing.line(405, 132, 405, 186, arrow=True)
+    drawing.text(415, 154, "no attempt is left, and")
+    drawing.text(415, 172, "work may be unfinished")
+    drawing.arrow(338, 154, 220, "distjob retry")
+    drawing.arrow(472, 616, 220, "distjob discard")
     return drawing
 
 
@@ -353,6 +359,7 @@ DRAWINGS = {
     "session": session,
     "components": components,
     "job-states": job_states,
+    "worker-states": worker_states,
     "host": host,
     "migration": migration,
 }
