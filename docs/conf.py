@@ -13,12 +13,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from docutils import nodes
 from sphinx.util.nodes import make_refnode
 
 import distjob
 
 if TYPE_CHECKING:
-    from docutils import nodes
     from sphinx.addnodes import pending_xref
     from sphinx.application import Sphinx
     from sphinx.environment import BuildEnvironment
@@ -130,7 +130,20 @@ def protect_attribute_docstrings(app: Sphinx) -> None:
     app.connect("autodoc-process-docstring", restore, priority=501)
 
 
+def style_warnings(_app: Sphinx, document: nodes.document) -> None:
+    """Turn each block quote that starts with ``**Warning:**`` into a warning of the theme.
+
+    The pages use block quotes, because GitHub does not render the directives of Sphinx.
+    """
+    for quote in list(document.findall(nodes.block_quote)):
+        label = quote.next_node(nodes.strong)
+        if label and label.astext() == "Warning:":
+            label.parent.remove(label)
+            quote.replace_self(nodes.warning("", *quote.children))
+
+
 def setup(app: Sphinx) -> None:
     """Register the event listeners. Sphinx calls this function."""
     protect_attribute_docstrings(app)
+    app.connect("doctree-read", style_warnings)
     app.connect("missing-reference", resolve_reference)

@@ -14,6 +14,7 @@ import pytest
 
 import distjob
 from distjob import aio, hooks
+from support.fixtures.serve import set_screen
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
@@ -119,3 +120,30 @@ def test_guides_link_names_to_the_api_but_not_job_types(site, pages):
 
 def test_overview_has_the_guarantees_and_limitations_of_the_readme(site, pages):
     assert {"guarantees", "what-it-does-not-do"} <= pages[site / "index.html"].anchors
+
+
+def test_each_warning_is_set_apart_by_the_theme(site):
+    for page in DOCS.rglob("*.md"):
+        built = (site / page.relative_to(DOCS).with_suffix(".html")).read_text()
+        warnings = page.read_text().count("**Warning:**")
+        assert built.count('class="admonition warning"') == warnings, page
+
+
+CUT_OFF_TABLES = """
+const tables = [...document.querySelectorAll("article .table-wrapper")];
+const cut = tables.filter((table) => table.scrollWidth > table.clientWidth);
+return [tables.length, cut.map((table) => table.querySelector("tr").innerText)];
+"""
+
+
+def test_each_table_fits_a_window_of_1400_pixels(pages, browser):
+    set_screen(browser, 1400, 1000)
+    measured, cut_off = 0, {}
+    for file in pages:
+        browser.get(file.as_uri())
+        count, headings = browser.execute_script(CUT_OFF_TABLES)
+        measured += count
+        if headings:
+            cut_off[file.name] = headings
+    assert measured > 50
+    assert cut_off == {}
