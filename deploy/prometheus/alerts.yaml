@@ -88,7 +88,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} long jobs have no owner"
+          summary: "{{ $value }} async jobs have no owner"
           what_to_do: List them with distjob ls --orphans, then adopt or discard them. For a job that is given up, use distjob retry.
           runbook: docs/howto/runbooks.md#a-job-is-orphaned
       - alert: DistjobAbandonedReservation

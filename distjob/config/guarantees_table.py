@@ -1,6 +1,6 @@
 """Format the `distjob.store.Guarantees` of all installed backends as a table.
 
-``distjob config backends`` prints the table, and the documentation includes it.
+``distjob config backends`` prints the table.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Accept long jobs, carry them out in workers, and look up how they ended.
+"""Accept async jobs, carry them out in workers, and look up how they ended.
 
 Example::
 

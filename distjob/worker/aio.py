@@ -61,7 +61,7 @@ async def accept(
     api: str = "",
     wait: Seconds | None = None,
 ) -> str:
-    """Reserve a VM for a long job that a worker will carry out, and return the job's ticket."""
+    """Reserve a VM for an async job that a worker will carry out, and return the job's ticket."""
     request = protocol.request_for(vm, kind, labels, blocking.key_or_random(key), api, name=name)
     router = _checked(jobs)._router  # noqa: SLF001
     shard, wait = await router.route_waiting(vm, wait)

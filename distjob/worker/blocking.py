@@ -57,7 +57,7 @@ def accept(
     api: str = "",
     wait: Seconds | None = None,
 ) -> str:
-    """Reserve a VM for a long job that a worker will carry out, and return the job's ticket.
+    """Reserve a VM for an async job that a worker will carry out, and return the job's ticket.
 
     The job has the default mask, and holds no permit: its handler calls
     `~distjob.AsyncJobLease.add_limits`. Cancel it with ``jobs.abort(vm, ticket=ticket)``.

@@ -25,7 +25,7 @@ import pytest
 from distjob import fencing
 from distjob.cli.app import cli
 from distjob.config import load
-from distjob.config.guarantees_table import table
+from distjob.config.guarantees_table import cells
 from support.cli import python
 from support.servers import require_libvirt
 
@@ -114,8 +114,98 @@ def test_pages_blocks_and_commands_are_collected() -> None:
     assert MODULE_COMMANDS
 
 
-def test_guarantees_table_is_up_to_date() -> None:
-    assert table() in (ROOT / "docs" / "reference" / "backends.md").read_text()
+STORES_PAGE = (ROOT / "docs" / "reference" / "backends.md").read_text()
+
+
+def _stores_by_value(column):
+    """Return the stores that have each value in a column of `distjob config backends`."""
+    titles, *rows = cells()
+    stores = {}
+    for row in rows:
+        stores.setdefault(row[titles.index(column)], set()).add(row[0].replace("`", ""))
+    return stores
+
+
+def test_page_of_the_stores_has_the_time_after_which_each_store_ends_a_job():
+    rows = re.findall(r"(?m)^\| (.+) \| (TTL.*) \| (\d+) s \|$", STORES_PAGE)
+    documented = {time: set(names.lower().split(", ")) for names, time, _ in rows}
+    promised = _stores_by_value("a dead controller's jobs end within")
+    assert documented == {
+        time: {store.split()[0] for store in stores} for time, stores in promised.items()
+    }
+    default_ttl = load({"sqlite": {"path": "jobs.db"}}).session.ttl
+    for _, time, seconds in rows:
+        assert int(seconds) == default_ttl + sum(map(int, re.findall(r"\d+", time)))
+
+
+REDIS = {"redis single", "redis sentinel", "redis cluster"}
+ETCD, ZOOKEEPER = {"etcd single", "etcd cluster"}, {"zookeeper single", "zookeeper ensemble"}
+
+
+@pytest.mark.parametrize(
+    ("words", "column", "usual", "exceptions"),
+    [
+        ("etcd needs a TTL of at least 2 s", "shortest TTL", "any", {"2 s": ETCD}),
+        (
+            "On Redis, they survive only with `appendfsync always`",
+            "survives a restart",
+            "yes",
+            {"only with `appendfsync always`": REDIS},
+        ),
+        (
+            "no job begin for one TTL after a failover",
+            "fail-over",
+            "none",
+            {
+                "grants pause for one TTL": {"redis sentinel", "redis cluster"},
+                "quorum": {"etcd cluster", "zookeeper ensemble"},
+            },
+        ),
+        (
+            "can be too low on a ZooKeeper cluster",
+            "tokens rise across loss of all data",
+            "yes",
+            {"no": {"zookeeper ensemble"}},
+        ),
+        ("A VM without jobs needs no space", "an idle VM leaves", "nothing", {}),
+        (
+            "On etcd and ZooKeeper, the record of one VM can have up to 1,000,000 bytes",
+            "largest record",
+            "-",
+            {"1,000,000 bytes": ETCD | ZOOKEEPER},
+        ),
+        ("Redis, etcd and ZooKeeper notify", "wake-ups", "pushed", {"polled": {"sqlite"}}),
+    ],
+)
+def test_page_of_the_stores_agrees_with_their_guarantees(words, column, usual, exceptions):
+    assert words in STORES_PAGE
+    promised = _stores_by_value(column)
+    del promised[usual]
+    assert promised == exceptions
+
+
+def test_manual_has_one_name_for_async_jobs():
+    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]
+    assert [page for page in pages if re.search(r"(?i)\blong jobs?\b", page.read_text())] == []
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        *("howto/quickstart.md", "tutorial/two-controllers.md", "howto/jobs.md"),
+        *("howto/errors.md", "howto/stores.md", "howto/services.md", "howto/async-jobs.md"),
+        *("explanation/fencing.md", "reference/backends.md"),
+    ],
+)
+def test_page_about_the_lock_has_no_terms_of_optional_parts(page):
+    """It may name such a part, in order to link to it."""
+    glossary = (ROOT / "docs" / "reference" / "glossary.md").read_text()
+    terms = set(re.findall(r"(?m)^### (.+)", glossary.partition("\n## Limits")[2].lower()))
+    assert "resume token" in terms
+    names_of_parts = {"history", "worker"}
+    ordinary_words = {"attempt", "guest", "handler", "step", "stop"}
+    pattern = rf"\b(?:{'|'.join(terms - names_of_parts - ordinary_words)})s?\b"
+    assert re.findall(pattern, (ROOT / "docs" / page).read_text().lower()) == []
 
 
 def test_readme_has_a_screenshot_of_the_status_page() -> None:
