@@ -57,7 +57,11 @@ html_theme = "furo"
 html_title = f"distjob {release}"
 html_copy_source = False
 html_show_sphinx = False
-html_theme_options = {"navigation_with_keys": True}
+html_theme_options = {
+    "navigation_with_keys": True,
+    # The theme would print warnings smaller than the text around them.
+    "light_css_variables": {"admonition-font-size": "1rem", "admonition-title-font-size": "1rem"},
+}
 
 
 def exists(dotted: str) -> bool:
