@@ -14,8 +14,9 @@ import redis
 
 import distjob
 from compat.data.interrupt import after_migration_write
+from compat.data.recordings import read_recording
 from compat.data.stores import STORES, dump, etcd_request
-from compat.data.support import check_jobs, load_recording, recording_path
+from compat.data.support import check_jobs, load_recording
 from distjob.backend.appending import appended
 from distjob.rules.codec import decode, encode, sessions_to_notify
 from distjob.rules.tail import log_entry_for
@@ -235,7 +236,7 @@ class RedisNamespace:
         return f"distjob:{{{self.settings['namespace']}{shard}}}:{name}"
 
     def load(self, version, *vms):
-        stored = json.loads(recording_path(version, "redis").read_text())["store"]
+        stored = read_recording(version, "redis")["store"]
         for vm in vms:
             self.admin.set(self.key("version", vm), stored["version"])
             self.admin.set(self.key(f"vm:{vm}", vm), stored[f"vm:{vm}"].encode("latin-1"))
@@ -317,7 +318,7 @@ def test_old_records_without_a_format_need_their_number_of_shards(without_format
 
 
 def test_moved_record_keeps_its_tokens_and_accepts_appended_lines():
-    stored = json.loads(recording_path("0.1.0", "redis").read_text())["store"]
+    stored = read_recording("0.1.0", "redis")["store"]
 
     def record_and_moved_value(vm):
         version, _, value = stored[f"vm:{vm}"].encode().partition(b":")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sqlite3
 import zlib
 from contextlib import closing
@@ -11,7 +10,7 @@ from math import inf
 import msgspec
 import pytest
 
-from compat.data.support import recording_path
+from compat.data.recordings import read_recording
 from distjob._util.keys import HISTORIES, PLACEMENTS
 from distjob.history import codec as history_codec
 from distjob.limits.kind import RESOURCE
@@ -21,7 +20,7 @@ from distjob.rules.vm import VM
 
 def recorded(space, part="features"):
     """Return the name, version and value of each value of this key space that 0.3.0 stored."""
-    statements = json.loads(recording_path("0.3.0", "sqlite", part).read_text())["store"]
+    statements = read_recording("0.3.0", "sqlite", part)["store"]
     with closing(sqlite3.connect(":memory:")) as sql:
         sql.executescript("\n".join(statements))
         rows = sql.execute("SELECT vm, version, value FROM record").fetchall()

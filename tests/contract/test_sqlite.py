@@ -7,7 +7,6 @@ To settle a session is to make the store reject its commits that are still in tr
 
 from __future__ import annotations
 
-import json
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -19,8 +18,8 @@ from typing import Any
 
 import pytest
 
+from compat.data.recordings import read_recording
 from compat.data.stores import restore_file
-from compat.data.support import recording_path
 from distjob._util import clock
 from distjob.config import backends
 from distjob.store import Settled, Store
@@ -49,7 +48,7 @@ class TestSqlite(StoreContract):
 
     @pytest.fixture
     def make_unmigrated(self, tmp_path: Path) -> Callable[[], None]:  # type: ignore[override]
-        recording = json.loads(recording_path("0.3.0", "sqlite").read_text())["store"]
+        recording = read_recording("0.3.0", "sqlite")["store"]
         layout = [line for line in recording if not line.startswith('INSERT INTO "record"')]
         return lambda: restore_file(tmp_path / "jobs.db", layout)
 

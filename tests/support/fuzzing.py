@@ -14,12 +14,13 @@ import sqlite3
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 
+from compat.data.recordings import read_recordings
+from compat.releases import RELEASES
 from distjob.errors import RecordError
 from distjob.history import codec as history
 from distjob.limits.announcements import ANNOUNCEMENT
@@ -91,9 +92,10 @@ def run_placement(data: bytes) -> None:
 
 def released_records() -> Iterator[bytes]:
     """Yield the JSON of each value that the releases have stored in SQLite."""
-    for path in sorted(Path(__file__).parents[1].glob("compat/data/*/sqlite*.json")):
+    parts = (part for release in RELEASES for part in read_recordings(release.version).values())
+    for part in parts:
         with closing(sqlite3.connect(":memory:")) as sql:
-            sql.executescript("\n".join(json.loads(path.read_text())["store"]))
+            sql.executescript("\n".join(part["sqlite"]["store"]))
             for (value,) in sql.execute("SELECT value FROM record"):
                 yield b"\n".join(line.split(b" ", 2)[2] for line in value.split(b"\n"))
 

@@ -2,29 +2,29 @@
 
     python -m pytest -n0 tests/compat/data/record.py
 
-Add ``-k VERSION`` to record only a new release. It writes these files beside this one:
+Add ``-k VERSION`` to record only a new release. It writes VERSION.json beside this file, with these
+parts for each store:
 
-    VERSION/STORE.json            jobs
-    VERSION/STORE-features.json   resources, histories and placements
-    VERSION/STORE-workers.json    accepted jobs and their outcomes
-    VERSION/STORE-resumes.json    resume tokens, and the state of the host agents
-    VERSION/STORE-named.json      named and delegated jobs, with their waits and retries
-    VERSION/STORE-machines.json   claims of machines, managed saves, and the hosts' files for both
-    VERSION/STORE-markers.json    the lock driver's markers and their tokens; needs a C compiler
-    VERSION/STORE-steps.json      steps and cleanups, and histories with the names of jobs
-    VERSION/STORE-starts.json     a host's pending starts, and the claims and jobs of their guests
-    VERSION/STORE-cleanups.json   marked cleanups, latest steps and abort checks
-    VERSION/STORE-notes.json      a host's notes of failed starts, and the claims of their guests
+    jobs       jobs
+    features   resources, histories and placements
+    workers    accepted jobs and their outcomes
+    resumes    resume tokens, and the state of the host agents
+    named      named and delegated jobs, with their waits and retries
+    machines   claims of machines, managed saves, and the hosts' files for both
+    markers    the lock driver's markers and their tokens; needs a C compiler
+    steps      steps and cleanups, and histories with the names of jobs
+    starts     a host's pending starts, and the claims and jobs of their guests
+    cleanups   marked cleanups, latest steps and abort checks
+    notes      a host's notes of failed starts, and the claims of their guests
 """
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
+from compat.data.recordings import write_recording
 from compat.data.stores import STORES, dump, dump_file
-from compat.data.support import HISTORY, OldController, identity_of, recording_path
+from compat.data.support import HISTORY, OldController, identity_of
 from compat.releases import (
     RELEASES,
     WITH_CLEANUPS,
@@ -74,6 +74,4 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     if part == "features":
         written["identity"] = identity_of(settings, root, tmp_path)
     recording = {**written, "store": dump(settings), "guard": dump_file(guard)}
-    path = recording_path(release.version, store, part)
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(json.dumps(recording, indent=1) + "\n")
+    write_recording(release.version, store, part, recording)

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 import distjob
+from compat.data.recordings import read_recording
 from compat.data.stores import STORES, Settings, restore, restore_file
 from compat.releases import WITH_FEATURES, Release, environment_for
 from distjob.fencing import Fence, Guard
@@ -78,15 +79,11 @@ def each_recording(releases: list[Release]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("release", "store"), cases)
 
 
-def recording_path(version: str, store: str, part: str = "jobs") -> Path:
-    return HERE / version / (f"{store}.json" if part == "jobs" else f"{store}-{part}.json")
-
-
 def load_recording(
     version: str, settings: Settings, guard: Path, part: str = "jobs"
 ) -> dict[str, Any]:
     """Load what a release stored into the store and the guard file, and return the recording."""
-    recording = json.loads(recording_path(version, settings["backend"], part).read_text())
+    recording = read_recording(version, settings["backend"], part)
     restore(settings, recording["store"])
     restore_file(guard, recording["guard"])
     return recording
