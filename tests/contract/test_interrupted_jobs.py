@@ -70,8 +70,12 @@ def releasing(jobs, **options):
     return jobs.begin_async("vm", OUT, limits=LIMITS, **options)
 
 
-def several(jobs):
-    return jobs.begin_many({"vm": OUT, "vm2": "modify"}, on_owner_loss="orphan", limits=LIMITS)
+def several(jobs, **options):
+    return several_releasing(jobs, on_owner_loss="orphan", **options)
+
+
+def several_releasing(jobs, **options):
+    return jobs.begin_many({"vm": OUT, "vm2": "modify"}, limits=LIMITS, **options)
 
 
 @pytest.mark.parametrize("begin", [orphaning, adopted, several])
@@ -92,7 +96,7 @@ def test_interruption_ends_jobs_that_a_crash_would_end(a, b):
     assert remains(b) == {}
 
 
-@pytest.mark.parametrize("begin", [orphaning, adopted, releasing])
+@pytest.mark.parametrize("begin", [orphaning, adopted, releasing, several, several_releasing])
 def test_on_error_detach_keeps_the_job_after_any_error_but_not_after_success(a, b, begin):
     leave(begin(a, on_error="detach"), ValueError())
     assert remains(b) == DETACHED
@@ -105,6 +109,30 @@ def test_invalid_on_error_is_refused(a):
     for call in (a.begin_async, a.adopt):
         with pytest.raises(BadRequest, match="on_error must be 'end' or 'detach', got 'orphan'"):
             call("vm", OUT, on_error="orphan")
+    for job in (OUT, "modify"):
+        with pytest.raises(BadRequest, match="on_error must be 'end' or 'detach', got 'orphan'"):
+            a.begin_many({"vm": job}, on_error="orphan")
+
+
+@pytest.mark.parametrize("on_owner_loss", ["orphan", "release"])
+def test_failed_group_stays_locked_after_its_client_has_closed(a, b, on_owner_loss):
+    wanted = {"vm": "snapshot", "vm2": distjob.AsyncJob.SNAPSHOT}
+    options = {"on_owner_loss": on_owner_loss, "on_error": "detach"}
+    with a.begin_many(wanted, **options):
+        pass
+    assert remains(b) == {}
+
+    leave(a.begin_many(wanted, **options), OSError("no space left for the overlay"))
+    a.close()
+
+    assert remains(b) == {"vm": ["detached"], "vm2": ["detached"]}
+    assert sorted(orphan.vm for orphan in b.orphans()) == ["vm", "vm2"]
+
+
+def test_group_that_is_not_granted_leaves_no_job_with_on_error_detach(a, b):
+    with b.begin("vm2", "modify"), pytest.raises(JobTimeout):
+        a.begin_many({"vm": OUT, "vm2": OUT}, on_owner_loss="orphan", on_error="detach", wait=0)
+    assert remains(b) == {}
 
 
 def test_interrupted_step_ends_and_its_job_stays_after_the_close(a, b):
