@@ -92,6 +92,8 @@ WITH_STEPS = RELEASES[6:]
 """The releases that have steps, job names in the history, pending starts and the pytest plugin."""
 WITH_CLEANUPS = RELEASES[7:]
 """The releases that store marked cleanups, the latest step, and the cause of a failed start."""
+WITH_RESERVATIONS = RELEASES[8:]
+"""The releases that have reservations, and give each cleanup its own attempts."""
 WITH_INTERNALS = RELEASES[:5]
 """The releases that also promise `hidden_members`, and the undocumented modules of the package
 `distjob.backend`. Its docstring supports their names if "an earlier release had" them."""
@@ -244,7 +246,7 @@ def documented_examples(root: Path) -> str:
     for name, page in files.items():
         if re.fullmatch(r"docs/examples/\w+\.py", name):
             tables["programs"][Path(name).name] = page
-        elif example := re.fullmatch(r"docs/examples/(drain|flask)/\w+\.py", name):
+        elif example := re.fullmatch(r"docs/examples/(drain|engines|flask)/\w+\.py", name):
             tables.setdefault(example[1], {})[Path(name).name] = page
         elif name.endswith(".md"):
             commands.update(documented_commands(page))

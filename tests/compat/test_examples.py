@@ -18,10 +18,12 @@ from typing import Any
 import click
 import pytest
 
-from compat.releases import RELEASES, ROOT, WITH_STEPS, environment_for
+import distjob
+from compat.releases import RELEASES, ROOT, WITH_RESERVATIONS, WITH_STEPS, environment_for
 from distjob._util.sqlitefile.filesystems import IN_MEMORY, filesystems
 from distjob.cli.app import cli
 from distjob.config import load
+from support.engines import require_package
 from support.servers import require_libvirt
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -34,6 +36,24 @@ WITH_PROGRAMS = [
 ]
 SLOW_PAGES = ("campaigns.md", "services.md", "tooz.md", "workers.md")
 """Every form of these pages is in the third tier."""
+RESIZES = {
+    "reconcile": "import runpy; runpy.run_module('resize_reconcile', run_name='__main__')",
+    "taskflow": "import runpy; runpy.run_module('resize_taskflow', run_name='__main__')",
+    "celery": """import resize_celery as example
+example.app.conf.update(task_always_eager=True, task_eager_propagates=True)
+example.resize.delay("vm-42", 8)
+""",
+    "temporal": """import asyncio, distjob.aio, resize_temporal as example
+async def main():
+    async with distjob.aio.connect("distjob.yaml") as example.jobs:
+        await example.reserve("vm-42", "resize-17")
+        for number, action in enumerate(["stop", "resize", "start"], 1):
+            await example.step("vm-42", "resize-17", number, action, 8)
+        await example.end("vm-42", "resize-17", 3)
+asyncio.run(main())
+""",
+}
+"""Programs that run each engine's example. They need no broker and no server of Temporal."""
 
 
 def examples(kind: str) -> Iterator[Any]:
@@ -128,6 +148,20 @@ class TestPytestPlugin:
 
     def test_tests_of_the_flask_example_pass(self, version, tmp_path):
         run_pytest(tmp_path, EXAMPLES[version]["flask"])
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("engine", RESIZES)
+@pytest.mark.parametrize("version", [release.version for release in WITH_RESERVATIONS])
+def test_example_of_an_engine_resizes_and_frees_the_vm(version, engine, tmp_path):
+    require_package({"reconcile": "distjob", "temporal": "temporalio"}.get(engine, engine))
+    for name, text in EXAMPLES[version]["engines"].items():
+        # The folder may be on tmpfs.
+        (tmp_path / name).write_text(text.replace('"marks.db"', '"marks.db", volatile=True'))
+    output = run_python(tmp_path, RESIZES[engine], "vm-42", "8")
+    assert output.startswith("vm-42 stop\nvm-42 resize\nvm-42 start\n")
+    with distjob.connect(tmp_path / "distjob.yaml") as jobs:
+        assert jobs.list() == []
 
 
 @pytest.mark.parametrize("text", list(examples("settings")))

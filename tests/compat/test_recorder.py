@@ -1,10 +1,16 @@
-"""releases.py records the names that a release's manual calls public, as changes."""
+"""releases.py records the names that a release's manual calls public, and record.py its data."""
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
+import distjob
 from compat import releases
+from compat.data import recordings
+from compat.data.record import PARTS
+from compat.data.stores import STORES
 
 ALWAYS = {"distjob.__version__"}
 
@@ -96,3 +102,31 @@ def test_changes_list_new_facts_first_and_rebuild_the_surface():
 def test_change_that_does_not_fit_the_previous_surface_is_refused(line):
     with pytest.raises(ValueError, match="does not fit"):
         releases.apply_changes({"module a"}, line)
+
+
+def test_releases_are_listed_in_numeric_order_up_to_the_current_version():
+    """Tests select releases by their position, because "0.10.0" sorts before "0.9.0" as text."""
+    versions = [*(release.version for release in releases.RELEASES), distjob.__version__]
+    numbers = [tuple(map(int, version.split(".")[:3])) for version in versions]
+    assert numbers == sorted(numbers)
+
+
+@pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.version)
+def test_file_of_a_release_has_each_of_its_parts_for_each_store(release):
+    parts = recordings.read_recordings(release.version)
+    expected = {part: set(STORES) for part, having in PARTS.items() if release in having}
+    assert {part: set(stores) for part, stores in parts.items()} == expected
+
+
+def test_written_recording_keeps_its_values_and_order_and_the_other_recordings(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(recordings, "HERE", tmp_path)
+    rows = [["b", "\xff\n" * 60, 2**62], ["a", "", 0.1]]
+    recording = {"store": rows, "files": {"z": "x" * 200, "a": None}, "text": "x" * 200, "no": []}
+    recordings.write_recording("1.0.0", "redis", "jobs", {"store": {}})
+    recordings.write_recording("1.0.0", "etcd", "jobs", recording)
+    assert json.dumps(recordings.read_recording("1.0.0", "etcd")) == json.dumps(recording)
+    assert recordings.read_recording("1.0.0", "redis") == {"store": {}}
+    lines = {line.strip(" ,") for line in recordings.path_of("1.0.0").read_text().splitlines()}
+    assert lines >= {json.dumps(row) for row in rows}

@@ -5,18 +5,28 @@ from __future__ import annotations
 import pytest
 
 import distjob
-from compat.releases import WITH_MARKERS
-from compat.test_workers_beside_old_releases import old, old_tree, settings, version  # noqa: F401
+from compat.releases import WITH_MARKERS, WITH_RESERVATIONS
+from compat.test_workers_beside_old_releases import (  # noqa: F401
+    old,
+    old_tree,
+    settings,
+    version,
+    with_each,
+)
 
 OPERATION = {"operation": "resize-17"}
-*EARLIER, LATEST = (release.version for release in WITH_MARKERS)
-pytestmark = pytest.mark.parametrize(
+with_each_release = pytest.mark.parametrize(
     "version",
-    [*(pytest.param(each, marks=pytest.mark.third_tier) for each in EARLIER), LATEST],
+    [
+        # The second tier has the last release that knows nothing of reservations.
+        pytest.param(each.version, marks=() if each.version == "0.8.0" else pytest.mark.third_tier)
+        for each in WITH_MARKERS
+    ],
     indirect=True,
 )
 
 
+@with_each_release
 def test_earlier_release_respects_a_reservation_and_preserves_its_step(settings, old):  # noqa: F811
     with distjob.connect(settings) as jobs:
         jobs.reserve("vm", "maintenance", **OPERATION, labels={"memory": "8"})
@@ -47,6 +57,7 @@ def test_earlier_release_respects_a_reservation_and_preserves_its_step(settings,
             assert (job.labels, job.abort_requested.reason) == ({"memory": "16"}, "cancelled")
 
 
+@with_each_release
 def test_end_and_removal_are_known_after_an_earlier_release_has_written(settings, old):  # noqa: F811
     settings["history"] = {"keep": 1}
     with distjob.connect(settings) as jobs:
@@ -62,3 +73,28 @@ def test_end_and_removal_are_known_after_an_earlier_release_has_written(settings
         for vm, message in [("ended", "already finished"), ("discarded", "which old .* removed")]:
             with pytest.raises(distjob.StepRefused, match=message):
                 jobs.reserve(vm, "maintenance", **OPERATION)
+
+
+@with_each(WITH_RESERVATIONS)
+def test_steps_of_one_operation_alternate_between_two_releases(settings, old):  # noqa: F811
+    with distjob.connect(settings) as jobs:
+        ticket = jobs.reserve("vm", "maintenance", **OPERATION)
+        jobs.begin_step("vm", **OPERATION, step=1).end()
+        old(f"""
+            import pytest
+            assert jobs.reserve("vm", "maintenance", **{OPERATION}) == {ticket!r}
+            with pytest.raises(distjob.StepRefused, match="step 0 is late"):
+                jobs.begin_step("vm", **{OPERATION}, step=0)
+            jobs.begin_step("vm", **{OPERATION}, step=2).end()
+        """)
+        with pytest.raises(distjob.StepRefused, match="step 1 is late"):
+            jobs.begin_step("vm", **OPERATION, step=1)
+        jobs.begin_step("vm", **OPERATION, step=3).end()
+        jobs.end_reservation("vm", **OPERATION, last_step=3)
+        old(f"""
+            import pytest
+            jobs.end_reservation("vm", **{OPERATION}, last_step=3)
+            with pytest.raises(distjob.StepRefused, match="step 2 is late"):
+                jobs.end_reservation("vm", **{OPERATION}, last_step=2)
+        """)
+        assert jobs.list() == []

@@ -14,6 +14,7 @@ import pytest
 import distjob
 from compat.data.controller import REPLICAS, Service
 from compat.data.support import HISTORY, load_recording
+from compat.releases import WITH_RESERVATIONS
 from compat.test_stored_data import CHANGING, assert_same, each_worker_api, with_cleanups
 from distjob import worker
 from distjob.config import load, open_backend
@@ -87,6 +88,21 @@ def test_recorded_cleanups_are_read_whole(settings, recorded, client):
             assert_same(steps, results.decode(more))
             if vm == "delegating":
                 assert_same(recorded["calls"], parts.decode(more))
+
+
+def test_recorded_rollback_gets_its_own_attempts_unless_it_has_had_them(
+    release, settings, client, tickets
+):
+    attempts = {}
+
+    async def work(job, name):
+        attempts[job.vm, name] = job.accepted.attempts
+
+    with Worker("blocking", settings, Service(workers, work).handlers()):
+        assert ending(client, "rolling back", tickets["rolling back"])[0] == "failed"
+    # "thaw" was running when its worker died, and "delete" starts now.
+    assert attempts["rolling back", "thaw"] == (2 if release in WITH_RESERVATIONS else 1)
+    assert attempts["rolling back", "delete"] == 1
 
 
 @each_worker_api

@@ -333,7 +333,7 @@ def test_old_worker_repeats_only_the_marked_cleanup_that_has_failed_in_a_new_one
         assert ending(jobs, "vm", ticket)[0] == "done"
 
 
-@with_each(WITH_CLEANUPS[-1:])
+@with_each(WITH_CLEANUPS[:1])  # 0.8.0 has cleanups, but gives them no attempts of their own
 def test_rollback_of_an_old_worker_gets_its_own_attempts_only_once(settings, old):
     tries = []
 

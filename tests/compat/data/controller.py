@@ -53,6 +53,8 @@ STARTS = {
 """The guests with a pending start, in the order of their refusals."""
 REPLICAS = {"delegating": ("first replica", "second replica"), "undeleted": ("failed replica",)}
 """The VMs to which the cleanup "delete" of a VM delegates."""
+OPERATION = {"operation": "resize-17"}
+"""The id of every reservation."""
 
 
 class Controller:
@@ -524,6 +526,49 @@ class Controller:
                 kept_off.note(state := Path(folder), name, "its disk is missing", cause)
             files = sorted(state.glob("*/*"))
             return {"files": {str(file.relative_to(state)): file.read_text() for file in files}}
+
+    def write_reservations(self):
+        """Leave a reservation of 0.9.0 in each state. Return their tickets, fences and status."""
+        client = self.client
+        tickets = {
+            vm: client.reserve(vm, "maintenance", **OPERATION)
+            for vm in ("before", "in a step", "aborted", "finished", "removed")
+        }
+        tickets["between"] = client.reserve(
+            "between",
+            "maintenance",
+            **OPERATION,
+            api="resize",
+            mask=["query", "suspend"],
+            labels={"memory": "8"},
+            limits={"host-a/resizes": 1},
+        )
+        with Guard(self.guard_path, volatile=True) as guard:
+            for number in (1, 2):
+                with client.begin_step("between", **OPERATION, step=number) as between:
+                    guard.admit("between", between.fence)
+                    between.set_phase(f"phase {number}")
+                    between.set_progress(number, 3, "steps")
+            self.leases.append(running := client.begin_step("in a step", **OPERATION, step=2))
+            guard.admit("in a step", running.fence)
+
+        client.begin_step("aborted", **OPERATION, step=1).end()
+        client.abort("aborted", reason="a mistake")
+        client.begin_step("finished", **OPERATION, step=4).end()
+        client.end_reservation("finished", **OPERATION, last_step=4)
+        client.end_reservation("never reserved", **OPERATION, last_step=0)
+        client.discard("removed")
+        over = ("finished", "never reserved", "removed")
+        wait_until(lambda: client.history("removed").entries[-1].by)
+        return msgspec.to_builtins(
+            {
+                "tickets": tickets,
+                "fences": {"between": str(between.fence), "in a step": str(running.fence)},
+                "vms": client.list(),
+                "resources": client.resources(),
+                "histories": {vm: client.history(vm) for vm in over},
+            }
+        )
 
 
 class Service:

@@ -5,17 +5,18 @@
 Add ``-k VERSION`` to record only a new release. It writes VERSION.json beside this file, with these
 parts for each store:
 
-    jobs       jobs
-    features   resources, histories and placements
-    workers    accepted jobs and their outcomes
-    resumes    resume tokens, and the state of the host agents
-    named      named and delegated jobs, with their waits and retries
-    machines   claims of machines, managed saves, and the hosts' files for both
-    markers    the lock driver's markers and their tokens; needs a C compiler
-    steps      steps and cleanups, and histories with the names of jobs
-    starts     a host's pending starts, and the claims and jobs of their guests
-    cleanups   marked cleanups, latest steps and abort checks
-    notes      a host's notes of failed starts, and the claims of their guests
+    jobs           jobs
+    features       resources, histories and placements
+    workers        accepted jobs and their outcomes
+    resumes        resume tokens, and the state of the host agents
+    named          named and delegated jobs, with their waits and retries
+    machines       claims of machines, managed saves, and the hosts' files for both
+    markers        the lock driver's markers and their tokens; needs a C compiler
+    steps          steps and cleanups, and histories with the names of jobs
+    starts         a host's pending starts, and the claims and jobs of their guests
+    cleanups       marked cleanups, latest steps and abort checks
+    notes          a host's notes of failed starts, and the claims of their guests
+    reservations   reservations before, between, in and after their steps
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from compat.releases import (
     WITH_CLEANUPS,
     WITH_FEATURES,
     WITH_MARKERS,
+    WITH_RESERVATIONS,
     WITH_STEPS,
     WITH_WORKERS,
 )
@@ -47,6 +49,7 @@ PARTS = {
     "starts": WITH_STEPS,
     "cleanups": WITH_CLEANUPS,
     "notes": WITH_CLEANUPS,
+    "reservations": WITH_RESERVATIONS,
 }
 
 
@@ -64,7 +67,7 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     root.mkdir()
     release.check_out(root)
     settings = settings_of(store, request, tmp_path, fresh_namespace)
-    if part in ("features", "workers", "named", "steps", "cleanups"):
+    if part in ("features", "workers", "named", "steps", "cleanups", "reservations"):
         settings["history"] = HISTORY
     controller = OldController(start, root, settings, guard)
     assert controller.call("connect") is None
