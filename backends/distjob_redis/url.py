@@ -15,8 +15,10 @@ from urllib.parse import unquote
 
 import msgspec
 
+from distjob._util.url import split_url
 from distjob._util.redact import Secret
 from distjob._util.text import suggestion
+from distjob._util.url import split_url
 from distjob.backend.sections import InvalidSetting, host_and_port
 
 MAX_DB = 65535
@@ -24,7 +26,6 @@ _MAX_SOCKET_PATH = 107
 """Linux's limit, in bytes, on the path of a Unix socket."""
 _TCP_EXAMPLE = "redis://user:password@host:6379/0"
 _SOCKET_EXAMPLE = "unix:///run/redis/redis.sock"
-_PARTS = re.compile(r"(redis|rediss|unix)://([^/?#]*)([^?#]*)(?:\?([^#]*))?(#.*)?", re.DOTALL)
 _TLS_FILES = {"ssl_ca_certs": "ca_file", "ssl_certfile": "cert_file", "ssl_keyfile": "key_file"}
 _TLS_OPTIONS = (
     "ssl_ca_data",
@@ -96,23 +97,22 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
 
 def parse_url(url: str) -> Url:
     """Parse a Redis URL. Raises `InvalidSetting` if it is invalid."""
-    found = _PARTS.fullmatch(url)
-    if found is None:
+    parts = split_url(url)
+    if parts is None or parts.scheme not in ("redis", "rediss", "unix"):
         raise _invalid_url(
             f"must begin with redis://, rediss:// for TLS or unix:// ({_TCP_EXAMPLE})"
         )
-    scheme, authority, path, query, fragment = found.groups()
-    login, at, host_port = authority.rpartition("@")
+    scheme, host_port, path = parts.scheme, parts.hosts, parts.path
     # An unencoded "/", "?" or "#" in the password ends the authority early.
-    ends_early = "@" in path or (not at and "@" in (query or ""))
+    ends_early = "@" in path or (not parts.login and "@" in parts.query)
     # A socket's path may contain "@".
-    if fragment or (ends_early and (scheme != "unix" or host_port)):
+    if parts.fragment or (ends_early and (scheme != "unix" or host_port)):
         raise _invalid_url(
             "special characters in user and password must be percent-encoded; or write them "
             "as they are in redis.user and redis.password"
         )
-    user, _, password = map(unquote, login.partition(":"))
-    options = _parse_options(query or "")
+    user, password = unquote(parts.user), unquote(parts.password)
+    options = _parse_options(parts.query.removeprefix("?"))
     if (user and "username" in options) or (password and "password" in options):
         raise _invalid_url("has the user or the password twice: remove one")
     user, password = options.get("username", user), options.get("password", password)

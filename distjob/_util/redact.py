@@ -15,12 +15,14 @@ from typing import Annotated, Any, get_origin
 
 import msgspec
 
+from distjob._util.url import split_url
+
 HIDDEN = "***"
-_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
-# The next two are greedy, because a password that is not percent-encoded may contain ":/?#@ ".
-_URL = re.compile(r"(\A[^:]*://[^:]*?:).*(@)", re.DOTALL)
-_USERINFO = re.compile(r"(\A[^:]*?:).*(@)", re.DOTALL)
-_QUERY = re.compile(r"([?&;][^=&;]*(?:pass|pwd|secret|token|key)[^=&;]*=)[^&#]*", re.IGNORECASE)
+# The next two are greedy, because a password that is not percent-encoded may contain ":/?#@& ".
+_PASSWORD = re.compile(r"[^:]*:(.*)@", re.DOTALL)
+_SECRET_OPTION = re.compile(
+    r"([?&;][^=&;]*(?:pass|pwd|secret|token|key)[^=&;]*=).*?(?=&\w+=|\Z)", re.IGNORECASE | re.DOTALL
+)
 _SECRET_NAME = re.compile(r"(pass|secret|token|credential|private|pwd)", re.IGNORECASE)
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_.-]{1,40}")
 
@@ -51,8 +53,12 @@ def parsing_secrets() -> Iterator[None]:
 
 def redacted(text: str) -> str:
     """Return ``text`` with the password hidden, if it is a URL or ``user:password@host``."""
-    pattern = _URL if _SCHEME.match(text) else _USERINFO
-    return _QUERY.sub(rf"\1{HIDDEN}", pattern.sub(rf"\1{HIDDEN}\2", text))
+    url = split_url(text)
+    if login := _PASSWORD.match(text, len(f"{url.scheme}://") if url else 0):
+        # The "@" may belong to the value of a secret option, which then continues after it.
+        is_in_option = _SECRET_OPTION.search(login[0])
+        text = text[: login.start(1)] + HIDDEN + ("" if is_in_option else text[login.end(1) :])
+    return _SECRET_OPTION.sub(rf"\1{HIDDEN}", text)
 
 
 def printable_key(key: str) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Collection
 
+from distjob._util.url import split_url
+from distjob._util.url import split_url
 from distjob.errors import BadRequest
 
 
@@ -20,7 +21,7 @@ def check_path(path: str) -> str:
             "':memory:' cannot be shared with other processes; use a file path, or"
             " distjob.testing.memory for tests in one process"
         )
-    if re.match(r"file:|[A-Za-z][A-Za-z0-9+.-]*://", path):
+    if path.startswith("file:") or split_url(path):
         raise BadRequest("expected a file path such as /var/lib/distjob/jobs.db, not a URL")
     return path
 

@@ -12,13 +12,12 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from distjob._util.url import split_url
+from distjob._util.url import split_url
 from distjob.backend._renamed import old_names
 
 _HOST = re.compile(r"\[([0-9A-Fa-f:.]+(?:%[A-Za-z0-9._-]+)?)\]|([^\x00-\x20:/@\[\]]+)")
 _PORT = re.compile(r"[0-9]{1,5}")
-_URL = re.compile(
-    r"[a-z][a-z0-9+.-]*://(?:([^:@/?#\s]*)(?::([^@/?#\s]*))?@)?([^@/?#\s]*)(/[^?#\s]*)?"
-)
 STOP_ALL = "stop all controllers that run with this value, then correct it"
 """Advice for a value that selects a store by accident; a rolling change would use two stores."""
 
@@ -151,10 +150,13 @@ def url_parts(url: str, right: str) -> UrlParts:
     """
     from urllib.parse import unquote
 
-    match = _URL.fullmatch(url)
-    if match is None:
+    parts = split_url(url)
+    if parts is None or parts.query or parts.fragment:
         raise InvalidSetting("", f"must be {right}; use a settings file for further options")
-    user, password, hosts, path = (unquote(part or "") for part in match.groups())
+    if parts.login.count("@") > 1 or re.search(r"\s", url):
+        raise InvalidSetting("", f"must be {right}; percent-encode spaces and special characters")
+    user, password = unquote(parts.user), unquote(parts.password)
+    hosts, path = unquote(parts.hosts), unquote(parts.path)
     return UrlParts(user, password, tuple(filter(None, hosts.split(","))), path)
 
 

@@ -103,6 +103,12 @@ class _Group(AdvisingGroup):
             # e.g. which VM failed, and which jobs were released
             notes = getattr(error, "__notes__", ())
             fail("; ".join((str(error), *notes)), exit_code(error))
+        except click.UsageError as error:
+            if "://" in error.message:  # click quotes a store's URL that lacks its --store
+                from distjob._util.redact import redacted  # imported late: --help needs no msgspec
+
+                error.message = redacted(error.message)
+            raise
         except KeyboardInterrupt:
             fail("interrupted", 130)  # 128 + SIGINT, as shells report it
 

@@ -19,8 +19,10 @@ import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
+from distjob._util.url import split_url
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
 from distjob._util.text import suggestion
+from distjob._util.url import split_url
 from distjob._validation import check_not_months, parse_duration
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
@@ -47,7 +49,7 @@ def _remember_store(context: click.Context, param: click.Parameter, url: str | N
     if url is not None:
         from distjob._util.redact import Secret  # imported late: --help needs no msgspec
 
-        if "://" not in url:
+        if not split_url(url):
             raise click.BadParameter(
                 "expected a URL such as redis://HOST or sqlite:///FILE; for a settings file, use"
                 " --config",

@@ -19,7 +19,9 @@ from typing import Annotated, Any
 
 import msgspec
 
+from distjob._util.url import split_url
 from distjob._util.redact import parsing_secrets, redacted_repr
+from distjob._util.url import split_url
 from distjob._validation import (
     MAX_LABEL,
     MAX_TTL,
@@ -57,7 +59,6 @@ _NAMESPACE = r"^[A-Za-z0-9._-]{1,64}\Z"
 _STORE_ID = r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z"
 _STORE_ID_FORMAT = "a UUID in lower case, as 'distjob init' prints it"
 _NO_IDENTITY = "backend {!r} does not keep an identity: remove this key"
-_URL = re.compile(r"[a-z][a-z0-9+.-]*://")
 _MAX_FILE_BYTES = 1 << 20
 
 
@@ -480,7 +481,7 @@ def _read(source: object) -> tuple[Origin, Node]:
         return origin, read_python({} if source is None else source, origin)
     if isinstance(source, str):
         source = plain_text(source)
-    if isinstance(source, str) and _URL.match(source):
+    if isinstance(source, str) and split_url(source):
         origin = Origin("store URL", Path())
         return origin, read_python(backends.url_to_mapping(source), origin)
     if not isinstance(source, str | os.PathLike) or isinstance(fspath := os.fspath(source), bytes):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from urllib.parse import urlsplit
-
+from distjob._util.url import split_url
+from distjob.backend.sections import InvalidSetting, host_and_port
 from distjob.backend.transport import stays_here
 
 
@@ -15,8 +15,18 @@ def has_only_local_addresses(section: object) -> bool:
     for name in "sentinel", "cluster":
         section = getattr(section, name, None) or section
     found = [getattr(section, name, ()) for name in ("url", "endpoints", "hosts")]
-    addresses = [one for each in found for one in (each.split(",") if type(each) is str else each)]
-    urls = [urlsplit(one if "://" in one else f"//{one.strip()}") for one in addresses]
-    return bool(urls) and all(
-        url.scheme == "unix" or stays_here(url.hostname or "") for url in urls
-    )
+    addresses = [one for each in found for one in ([each] if isinstance(each, str) else each)]
+    return bool(addresses) and all(map(_is_local, addresses))
+
+
+def _is_local(address: str) -> bool:
+    """Return whether a URL, or a list such as ``host:port,host:port/path``, is local."""
+    url = split_url(address)
+    if url and url.scheme == "unix":
+        return True
+    servers = url.hosts if url else address.partition("/")[0]
+    try:
+        hosts = [host_and_port(host.strip(), 0, "")[0] for host in servers.split(",")]
+    except InvalidSetting:  # a third-party backend has a format of its own
+        return False
+    return all(stays_here(host.lower()) for host in hosts)

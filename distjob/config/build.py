@@ -19,8 +19,10 @@ from typing import Any, NoReturn, TypeVar, get_origin
 
 import msgspec
 
+from distjob._util.url import split_url
 from distjob._util.redact import HIDDEN, is_secret, redacted
 from distjob._util.text import suggestion
+from distjob._util.url import split_url
 from distjob._validation import check_not_months, check_wait, parse_duration
 from distjob.backend.credentials import FileText, read_text, trimmed
 from distjob.backend.sections import InvalidSetting
@@ -48,8 +50,6 @@ FILE_SUFFIX = "_file"
 _LOGIN_KEYS = ("user", "url")
 """The keys that are credentials, or contain them, although their names do not suggest it."""
 _VARIABLE = re.compile(r"\$(\$)?\{([^}]*)(\})?")
-_UNBRACED_VARIABLE = re.compile(r"([^$]*://[^$]*:)?\$[A-Za-z_][A-Za-z0-9_]*(?(1)@.*)")
-"""Matches ``$NAME`` without braces, as a whole value or as the password of a URL."""
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _NOT_EXPANDED = "'$NAME' is not expanded; write ${NAME} for an environment variable"
 _Fields = Mapping[str, msgspec.structs.FieldInfo]
@@ -94,7 +94,7 @@ class Builder:
             self._secrets.add(value)
             return Node(value, node.line, node.hint, template=node.value)
         else:
-            if isinstance(node.value, str) and _UNBRACED_VARIABLE.fullmatch(node.value):
+            if isinstance(node.value, str) and _is_unbraced_variable(node.value):
                 log.warning("%s", self._origin.error(path, node.line, _NOT_EXPANDED))
             return node
         return Node(value, node.line, node.hint)
@@ -351,6 +351,12 @@ class Builder:
             for form in (secret, repr(secret)[1:-1]):
                 text = text.replace(form, HIDDEN)
         return text
+
+
+def _is_unbraced_variable(text: str) -> bool:
+    """Return whether ``$NAME`` without braces is the whole text, or the password of a URL."""
+    word = url.password if (url := split_url(text)) else text
+    return word.startswith("$") and bool(_VARIABLE_NAME.fullmatch(word[1:]))
 
 
 def _secret_problem(text: str) -> str:

@@ -19,8 +19,10 @@ from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from distjob._util.url import split_url
 from distjob import __version__
 from distjob._util.extras import missing_extra
+from distjob._util.url import split_url
 from distjob.backend.findings import Finding, danger, warning
 from distjob.errors import ConfigError
 from distjob.hypervisor import driver_files, files, launchers, probe, units
@@ -122,8 +124,8 @@ class Plan:
         for name, value in wanted.items():
             if current.get(name) != value:
                 text = _with_variable(text, name, value)
-        has_login = re.search("://.*(@|password)", wanted.get("DISTJOB_CONFIG", ""))
-        if has_login and text != old:
+        url = split_url(wanted.get("DISTJOB_CONFIG", ""))
+        if url and url.may_have_password and text != old:
             tree.put(SETTINGS_FILE, File(text, 0o600))
         elif text != old:
             tree.edit(SETTINGS_FILE, text, 0o644)
@@ -155,7 +157,7 @@ class Plan:
 
     def _as_seen_on_host(self, source: str | os.PathLike[str]) -> str:
         """Return a URL as it is, and a path as an absolute one without the root."""
-        if isinstance(source, str) and "://" in source:
+        if isinstance(source, str) and split_url(source):
             return source
         path = Path(os.path.abspath(source))  # noqa: PTH100  a link may be redirected later
         for each in path, path.parent.resolve() / path.name:

@@ -17,8 +17,10 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
+from distjob._util.url import split_url
 from distjob._util import clock
 from distjob._util.libvirt_keepalive import keepalive_for
+from distjob._util.url import split_url
 from distjob.backend.findings import Finding
 from distjob.client import connect
 from distjob.config import Settings, identities_of, open_backend
@@ -210,7 +212,7 @@ class Setup:
         """Return the store's settings after a check. A package's tree may have no store."""
         tree, settings, variables = self._tree, plan.settings, plan.settings.variables
         source = plan.source or variables["DISTJOB_CONFIG"]
-        if "://" not in str(source) and not self._tree.is_live:
+        if not split_url(str(source)) and not self._tree.is_live:
             inside = tree.locate(Path("/", variables["DISTJOB_CONFIG"]))
             # An image's default file may come later, and this machine's does not stand in for it.
             is_default = plan.source is None and source == str(DEFAULT_CONFIG)

@@ -7,13 +7,14 @@ that identity, because ``distjob init`` may need variables that only the hook's 
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 from shlex import join, quote
 from typing import cast
 
 import yaml
 
+from distjob._util.url import split_url
+from distjob._util.url import split_url
 from distjob.backend.findings import Finding, warning
 from distjob.config.backends import url_to_mapping
 from distjob.hypervisor.files import Tree
@@ -27,9 +28,10 @@ def unpinned_warning(
 ) -> Finding:
     """Return the warning for the settings file or URL ``source``. ``program`` runs distjob."""
     setup = _setup_command(program, tree, lock_driver=lock_driver)
-    if "://" not in source and Path(source).is_file():
+    url = split_url(source)
+    if url is None and Path(source).is_file():
         remedy = f"run: {_edit_command(identity, Path(source).absolute())}"
-    elif "://" in source and not re.search("@|password", source):
+    elif url and not url.may_have_password:
         remedy = f"replace the URL with a file. Run: {_url_command(identity, source, setup, tree)}"
     else:  # a password must not be printed, and a pipe cannot be edited
         remedy = (

@@ -10,7 +10,6 @@ import atexit
 import concurrent.futures.thread  # noqa: F401  for redis-py; fails once the main thread has ended
 import logging
 import os
-import re
 import sys
 import threading
 import time
@@ -27,8 +26,10 @@ from pathlib import Path
 from typing import Any, TypeAlias, TypeVar, cast
 from weakref import WeakSet
 
+from distjob._util.url import split_url
 from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob._util.locks import signal_safe
+from distjob._util.url import split_url
 from distjob.backend.runtime import run_sync
 from distjob.client import Client, _redirections, connect
 from distjob.config import Settings, load_and_check
@@ -178,7 +179,7 @@ class _Installation:
 
 def _absolute(source: Source) -> Source:
     """Make the path of a settings file absolute: the program may change its directory."""
-    is_path = isinstance(source, str) and source and not re.match(r"[\w+.-]+://", source)
+    is_path = isinstance(source, str) and source and not split_url(source)
     return Path(source).absolute() if is_path or isinstance(source, os.PathLike) else source  # type: ignore[arg-type]
 
 

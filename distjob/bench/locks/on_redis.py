@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 from urllib.parse import quote
 
+from distjob._util.url import split_url
 from distjob.bench.comparison import MeasurementFailed
 from distjob.bench.locks.lock import TTL, AsyncLock, AsyncLockFactory, Lock, LockFactory
 from distjob.config import Settings
@@ -77,9 +78,11 @@ def _async_lock_factory(connections: int | None) -> AsyncLockFactory:
     ) -> AsyncIterator[Sequence[AsyncLock]]:
         from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis
 
-        url = settings.section.url
-        if settings.section.sentinel or settings.section.cluster:
+        parts = split_url(settings.section.url)
+        if parts is None or settings.section.sentinel or settings.section.cluster:
             raise MeasurementFailed("this lock can only be measured on a single server")
+        # redis-py refuses some characters in a password unless they are percent-encoded.
+        url = parts._replace(login=quote(parts.login, safe=":@%")).with_hosts(parts.hosts)
         pool: Any = ConnectionPool.from_url(url, max_connections=len(names) + 10)
         if connections:
             pool = BlockingConnectionPool.from_url(url, max_connections=connections, timeout=600)

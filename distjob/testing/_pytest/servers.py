@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 import time
 from collections.abc import Mapping
 from typing import Any
 
+from distjob._util.url import split_url
 from distjob._util import clock
+from distjob._util.url import split_url
 from distjob.backend.sections import InvalidSetting, host_and_port
 from distjob.client import connect
 from distjob.config import backends, load
 from distjob.errors import BackendUnavailable, ConfigError
 
 PORTS = {"redis": 6379, "etcd": 2379, "zookeeper": 2181}
-_URL = re.compile(r"(\w+://(?:[^/?#]*@)?)([^/?#]*)")
-"""Matches the scheme with the login, and then the hosts."""
 
 
 class Server:
@@ -27,10 +26,12 @@ class Server:
     """
 
     def __init__(self, url: str) -> None:
-        self._url = url
+        if (parts := split_url(url)) is None:
+            raise ConfigError("expected the URL of a server, such as redis://host")
+        self._url = parts
         self.prefix = f"test-{secrets.token_hex(8)}-"
         self.settings = load({**backends.url_to_mapping(url), "namespace": f"{self.prefix}probe"})
-        _, hosts = _URL.findall(url)[0]
+        hosts = parts.hosts
         if "," in hosts:
             raise ConfigError("the URL names several hosts; name only one of them")
         try:
@@ -40,7 +41,7 @@ class Server:
 
     def settings_for_test(self, proxy: str) -> Mapping[str, Any]:
         """Return the settings of a new namespace, with the address ``proxy`` as the host."""
-        url = _URL.sub(rf"\g<1>{proxy}", self._url, count=1)
+        url = self._url.with_hosts(proxy)
         return {**backends.url_to_mapping(url), "namespace": self.prefix + secrets.token_hex(6)}
 
     def wait(self, seconds: float) -> None:

@@ -207,7 +207,8 @@ def test_unusable_settings_file_is_reported(tmp_path: Path, write: Write) -> Non
     message = error_of(write(b"SQLite format 3\0" + bytes(2 << 20)))
     assert f"is an SQLite store, not a settings file; give the URL sqlite://{tmp_path}/" in message
     assert "got int" in error_of(3)
-    assert "u:***@h" in error_of(f"Redis://u:{SECRET}@h")
+    assert "did you mean 'redis'?" in error_of(f"Redis://u:{SECRET}@h")
+    assert "u:***@h" in error_of(f"redis:/u:{SECRET}@h")
     assert "for a server give its URL, such as redis://" in error_of("localhost:6379")
 
 
