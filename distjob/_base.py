@@ -96,6 +96,10 @@ class OpenBlocks:
         with self._lock:
             return caller == self._outermost and caller not in self._inner
 
+    def has_other_than(self, caller: object) -> bool:
+        """Return whether a block is open in a thread or task other than ``caller``."""
+        return any(other not in (None, caller) for other in (self._outermost, *self._inner))
+
     def leave(self, caller: object) -> bool:
         """Return whether no block remains. `ExitStack.push` leaves without having entered."""
         with self._lock:
@@ -129,6 +133,7 @@ class BaseLease:
         an exception from a signal handler could leave a job that no lease refers to.
         """
         self._held = held
+        held.blocks = self._blocks
 
     @property
     def _granted(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -22,7 +21,7 @@ from distjob._util import clock
 from distjob._validation import Limits, Seconds, check_label, check_wait
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.drivers import arguments
-from distjob.drivers.aio import AsyncRunner, run_plan
+from distjob.drivers.aio import AsyncRunner, current_caller, run_plan
 from distjob.errors import DistjobError, LeaseLost
 from distjob.limits import protocol as limits_ops
 from distjob.protocol import async_job as async_job_ops
@@ -33,15 +32,6 @@ from distjob.protocol.requests import JobRequest
 from distjob.protocol.retry import GRACE
 from distjob.rules.jobs import JobLike
 from distjob.rules.ticket import AbortRequest
-
-
-def _caller() -> object:
-    """Identify the current task, without keeping it and the leases in its frames alive."""
-    try:
-        task = asyncio.current_task()
-    except RuntimeError:  # the garbage collector closes a coroutine outside of its event loop
-        task = None
-    return object() if task is None else weakref.ref(task)
 
 
 class Lease(BaseLease):
@@ -125,7 +115,7 @@ class Lease(BaseLease):
     async def __aenter__(self) -> Self:
         """Call `check`, so that the block runs only if the job is held."""
         self.check()
-        self._blocks.enter(_caller())
+        self._blocks.enter(current_caller())
         return self
 
     async def __aexit__(
@@ -138,7 +128,7 @@ class Lease(BaseLease):
 
         If another block of this lease is still open, only raise LeaseLost if the job is lost.
         """
-        if not self._leave_block(_caller(), error):
+        if not self._leave_block(current_caller(), error):
             return
         detaches = self._held.must_detach
         try:
@@ -292,7 +282,7 @@ class Leases(BaseLeases[Lease]):
     async def __aenter__(self) -> Self:
         """Call `check`, so that the block runs only if all of the jobs are held."""
         self.check()
-        self._enter_block(_caller())
+        self._enter_block(current_caller())
         return self
 
     async def __aexit__(
@@ -302,7 +292,7 @@ class Leases(BaseLeases[Lease]):
         trace: TracebackType | None,
     ) -> None:
         """End or detach each remaining job, as its own block would. Never replace an exception."""
-        await self._leave_block(_caller(), error)._finish(error)
+        await self._leave_block(current_caller(), error)._finish(error)
         if error is None and not self.ended:  # an outer block has the remaining jobs
             self.check()
 

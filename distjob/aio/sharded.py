@@ -15,7 +15,7 @@ from typing import Any
 
 from distjob._util import clock, deadline
 from distjob._validation import Seconds, check_vm, check_wait
-from distjob.drivers.aio import NOT_OPEN, AsyncConnection
+from distjob.drivers.aio import NOT_OPEN, AsyncConnection, current_caller
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.protocol.effects import Op
@@ -53,7 +53,7 @@ class AsyncSingleRouter:
         return [self.first]
 
     async def close(self) -> None:
-        await self.first.close()
+        await self.first.close(current_caller())
 
     def describe(self) -> str:
         return self.first.describe()
@@ -140,8 +140,8 @@ class AsyncShardRouter:
             return
         self._closed = True
         # Use shielded tasks, so that closing continues if the caller is cancelled.
-        shards = range(len(self._openers))
-        tasks = [asyncio.create_task(self._close_shard(shard)) for shard in shards]
+        shards, closer = range(len(self._openers)), current_caller()
+        tasks = [asyncio.create_task(self._close_shard(shard, closer)) for shard in shards]
         self._closing = asyncio.gather(*tasks, return_exceptions=True)
         for error in await asyncio.shield(self._closing):
             if error is not None:
@@ -207,8 +207,8 @@ class AsyncShardRouter:
         await connection.open()
         return connection
 
-    async def _close_shard(self, shard: int) -> None:
+    async def _close_shard(self, shard: int, closer: object) -> None:
         async with self._locks[shard]:  # wait for a shard that is being opened
             connection = self._connections.get(shard)
         if connection is not None:
-            await connection.close()
+            await connection.close(closer)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import weakref
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from math import inf
 from typing import Any, TypeVar
@@ -28,6 +29,7 @@ from distjob.drivers.common import (
     register_for_exit,
     translate_error,
     unregister_for_exit,
+    warn_of_open_blocks,
 )
 from distjob.errors import ClientClosed, DistjobError
 from distjob.hooks import Hook
@@ -120,6 +122,15 @@ class AsyncIO:
 
     def report(self, what: str, error: Exception) -> None:
         log_unexpected(what, error)
+
+
+def current_caller() -> object:
+    """Identify the current task, without keeping it and the leases in its frames alive."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # the garbage collector closes a coroutine outside of its event loop
+        task = None
+    return object() if task is None else weakref.ref(task)
 
 
 class AsyncRunner:
@@ -316,8 +327,11 @@ class AsyncConnection:
         ]
         register_for_exit(self.state, None)
 
-    async def close(self) -> None:
-        """Stop the tasks, end the session and its jobs, and close the store."""
+    async def close(self, closer: object) -> None:
+        """Stop the tasks, end the session and its jobs, and close the store.
+
+        ``closer`` is the `current_caller` of the task that closes the client.
+        """
         if self.runner.forked or not self._tasks:
             return
         self.runner.check_process()
@@ -326,6 +340,7 @@ class AsyncConnection:
         if self._close_task is None:
             self.state.close()
             self._close_task = asyncio.create_task(self._shut_down(), name="distjob-close")
+            warn_of_open_blocks(self.state.holdings.jobs(), closer)
         await asyncio.shield(self._close_task)  # closing continues if the caller is cancelled
 
     def drop(self) -> bool:

@@ -19,6 +19,7 @@ import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from math import inf
 from types import FrameType
 from typing import Any, TypeVar
@@ -39,6 +40,7 @@ from distjob.drivers.common import (
     register_for_exit,
     translate_error,
     unregister_for_exit,
+    warn_of_open_blocks,
 )
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError, JobCancelled
 from distjob.hooks import Event, Hook
@@ -409,6 +411,10 @@ class Connection:
 
     def close(self) -> None:
         """Close the connection, as described for `Client.close`."""
+        self._close(threading.get_ident())
+
+    def _close(self, closer: int) -> None:
+        """Close the connection on behalf of the thread ``closer``."""
         if self.runner.forked:
             return
         self.check_not_in_callback()
@@ -422,18 +428,19 @@ class Connection:
                 return
             self._closed = True
             self.state.close()
-        self._shut_down()
+        self._shut_down(closer)
 
     def close_in_thread(self) -> None:
         """Call `close` in a new thread. The interpreter waits for that thread at exit."""
 
-        def close_and_log() -> None:
+        def close_and_log(closer: int) -> None:
             try:
-                self.close()
+                self._close(closer)
             except DistjobError as error:
                 log.warning("distjob: closing a client failed: %s", error)
 
-        start_thread(threading.Thread(target=close_and_log, name="distjob-close"))
+        close = partial(close_and_log, threading.get_ident())
+        start_thread(threading.Thread(target=close, name="distjob-close"))
         self._closing_in_thread = True
 
     def drop(self) -> bool:
@@ -469,7 +476,7 @@ class Connection:
             raise
         if state.dropped and self._start_closing():  # the client was garbage-collected
             try:
-                self._shut_down()
+                self._shut_down(threading.get_ident())
             except DistjobError as error:
                 log.warning("distjob: closing a garbage-collected client failed: %s", error)
 
@@ -481,9 +488,15 @@ class Connection:
             self.state.close()
             return True
 
-    def _shut_down(self) -> None:
+    def _warn_of_open_blocks(self, closer: int) -> None:
+        with self.runner.lock:
+            jobs = self.state.holdings.jobs()
+        warn_of_open_blocks(jobs, closer)
+
+    def _shut_down(self, closer: int) -> None:
         """Stop the threads, end the session and its jobs, and close the store."""
         try:
+            self._warn_of_open_blocks(closer)
             self._interrupt_receive()
             for thread in self.threads:
                 if thread.is_alive() and thread is not threading.current_thread():
@@ -500,6 +513,7 @@ class Connection:
     def _close_at_exit(self) -> None:
         """End the session at interpreter exit. A callback that hangs cannot prevent the exit."""
         if self._start_closing():
+            self._warn_of_open_blocks(threading.get_ident())  # those of daemon threads
             self.runner.run(shutdown.close(self.state))
             return
         # A background thread is closing a garbage-collected client, and would die with the process.

@@ -7,7 +7,7 @@ import logging
 import os
 import re
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from distjob.hooks import Event, Hook, StoreFailed
 from distjob.protocol.effects import Effect, OnShard, Op
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.keepalive import keepalive_loop
-from distjob.protocol.state import CLOSED, ClientState
+from distjob.protocol.state import CLOSED, ClientState, HeldJob
 
 log = logging.getLogger("distjob")
 
@@ -86,6 +86,25 @@ def deliver_events(warn: Hook, hooks: Sequence[Hook], events: Sequence[Event]) -
 def log_unexpected(activity: str, error: Exception) -> None:
     """Log an unexpected error in a background ``activity``, with its traceback."""
     log.error("distjob: %s failed and will be retried", activity, exc_info=error)
+
+
+def warn_of_open_blocks(jobs: Iterable[HeldJob], closer: object) -> None:
+    """Log the jobs under which other threads or tasks still work while ``closer`` closes a client.
+
+    Those callers get ClientClosed only at the end of their blocks, and a thread pool or a task that
+    is never awaited does not show that error.
+    """
+    unprotected = {
+        str(held.key)
+        for held in jobs
+        if held.blocks is not None and held.blocks.has_other_than(closer) and not held.ended
+    }
+    if unprotected:
+        log.warning(
+            "distjob: the client is closed while other threads or tasks still work on %s."
+            " Their work goes on without a lease. Wait for them before you close the client",
+            ", ".join(sorted(unprotected)),
+        )
 
 
 def call_safely(callbacks: Sequence[Callable[[], None]], *also_catch: type[BaseException]) -> None:

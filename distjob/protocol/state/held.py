@@ -25,6 +25,7 @@ class HeldJob:
         "_fence",
         "abort",
         "abort_callbacks",
+        "blocks",
         "dependency",
         "detaches",
         "detaches_on_error",
@@ -85,6 +86,8 @@ class HeldJob:
         """Whether an exception in the lease's block detaches the job; None if its type decides."""
         self.must_detach = False
         """An exception detaches the job, when its last block exits or its client is closed."""
+        self.blocks: Blocks | None = None
+        """The ``with`` blocks of the job's lease, or None if the job has no lease."""
         self.hold_until = math.inf
         """The hold limit: when the job is lost even though its session is alive."""
         self.loss_cause: How | None = None
@@ -169,6 +172,13 @@ class HeldJob:
         """Set all signals in `watchers`."""
         for signal in self.watchers:
             signal.set()
+
+
+class Blocks(Protocol):
+    """The ``with`` blocks that rely on a job."""
+
+    def has_other_than(self, caller: object) -> bool:
+        """Return whether a block is open in a thread or task other than ``caller``."""
 
 
 class Dependency(Protocol):
