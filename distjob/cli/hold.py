@@ -100,6 +100,9 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
     The hold needs no running process, and never expires: --until is only displayed. Release the
     hold with "distjob discard VM". "distjob ls --held" lists all holds.
 
+    For a libvirt guest, give the UUID from "virsh domuuid". A hold on its name may not protect the
+    guest.
+
     Exit codes: 0 on success; 1 if VM is already on hold; 75 if a running job did not end in time.
     """
     phase = check_label(

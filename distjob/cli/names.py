@@ -43,22 +43,21 @@ def advising_uuid(client: Client, vm: str) -> Iterator[None]:
 
 
 def stopped_guest_hint(client: Client, vm: str) -> str:
-    """Return a further sentence if the idle ``vm`` may be a stopped guest with a job, or else "".
+    """Return a further sentence if the idle ``vm`` may be a guest with a job, or else "".
 
-    A guest's placement, and with it its name, is removed when the guest stops.
+    The store has a guest's name only while the guest runs on a host with the hook, or in a label.
     """
     if is_uuid(vm) or _is_literal():
         return ""
     with suppress(BackendUnavailable, RecordError):
         busy = client.list() if client.status(vm).idle else []
-        # A reserved job is no orphan, but one of its steps may have stopped the guest.
-        kept = [one for one in busy if one.long and (one.long.needs_owner or one.long.reservation)]
-        note_names(client, kept)
-        jobs = [one.long for one in kept if is_uuid(one.vm) and not known_names().get(one.vm)]
-        if jobs:
-            option = "" if any(job and job.reservation for job in jobs) else " --orphans"
+        guests = [one for one in busy if is_uuid(one.vm) and one.holders]
+        note_names(client, guests)
+        if jobs := [one.long for one in guests if not known_names().get(one.vm)]:
+            are_orphans = all(job and job.needs_owner and not job.reservation for job in jobs)
+            option = " --orphans" if are_orphans else ""
             return (
-                f". If it is a stopped guest, give its UUID (see distjob ls{option}), or set"
+                f". If it is a libvirt guest, give its UUID (see distjob ls{option}), or set"
                 " LIBVIRT_DEFAULT_URI"
             )
     return ""

@@ -86,8 +86,8 @@ def resolve_for_begin(
             )
         elif search.has_placements and report_unknown:
             report_unknown(
-                f"no running guest is named {name!r}, so no libvirt guest is protected. For a"
-                " stopped guest, give its UUID or set LIBVIRT_DEFAULT_URI"
+                f"no host with the hook runs a guest named {name!r}, so no libvirt guest is"
+                " protected. For a guest, give its UUID or set LIBVIRT_DEFAULT_URI"
             )
         for failure in search.failures:
             log.warning("%s", failure)

@@ -18,21 +18,25 @@ PAGE = "howto/runbooks.md"
 INTRODUCTION, *_sections = re.split(r"(?m)^## (.*)\n", (ROOT / "docs" / PAGE).read_text())
 SECTIONS = dict(zip(_sections[::2], _sections[1::2], strict=True))
 [SETTINGS] = re.findall(r"(?s)```sh\n(.*?)```", INTRODUCTION)
+[LOOKUP] = re.findall(r"(?m)^VM=.*\n", SETTINGS)
 
 
 class Terminal:
     """A shell with 80 columns that has only ``PATH`` and ``variables`` in its environment.
 
     The file ``config`` replaces the one in /etc. ``wrap`` can move the shell to a test's host.
+    ``has_guests`` says that virsh reaches a private daemon. Otherwise the VM is named web-1.
     """
 
-    def __init__(self, config, wrap=list, **variables):
-        self._config, self._wrap = config, wrap
+    def __init__(self, config, wrap=list, *, has_guests=False, **variables):
+        self._config, self._wrap, self._has_guests = config, wrap, has_guests
         self._variables = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"} | variables
 
     def execute(self, script):
         """Return the exit code and the output of ``script``. Any question is answered with yes."""
         script = script.replace("/etc/distjob/distjob.yaml", str(self._config))
+        if not self._has_guests:
+            script = script.replace(LOOKUP, "VM=web-1\n")
         variables = (f"{name}={value}" for name, value in self._variables.items())
         command = self._wrap(["env", "-i", *variables, "bash", "-ec", script])
         screen, device = pty.openpty()
@@ -67,7 +71,9 @@ class Runbook:
     def run(self, words, *, on=None, codes=(0,), **variables):
         """Run the page's settings and one block, with the ``variables`` that the operator sets."""
         lines = [f"{name}={value}\n" for name, value in variables.items()]
-        code, output = (on or self._place).execute("".join([SETTINGS, *lines, self.block(words)]))
+        # A runbook that needs no VM can be about a daemon that does not answer.
+        settings = SETTINGS if "$VM" in self.block(words) else SETTINGS.replace(LOOKUP, "")
+        code, output = (on or self._place).execute("".join([settings, *lines, self.block(words)]))
         print(f"$ {self.block(words)}{output}")
         assert code in codes, output
         self.outputs.append(output)

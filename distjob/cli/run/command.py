@@ -100,8 +100,9 @@ def run(
     """Run COMMAND while holding a job on one or more VMs, or permits in resources.
 
     \b
-        distjob run vm-42 --job modify -- virsh attach-disk vm-42 /dev/sdb vdb
-        distjob run vm-42 --async backup --on-owner-loss orphan -- ./backup.sh
+        distjob run "$UUID" --job modify -- virsh setmem "$UUID" 2G --live
+        distjob run vm-42 --async maintenance --on-owner-loss orphan \\
+            -- ./resize.sh
         distjob run vm-42 vm-43 --job query -- ./compare-disks.sh
         distjob run vm-42 --async maintenance --on-owner-loss orphan \\
             --shared template-7 -- ./clone.sh
@@ -114,8 +115,10 @@ def run(
     that continues without COMMAND, give --async and --on-owner-loss orphan. Otherwise the job ends
     even if COMMAND is stopped halfway.
 
-    A name that is not a UUID is looked up as that of a libvirt guest. Unless a running guest has
-    the name, the lookup reads every busy VM. On other platforms, give --literal to skip it.
+    For a libvirt guest, give the UUID from "virsh domuuid". A job on its name protects the guest
+    only if the lookup finds the UUID, as with LIBVIRT_DEFAULT_URI, or while the guest runs on a
+    host with the hook. That lookup can read every busy VM. On other platforms, give --literal to
+    skip it.
 
     --limit, --shared and --exclusive can be repeated, and need no VM. COMMAND starts when all jobs
     and permits are held, and is stopped if one of them is lost. The permits end with the job, and

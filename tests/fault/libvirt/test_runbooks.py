@@ -30,6 +30,7 @@ def terminal(host):
     return Terminal(
         folder / "distjob.yaml",
         on_host,
+        has_guests=True,
         PATH=f"{folder}:/usr/bin:/bin",
         LIBVIRT_DEFAULT_URI=host.uri,
     )
@@ -57,6 +58,8 @@ def test_guest_of_a_dead_host_starts_elsewhere_after_the_release(lab):
                 lab.on(lab.a).create()
                 with lab.powered_off(lab.a):
                     book.run(release, codes=(2,))  # the operator has not set DEAD_HOST
+                    if release != "--all":  # virsh has printed no UUID
+                        book.run(release, codes=(2,), VM="", DEAD_HOST="host-a")
                     assert "is on host 'host-a'" in book.run("virsh start", codes=(1,))
                     assert_is_only_on(lab.a, book.run("placement ls", DEAD_HOST="host-a"))
                     book.run(release, DEAD_HOST="host-a")

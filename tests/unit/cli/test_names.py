@@ -113,7 +113,7 @@ def test_a_hold_of_an_unknown_name_says_so_only_if_there_are_placements(client) 
     assert invoke("hold", "db-1", "--reason", "new disk").stderr == ""
     Host(client, "host-a").start(UUID, "web-1")
     result = invoke("hold", "db-2", "--reason", "new disk")
-    assert (result.exit_code, "no running guest is named 'db-2'" in result.stderr) == (0, True)
+    assert (result.exit_code, "runs a guest named 'db-2'" in result.stderr) == (0, True)
 
 
 @pytest.mark.parametrize(
@@ -226,11 +226,18 @@ def test_an_unreachable_libvirt_refuses_a_hold(client, tmp_path, monkeypatch) ->
 @pytest.mark.parametrize("command", ["retry", "discard", "abort", "evict --all --yes"])
 def test_unknown_name_of_a_stopped_guest_gets_advice(client, host, command) -> None:
     store_job(client, UUID, given_up=True)
-    assert "stopped guest" not in invoke(*command.split(), "web-2").stderr
+    assert "give its UUID" not in invoke(*command.split(), "web-2").stderr
     host.release(UUID)
     result = invoke(*command.split(), "web-1")
-    assert (result.exit_code, "stopped guest, give its UUID" in result.stderr) == (1, True)
+    assert (result.exit_code, "libvirt guest, give its UUID" in result.stderr) == (1, True)
     assert UUID in invoke("ls", "--orphans").stdout
+
+
+@pytest.mark.parametrize("command", ["discard", "abort", "evict --all --yes"])
+def test_name_of_a_busy_guest_without_a_placement_gets_advice(client, command) -> None:
+    with client.begin_async(UUID, "backup"):
+        result = invoke(*command.split(), "web-1")
+    assert (result.exit_code, "give its UUID (see distjob ls)" in result.stderr) == (1, True)
 
 
 def test_retry_finds_a_stopped_guest_by_the_label_of_its_job(client) -> None:
