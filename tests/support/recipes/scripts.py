@@ -7,7 +7,7 @@ import shlex
 import shutil
 from uuid import uuid4
 
-from support.recipes.backup_script import BackupOfRunningGuest, BackupOfStoppedGuest, Merge
+from support.recipes.backup_script import BackupOfRunningGuest, BackupOfStoppedGuest
 from support.recipes.command import Command
 from support.recipes.examples import examples
 from support.recipes.recipe import ABORT, FAILURE, SIGKILL, SIGTERM, NoRecipe
@@ -166,18 +166,17 @@ class Node(OnStub):
 RECIPES = [
     BackupOfRunningGuest,
     BackupOfStoppedGuest,
-    Merge,
     OpenStack,
     Proxmox,
     KubeVirt,
     Node,
-    readers_script((CLI, "backup.sh vm-42")),
+    readers_script((CLI, "resize.sh vm-42")),
     readers_script((CLI, "migrate.sh")),
     readers_script((CLI, "clone.sh")),
     readers_script((CLI, "finish-migration.sh"), ("distjob adopt", "finish-migration.sh")),
     readers_script((RUNBOOKS, "clean-up.sh")),
     Repair,
-    readers_script(("distjob run", "backup.sh")),
+    readers_script(("distjob run", "resize.sh")),
     readers_script(("distjob run", "clone.sh")),
 ]
 
@@ -196,7 +195,7 @@ NO_RECIPES = [
     NoRecipe(CLI, "build.sh", "The command holds a permit, and no VM."),
     NoRecipe(CLI, "qemu-system", "The command starts one process."),
     NoRecipe(CLI, "--job abort", NO_WORK),
-    NoRecipe("distjob run", "virsh attach-disk", ONE_CALL),
+    NoRecipe("distjob run", "virsh setmem", ONE_CALL),
     NoRecipe("distjob run", "compare-disks.sh", NO_WORK),
     NoRecipe("distjob run", "build.sh", "The command holds a permit, and no VM."),
     *(  # the checks at the end of a procedure
