@@ -54,7 +54,7 @@ class HeldJob:
         "watchers",
     )
 
-    def __init__(  # noqa: PLR0917  there is only one caller
+    def __init__(  # noqa: PLR0915, PLR0917  one line for each attribute, and only one caller
         self,
         key: Key,
         holder: Holder,

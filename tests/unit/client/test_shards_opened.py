@@ -231,10 +231,10 @@ def test_cancelled_close_continues_in_the_background(
             jobs._router._connections[0].close,
         )
 
-        async def slow_close() -> None:
+        async def slow_close(closer) -> None:
             started.set()
             await resume.wait()
-            await close()
+            await close(closer)
 
         monkeypatch.setattr(jobs._router._connections[0], "close", slow_close)
         closing = asyncio.create_task(jobs.close())
