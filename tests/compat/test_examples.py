@@ -36,6 +36,7 @@ WITH_PROGRAMS = [
 ]
 SLOW_PAGES = ("campaigns.md", "services.md", "tooz.md", "workers.md")
 """Every form of these pages is in the third tier."""
+STORE_ID = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
 RESIZES = {
     "reconcile": "import runpy; runpy.run_module('resize_reconcile', run_name='__main__')",
     "taskflow": "import runpy; runpy.run_module('resize_taskflow', run_name='__main__')",
@@ -170,7 +171,7 @@ def test_settings_load(text, tmp_path, monkeypatch):
     secret.write_text("redis://localhost:6379/0\n")
     text = re.sub(r'_file: *("[^"]*"|[^\s,}]+)', f"_file: {secret}", text)
     for variable in re.findall(r"\$\{(\w+)\}", text):
-        monkeypatch.setenv(variable, "10")
+        monkeypatch.setenv(variable, STORE_ID if variable == "DISTJOB_STORE_ID" else "10")
     (tmp_path / "distjob.yaml").write_text(text)
     assert load(tmp_path / "distjob.yaml").section is not None
 

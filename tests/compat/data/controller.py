@@ -532,7 +532,7 @@ class Controller:
         client = self.client
         tickets = {
             vm: client.reserve(vm, "maintenance", **OPERATION)
-            for vm in ("before", "in a step", "aborted", "finished", "removed")
+            for vm in ("before", "in a step", "aborted")
         }
         tickets["between"] = client.reserve(
             "between",
@@ -554,12 +554,14 @@ class Controller:
 
         client.begin_step("aborted", **OPERATION, step=1).end()
         client.abort("aborted", reason="a mistake")
-        client.begin_step("finished", **OPERATION, step=4).end()
-        client.end_reservation("finished", **OPERATION, last_step=4)
-        client.end_reservation("never reserved", **OPERATION, last_step=0)
-        client.discard("removed")
+        with distjob.connect(self.settings) as other:  # closing it writes its buffered history
+            for vm in ("finished", "removed"):
+                other.reserve(vm, "maintenance", **OPERATION)
+            other.begin_step("finished", **OPERATION, step=4).end()
+            other.end_reservation("finished", **OPERATION, last_step=4)
+            other.end_reservation("never reserved", **OPERATION, last_step=0)
+            other.discard("removed")
         over = ("finished", "never reserved", "removed")
-        wait_until(lambda: client.history("removed").entries[-1].by)
         return msgspec.to_builtins(
             {
                 "tickets": tickets,
