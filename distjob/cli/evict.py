@@ -10,7 +10,7 @@ import sys
 import click
 
 from distjob.cli.names import resolve, stopped_guest_hint
-from distjob.cli.options import Source, resource_option, store_options, vm_argument
+from distjob.cli.options import Line, Source, resource_option, store_options, vm_argument
 from distjob.cli.output import (
     EX_USAGE,
     exit_on_signals,
@@ -36,7 +36,7 @@ from distjob.rules.status import JobStatus, VMStatus
     type=click.Choice([slot.value for slot in Slot]),
     help="Evict the holder of this slot.",
 )
-@click.option("--ticket", metavar="ID", help='Evict one job (see "distjob status").')
+@click.option("--ticket", type=Line(), metavar="ID", help='Evict one job (see "distjob status").')
 @click.option("--all", "evict_all", is_flag=True, help="Evict all holders and waiters.")
 @click.option("--reason", default="", help="The reason, which is passed to evicted waiters.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -105,7 +105,7 @@ def evict(
         evicted = remove(name, tickets, reason=reason)
         evicted_tickets = set(map(_lasting_ticket, evicted))
         missed = [job for job in selected if _lasting_ticket(job) not in evicted_tickets]
-        holders = read(name).holders if missed else ()
+        after = read(name) if missed else status
     for job in evicted:
         description = (
             describe_job(_status_before_eviction(job, selected))
@@ -113,22 +113,27 @@ def evict(
             else f"{status_title(job)} of {job.controller}"
         )
         click.echo(printable(f"evicted: {description}"))
-    # The job of a request with limits has another ticket than the request had while it waited.
-    running = {(job.session, job.job, job.api) for job in holders}
-    begun = [
-        job for job in missed if job.slot is None and (job.session, job.job, job.api) in running
-    ]
-    adopted = [job for job in missed if _lasting_ticket(job) in map(_lasting_ticket, holders)]
-    for job in missed:
-        if job in begun:
-            fate = "is running now. Repeat the command to evict it"
-        elif job in adopted:
-            fate = "has had a new owner since. Repeat the command to evict it"
+    changes = [_describe_change(job, after) for job in missed]
+    for job, change in zip(missed, changes, strict=True):
+        if change:
+            fate = f"{change}. Repeat the command to evict it"
+        elif job.slot is None:  # it may wait for another resource, or run on its VM
+            fate = "had already left the queue"
         else:
             fate = "had already ended"
         print_message(f"{subject}: {status_title(job)} (ticket {job.ticket}) {fate}")
-    if begun or adopted or not evicted:
+    if any(changes) or not evicted:
         fail(f"{subject}: {'not every job' if evicted else 'nothing'} was evicted", 1)
+
+
+def _describe_change(job: JobStatus, after: Status) -> str:
+    """Say how a job that was not evicted continues with another ticket. Return "" if it is gone."""
+    if job.slot is not None:
+        is_adopted = _lasting_ticket(job) in map(_lasting_ticket, after.holders)
+        return "has had a new owner since" if is_adopted else ""
+    # The job of a request with limits has another ticket than the request had while it waited.
+    running = {(holder.session, holder.job, holder.api) for holder in after.holders}
+    return "is running now" if (job.session, job.job, job.api) in running else ""
 
 
 def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[JobStatus]:

@@ -19,9 +19,8 @@ import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
-from distjob._util.url import split_url
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
-from distjob._util.text import suggestion
+from distjob._util.text import path_without_line_end, suggestion, without_line_end
 from distjob._util.url import split_url
 from distjob._validation import check_not_months, parse_duration
 from distjob.cli.output import log_to_stderr
@@ -40,6 +39,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 _CONFIG, _STORE, _VERBOSE = "distjob.config", "distjob.store", "distjob.verbose"
 LITERAL = "distjob.literal"
 """The key of ``--literal`` in ``Context.meta``."""
+
+
+class Line(click.types.StringParamType):
+    """Text that cannot end in a line break, such as a URL. One from a variable is removed."""
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> str:
+        """Return the text without its line end."""
+        return without_line_end(super().convert(value, param, ctx))
+
+
+class InputPath(click.Path):
+    """The path of a file to read. A line break at its end is removed, unless that file exists."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the path without its line end."""
+        return super().convert(path_without_line_end(str(value)), param, ctx)
 
 
 # -- options before or after the subcommand -------------------------------------------------------
@@ -87,6 +104,7 @@ def _source_options(*, expose: bool) -> Callable[[F], F]:
     """
     store = click.option(
         "--store",
+        type=Line(),
         is_eager=True,
         expose_value=False,
         callback=_remember_store,
@@ -96,7 +114,7 @@ def _source_options(*, expose: bool) -> Callable[[F], F]:
     config = click.option(
         "--config",
         "source",
-        type=click.Path(path_type=Path),
+        type=InputPath(path_type=Path),
         envvar="DISTJOB_CONFIG",
         show_envvar=True,
         expose_value=expose,
@@ -419,6 +437,9 @@ hold_option = click.option(
     help="Stop COMMAND after S.",
 )
 ticket_option = click.option(
-    "--ticket", metavar="ID", help='Act only on the job with this ticket (see "distjob status").'
+    "--ticket",
+    type=Line(),
+    metavar="ID",
+    help='Act only on the job with this ticket (see "distjob status").',
 )
 """Restricts a command to the job with this id, in case another has begun since the user looked."""

@@ -69,7 +69,7 @@ def abort(
         read = yield from update_with_any_session(state, key, find)  # it may have begun meanwhile
     wall = state.clock.wall()
     if (target := read.result) is None:
-        raise WrongJob(absent_text(vm, _jobs(read).async_, ticket, "abort", wall))
+        raise WrongJob(absent_text(vm, _jobs(read), ticket, "abort", wall))
     # `state.owner` identifies this client, not the job's owner.
     request = AbortRequest(state.owner, round(wall, 3), reason)
 
@@ -87,8 +87,7 @@ def abort(
     ):
         return waiter
     if verdict is Verdict.WRONG_JOB:
-        successor = _jobs(update).async_
-        raise WrongJob(absent_text(vm, successor, target.ticket.id, "abort", wall))
+        raise WrongJob(absent_text(vm, _jobs(update), target.ticket.id, "abort", wall))
     if verdict is Verdict.BUSY:
         text = f"cannot acquire state change lock (held by monitor={shown(running.ticket.api)})"
         raise JobTimeout(
@@ -165,7 +164,7 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             yield from _confirm_removal(state, key, job)
             return job_status(key, job, Slot.ASYNC, wall, alive=False)
         if running is None or find_async_job(_jobs(update), ticket) is None:
-            raise WrongJob(absent_text(vm, running, ticket, "discard", wall))
+            raise WrongJob(absent_text(vm, _jobs(update), ticket, "discard", wall))
         # The record still names an owner. Check whether its session has ended.
         ended, _ = yield from probe(state, frozenset((running.ticket.session,)))
         if not ended:

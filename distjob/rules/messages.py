@@ -206,14 +206,25 @@ def full_text(vm: str, record: Record, ticket: Ticket, limit: int, wall: float) 
     )
 
 
-def absent_text(vm: str, running: AsyncHolder | None, ticket: str, action: str, wall: float) -> str:
+def absent_text(vm: str, record: JobRecord, ticket: str, action: str, wall: float) -> str:
     """Explain that the async job to ``action`` (adopt, discard or abort) does not exist.
 
     ``ticket`` is the ticket id by which the caller named the job, or "".
     """
-    detail = f" with ticket {shown(ticket)} (it has ended or has a new owner)" if ticket else ""
-    text = f"VM {vm!r}: there is no async job to {action}{detail}"
-    if running is None:
+    text = f"VM {vm!r}: there is no async job to {action}"
+    if ticket:
+        text += f" with ticket {shown(ticket)}"
+        for waiter in record.queue:
+            if waiter.id == ticket:
+                request = f"{_request_title(waiter)} of {owner_name(waiter.owner)}"
+                return f"{text}: the request for {request} still waits. To cancel it, use evict"
+        for slot, holder in record.holders():
+            if holder.ticket.id == ticket and slot is not Slot.ASYNC:
+                job = describe_holder(slot, holder, wall)
+                return f"{text}: that is the running {job}. To remove it by force, use evict"
+        # The ticket of a request with limits is in another record, and its job gets a new one.
+        text += " (it has ended, has another ticket now, or has limits and still waits)"
+    if (running := record.async_) is None:
         return text
     return f"{text}; found ticket {running.ticket.id}: {describe_holder(Slot.ASYNC, running, wall)}"
 
@@ -237,7 +248,7 @@ def unadoptable_text(vm: str, record: JobRecord, ticket: Ticket, last: str, wall
     """
     running = record.async_
     if running is None or last not in ("", *tickets_of(running)):
-        return absent_text(vm, running, last, "adopt", wall)
+        return absent_text(vm, record, last, "adopt", wall)
     details = describe_holder(Slot.ASYNC, running, wall)
     if running.ticket.kind is not ticket.kind:
         return f"VM {vm!r}: there is no {job_name(ticket)} to adopt; found {details}"

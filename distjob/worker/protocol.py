@@ -475,8 +475,8 @@ def _read_outcome(state: ClientState, vm: str, ticket: str) -> Op[tuple[JobOutco
         entries = yield from with_retries(state, lambda: history.read_entries(state, vm))
         if entries is None:
             raise ConfigError(
-                f"VM {vm!r}: no job has the ticket {ticket!r:.60} now, and outcomes are not kept"
-                " because the history is off; set 'history: true' for every controller"
+                f"VM {vm!r}: no accepted job has the ticket {ticket!r:.60} now, and outcomes are"
+                " not kept because the history is off; set 'history: true' for every controller"
             )
         entry = next((each for each in entries if each.ticket == ticket), None)
         # Only the tickets of owners have a dot.

@@ -10,6 +10,7 @@ mask lists the sync jobs that the async job allows. A ticket is the id of a job 
 from __future__ import annotations
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -127,7 +128,7 @@ def test_stale_ticket_argument_does_not_affect_the_next_job(clients):
     adopt = partial(b.adopt, kind=MIGRATION_OUT)
     for call in (b.abort, b.discard, adopt):
         with pytest.raises(
-            WrongJob, match=f"{old_ticket} .it has ended or has a new owner.; found"
+            WrongJob, match=f"{old_ticket} .it has ended, has another ticket .*; found"
         ):
             call("vm", ticket=old_ticket)
     current = b.status("vm").long
@@ -140,6 +141,29 @@ def test_stale_ticket_argument_does_not_affect_the_next_job(clients):
             WrongJob, match=f"there is no async job to.*{current.ticket} .it has ended"
         ):
             call("vm", ticket=current.ticket)
+
+
+def test_refusal_says_that_a_ticket_still_waits_or_runs(clients):
+    a, b = clients("a"), clients("b")
+    calls = b.abort, b.discard, partial(b.adopt, kind=MIGRATION_OUT)
+
+    def assert_refusals(ticket, expected):
+        for call in calls:
+            with pytest.raises(WrongJob, match=f"{ticket}: {expected}.*use evict$"):
+                call("vm", ticket=ticket)
+
+    with a.begin("vm", "modify") as sync, a.begin_agent("vm", "query") as agent:
+        assert_refusals(sync.ticket, "that is the running sync job 'modify'")
+        assert_refusals(agent.ticket, "that is the running agent job 'query'")
+    with a.begin_async("vm", "backup") as backup, ThreadPoolExecutor(1) as pool:
+        with backup.nested() as nested:
+            assert_refusals(nested.ticket, "that is the running sync job 'nested job of backup'")
+        request = pool.submit(a.begin_async, "vm", MIGRATION_OUT, wait=EVENT_TIMEOUT)
+        until(lambda: b.status("vm").waiters)
+        [waiter] = b.status("vm").waiters
+        assert_refusals(waiter.ticket, "the request for async migration out of a .* still waits")
+        b.evict("vm", [waiter.ticket])
+        assert isinstance(request.exception(), JobEvicted)
 
 
 def test_lease_has_the_ticket_that_status_shows_also_after_a_detach(clients):

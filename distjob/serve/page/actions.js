@@ -136,7 +136,7 @@ function evict(vm) {
     if (!tickets.length) throw new Error("Choose at least one job.");
     const waiting = vm.waiters.map((job) => job.ticket).filter((ticket) => tickets.includes(ticket));
     // The job of a request with limits has another ticket than the request had while it waited.
-    let noResult = waiting.length ? "nothing was evicted: the request no longer waits, and may be running" : undefined;
+    let noResult = waiting.length ? "nothing was evicted: the request has left this queue, and may be running or in another queue" : undefined;
     // Each step of a reserved job has another ticket, too.
     if (jobs.some((job) => job.reservation && tickets.includes(job.ticket))) noResult = "nothing was evicted: the job has ended, or another step has begun";
     await runAction("v1/evict", { vm: vm.vm, resource: vm.resource, tickets, waiting, reason: reason.value }, "evicted:", noResult);

@@ -52,6 +52,38 @@ def test_evict_spares_a_waiter_that_is_granted_during_the_prompt(config, monkeyp
         second.result().end()
 
 
+def test_evict_does_not_say_that_a_request_in_its_next_queue_has_ended(
+    config, client, monkeypatch
+) -> None:
+    def move_on(*_: object) -> None:
+        keep(client.begin("vm", "modify"))
+        first.end()
+        until(lambda: client.resource("a").idle)
+
+    with ThreadPoolExecutor() as pool:
+        first = client.acquire("a")
+        request = pool.submit(client.begin, "vm", "modify", limits={"a": 1})
+        until(lambda: client.resource("a").waiters)
+        options = ("--ticket", client.resource("a").waiters[0].ticket, "--config", config)
+        monkeypatch.setattr("distjob.cli.evict._confirm", move_on)
+        result = invoke("evict", "--resource", "a", *options)
+        [waiter] = client.status("vm").waiters
+        client.evict("vm", [waiter.ticket])
+        assert isinstance(request.exception(), errors.JobEvicted)
+    assert result.exit_code == 1
+    assert "had already left the queue" in result.stderr
+
+
+def test_refusal_allows_for_a_request_that_waits_for_a_permit(config, client) -> None:
+    with client.acquire("pool"), ThreadPoolExecutor() as pool:
+        request = pool.submit(client.begin_async, "vm", "backup", limits={"pool": 1})
+        until(lambda: client.status("vm").waiters)
+        options = ("--ticket", client.status("vm").waiters[0].ticket, "--config", config)
+        assert "has limits and still waits" in invoke("discard", "vm", *options).stderr
+        assert "was cancelled while it waited" in invoke("abort", "vm", *options).stdout
+        assert isinstance(request.exception(), errors.JobEvicted)
+
+
 def test_evict_without_a_terminal_requires_yes(config: Path) -> None:
     with connect(config) as client, client.begin("vm", "modify") as lease:
         result = invoke("evict", "vm", "--all", "--config", config)
@@ -94,7 +126,8 @@ def test_ticket_option_restricts_commands_to_that_job(config: Path, client: Clie
         trailing = ["--", "true"] if command[0] == "adopt" else []
         wrong = invoke(*command, "--ticket", "another", "--config", config, *trailing)
         assert wrong.exit_code == 1
-        expected = "with ticket another (it has ended or has a new owner); found ticket"
+        reasons = "it has ended, has another ticket now, or has limits and still waits"
+        expected = f"with ticket another ({reasons}); found ticket"
         assert expected in wrong.stderr
         assert f"ticket {ticket}" in wrong.stderr
         assert invoke(*command, "--ticket", "", "--config", config, *trailing).exit_code == 2
