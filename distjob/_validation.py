@@ -17,7 +17,7 @@ from enum import Enum, StrEnum
 from functools import cache
 from typing import TypeAlias, TypeVar
 
-from distjob._util.text import normalize_name, suggestion
+from distjob._util.text import line_break_hint, normalize_name, suggestion
 from distjob.errors import BadRequest
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
 
@@ -167,7 +167,8 @@ def check_label(name: str, label: object) -> str:
     if isinstance(label, str) and is_label(label):
         return plain_text(label)
     raise BadRequest(
-        f"{name} must be a str of at most {MAX_LABEL} printable characters, got {label!r:.80}"
+        f"{name} must be a str of at most {MAX_LABEL} printable characters,"
+        f" got {label!r:.80}{line_break_hint(label)}"
     )
 
 

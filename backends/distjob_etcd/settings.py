@@ -74,8 +74,9 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     user: Annotated[
         Word,
         msgspec.Meta(
+            extra={"one_line": True},
             description="The user name, if the server requires authentication. Its role needs "
-            "`readwrite` on the prefix `distjob/<namespace>/`."
+            "`readwrite` on the prefix `distjob/<namespace>/`.",
         ),
     ] = ""
     password: Annotated[Word, msgspec.Meta(description="The password of `user`.")] = ""
@@ -85,7 +86,8 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     server_name: Annotated[
         Word,
         msgspec.Meta(
-            description="TLS: the name in the server certificates, if it is not the host name."
+            extra={"one_line": True},
+            description="TLS: the name in the server certificates, if it is not the host name.",
         ),
     ] = ""
 

@@ -60,7 +60,10 @@ class SentinelSettings(Private, frozen=True, kw_only=True):
             description="The primary's name in the sentinels (`sentinel monitor NAME ...`).",
         ),
     ] = "distjob"
-    user: Annotated[Word, msgspec.Meta(description="ACL user for the sentinels, if any.")] = ""
+    user: Annotated[
+        Word,
+        msgspec.Meta(extra={"one_line": True}, description="ACL user for the sentinels, if any."),
+    ] = ""
     password: Annotated[Word, msgspec.Meta(description="Password for the sentinels, if any.")] = ""
 
     def __post_init__(self) -> None:
@@ -124,7 +127,11 @@ class RedisSettings(Private, frozen=True, kw_only=True):
     ] = None
     cluster: Annotated[ClusterSettings | None, msgspec.Meta(description="A Redis Cluster.")] = None
     user: Annotated[
-        Word, msgspec.Meta(description="ACL user for the data servers, unless `url` has one.")
+        Word,
+        msgspec.Meta(
+            extra={"one_line": True},
+            description="ACL user for the data servers, unless `url` has one.",
+        ),
     ] = ""
     password: Annotated[
         Word,

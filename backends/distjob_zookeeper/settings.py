@@ -48,6 +48,7 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
         ),
     ] = "localhost:2181"
     timeout: Timeout = 2.0
+    # Not "one_line": with digest, any text is a valid user, and the nodes' ACLs have that text.
     user: Annotated[
         str,
         msgspec.Meta(

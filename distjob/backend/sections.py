@@ -12,7 +12,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from distjob._util.url import split_url
+from distjob._util.text import name_invisible
 from distjob._util.url import split_url
 from distjob.backend._renamed import old_names
 
@@ -81,7 +81,7 @@ def check_stray_characters(name: str, key: str) -> None:
     """
     last = name.rpartition("/")[2]
     if invisible := [char for char in name if unicodedata.category(char) in ("Cc", "Cf")]:
-        problem = f"contains the invisible character U+{ord(invisible[0]):04X}"
+        problem = f"contains {name_invisible(invisible[0])}"
     elif name != name.strip() or last != last.strip():
         problem = "begins or ends with white space"
     elif name.endswith(("'", '"')):

@@ -10,7 +10,7 @@ import click
 
 from distjob._util.redact import redacted
 from distjob.cli.advice import AdvisingGroup
-from distjob.cli.options import Source, group_options, source_origin, store_options
+from distjob.cli.options import InputPath, Source, group_options, source_origin, store_options
 from distjob.cli.output import printable
 from distjob.config import Settings, load
 from distjob.config.backends import find
@@ -34,7 +34,7 @@ def config() -> None:
 
 
 @config.command(short_help="Check settings, and print them.")
-@click.argument("file", type=click.Path(path_type=Path), required=False)
+@click.argument("file", type=InputPath(path_type=Path), required=False)
 @click.option("--connect", is_flag=True, help="Also connect, and print the store's guarantees.")
 @store_options
 def check(file: Path | None, connect: bool, source: Source) -> None:

@@ -19,7 +19,7 @@ from distjob._status_json import with_reservations
 from distjob._util.text import suggestion
 from distjob._validation import check_vm
 from distjob.cli.names import note_names, resolve_all
-from distjob.cli.options import Seconds
+from distjob.cli.options import Line, Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
 from distjob.limits.arguments import check_resource
@@ -47,7 +47,10 @@ def filter_options(command: F) -> F:
     """Add the options that are passed to `filter_and_sort`."""
     options = (
         click.option(
-            "--controller", metavar="NAME", help="Only VMs with a job of this controller."
+            "--controller",
+            type=Line(),
+            metavar="NAME",
+            help="Only VMs with a job of this controller.",
         ),
         click.option(
             "--older-than",

@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from distjob.cli.advice import AdvisingGroup
-from distjob.cli.options import Seconds
+from distjob.cli.options import Line, Seconds
 from distjob.cli.output import printable
 from distjob.fencing import Fence, Guard
 from distjob.rules.jobs import Slot
@@ -54,7 +54,12 @@ def guard() -> None:
     "--vm", envvar="DISTJOB_VM", show_envvar=True, required=True, help='Set by "distjob run".'
 )
 @click.option(
-    "--fence", envvar="DISTJOB_FENCE", show_envvar=True, required=True, help='Set by "distjob run".'
+    "--fence",
+    type=Line(),
+    envvar="DISTJOB_FENCE",
+    show_envvar=True,
+    required=True,
+    help='Set by "distjob run".',
 )
 @click.option(
     "--separate-resources", is_flag=True, help="A VM and a resource can have the same name."

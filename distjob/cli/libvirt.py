@@ -24,7 +24,7 @@ from distjob.cli.libvirt_agent import agent, hook_settings_option, host_option
 from distjob.cli.libvirt_exec import exec_
 from distjob.cli.libvirt_setup import setup
 from distjob.cli.names import guest_name
-from distjob.cli.options import Source, group_options, store_options
+from distjob.cli.options import Line, Source, group_options, store_options
 from distjob.cli.output import (
     EX_DATAERR,
     EX_IOERR,
@@ -96,6 +96,7 @@ def hook(arguments: tuple[str, ...], source: Source) -> None:
 @click.option(
     "--connect",
     "uri",
+    type=Line(),
     default="qemu:///system",
     show_default=True,
     metavar="URI",

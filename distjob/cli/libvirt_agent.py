@@ -11,18 +11,18 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.options import Source, store_options
+from distjob.cli.options import InputPath, Line, Source, store_options
 from distjob.cli.output import mute_controller_warnings, print_note
 from distjob.client import connect
 from distjob.hypervisor.identity import identify
 from distjob.hypervisor.settings import SETTINGS_FILE
 
 host_option = click.option(
-    "--host", metavar="NAME", help="The host's name. Default: that of its hook."
+    "--host", type=Line(), metavar="NAME", help="The host's name. Default: that of its hook."
 )
 hook_settings_option = click.option(
     "--hook-settings",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=InputPath(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help=f"The hook's settings. Default: {SETTINGS_FILE}.",
 )

@@ -12,7 +12,7 @@ import msgspec
 from distjob._internal import run_with_vms_of_shard
 from distjob.cli.advice import AdvisingGroup
 from distjob.cli.names import resolve
-from distjob.cli.options import Source, group_options, location_suffix, store_options
+from distjob.cli.options import Line, Source, group_options, location_suffix, store_options
 from distjob.cli.output import (
     EX_DATAERR,
     exit_on_signals,
@@ -57,7 +57,7 @@ def placement() -> None:
 
 
 @placement.command()
-@click.option("--host", metavar="NAME", help="Only the guests that this host claims.")
+@click.option("--host", type=Line(), metavar="NAME", help="Only the guests that this host claims.")
 @_json_option
 @store_options
 def ls(host: str | None, json_: bool, source: Source) -> None:
@@ -102,7 +102,9 @@ def show(vm: str, json_: bool, source: Source) -> None:
 
 @placement.command()
 @click.argument("vm", required=False)
-@click.option("--host", required=True, metavar="NAME", help="The host that has the claim.")
+@click.option(
+    "--host", type=Line(), required=True, metavar="NAME", help="The host that has the claim."
+)
 @click.option("--all", "all_", is_flag=True, help="Release all claims of the host.")
 @click.option(
     "--machine",

@@ -11,7 +11,15 @@ from pathlib import Path
 import click
 
 from distjob._util.extras import missing_extra
-from distjob.cli.options import ListOption, PortOption, Seconds, Source, store_options
+from distjob.cli.options import (
+    InputPath,
+    Line,
+    ListOption,
+    PortOption,
+    Seconds,
+    Source,
+    store_options,
+)
 from distjob.cli.output import EX_OSERR, fail, print_message
 from distjob.config import load
 
@@ -22,6 +30,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
 @click.command()
 @click.option(
     "--host",
+    type=Line(),
     default="127.0.0.1",
     show_default=True,
     envvar="DISTJOB_SERVE_HOST",
@@ -38,7 +47,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
 )
 @click.option(
     "--tokens",
-    type=click.Path(path_type=Path),
+    type=InputPath(path_type=Path),
     envvar="DISTJOB_SERVE_TOKENS",
     metavar="FILE",
     help="The users who can abort, retry, discard and evict: one NAME TOKEN line per user.",
@@ -47,6 +56,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
     "--allow-host",
     "names",
     cls=ListOption,
+    type=Line(),
     multiple=True,
     envvar="DISTJOB_SERVE_ALLOW_HOST",
     metavar="NAME",

@@ -19,8 +19,13 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob._util.url import split_url
 from distjob._util.redact import parsing_secrets, redacted_repr
+from distjob._util.text import (
+    has_line_break,
+    line_break_hint,
+    name_invisible,
+    path_without_line_end,
+)
 from distjob._util.url import split_url
 from distjob._validation import (
     MAX_LABEL,
@@ -150,8 +155,9 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     backend: Annotated[
         str,
         msgspec.Meta(
+            extra={"one_line": True},
             description="The backend to use, which is also the name of its section. Default: the "
-            "backend of the only section, or sqlite if there is no section."
+            "backend of the only section, or sqlite if there is no section.",
         ),
     ] = "sqlite"
 
@@ -307,7 +313,8 @@ def _load(
             0,
         )
         name = "" if "backend" in builder.templates else common.backend  # may be a secret
-        raise origin.error("backend", line, backends.unknown_backend_message(name, installed))
+        message = backends.unknown_backend_message(name, installed)
+        raise origin.error("backend", line, message + line_break_hint(common.backend))
     built = {
         name: builder.build(node, backends.find(name).settings, name)
         for name, node in sections.items()
@@ -337,14 +344,14 @@ def _load(
 def _check_patterns(limits: Mapping[str, int], root: Node, origin: Origin) -> None:
     """Refuse a pattern with stray characters, which would leave its resources without a limit."""
     for pattern in limits:
-        if pattern != pattern.strip().strip(_QUOTES):
+        if pattern != pattern.strip().strip(_QUOTES) and not has_line_break(pattern):
             message = (
                 "the pattern begins or ends with white space or a quotation mark;"
                 ' write it with straight quotes, as in "*/out"'
             )
         elif hidden := next(filter(_is_invisible, _JOINER.sub("", pattern)), ""):
             message = (
-                f"the pattern has the invisible character U+{ord(hidden):04X};"
+                f"the pattern has {name_invisible(hidden)};"
                 " type it again, or write ? to match that character"
             )
         else:
@@ -489,6 +496,7 @@ def _read(source: object) -> tuple[Origin, Node]:
             "settings must be the path of a YAML file, a URL, a mapping or None,"
             f" got {type(source).__name__}{client_hint(source)}"
         )
+    fspath = path_without_line_end(fspath)
     path = Path(fspath)
     origin = Origin(fspath, path.parent)
     try:

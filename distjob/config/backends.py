@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from distjob._util.exhaustion import naming_limits
 from distjob._util.extras import missing_extra
-from distjob._util.text import suggestion
+from distjob._util.text import line_break_hint, suggestion, without_line_end
 from distjob.backend import Backend
 from distjob.backend.identity import Identity
 from distjob.backend.runtime import run_sync
@@ -130,6 +130,7 @@ def url_to_mapping(url: str) -> Mapping[str, Any]:
     Raises:
         ConfigError: The URL is invalid. The message omits it, because it may contain a password.
     """
+    url = without_line_end(url)
     scheme = url.partition(":")[0]
     schemes: list[str] = []
     for name in _candidates(scheme):
@@ -144,7 +145,7 @@ def url_to_mapping(url: str) -> Mapping[str, Any]:
             try:
                 return {"backend": name, name: parsers[scheme](url)}
             except InvalidSetting as error:
-                raise ConfigError(f"store URL: {error.right}") from None
+                raise ConfigError(f"store URL: {error.right}{line_break_hint(url)}") from None
     listed = ", ".join(f"{item}://" for item in sorted(schemes))
     raise ConfigError(
         f"unknown store URL scheme {scheme}://{suggestion(scheme, schemes)} (known: {listed})"

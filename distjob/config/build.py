@@ -2,6 +2,9 @@
 
 This module expands ``${VAR}``, reads ``K_file`` keys, and reports unknown keys and wrong types.
 Errors never include a value, because any value may be or contain a secret.
+
+A variable often ends in a line break. It is removed if the setting cannot have one. Otherwise it
+stays, because a deployment may rely on it, and a warning or the setting's own check names it.
 """
 
 from __future__ import annotations
@@ -19,9 +22,8 @@ from typing import Any, NoReturn, TypeVar, get_origin
 
 import msgspec
 
-from distjob._util.url import split_url
 from distjob._util.redact import HIDDEN, is_secret, redacted
-from distjob._util.text import suggestion
+from distjob._util.text import line_break_hint, suggestion, without_line_end
 from distjob._util.url import split_url
 from distjob._validation import check_not_months, check_wait, parse_duration
 from distjob.backend.credentials import FileText, read_text, trimmed
@@ -40,6 +42,7 @@ from distjob.config.field_types import (
     item_type,
     list_separator,
     mismatch_message,
+    takes_line_break,
     union_members,
 )
 from distjob.config.tree import Node, Origin, child_path
@@ -91,8 +94,11 @@ class Builder:
                 message = f"the environment variable {name} is empty"
                 log.warning("%s", self._origin.error(path, node.line, message))
             self.templates[path] = node.value
-            self._secrets.add(value)
-            return Node(value, node.line, node.hint, template=node.value)
+            bare = _VARIABLE.sub(
+                lambda match: without_line_end(self._substitute(match, node, path)), node.value
+            )
+            self._secrets |= {value, bare}
+            return Node(value, node.line, node.hint, node.value, None if bare == value else bare)
         else:
             if isinstance(node.value, str) and _is_unbraced_variable(node.value):
                 log.warning("%s", self._origin.error(path, node.line, _NOT_EXPANDED))
@@ -123,9 +129,11 @@ class Builder:
         Raises:
             ConfigError: The value does not match the type.
         """
+        if node.bare is not None and not takes_line_break(node.value, annotation):
+            node = _without_line_ends(node)
         value, allowed = node.value, union_members(annotation)
         if isinstance(value, list | str) and (separator := list_separator(annotation)):
-            items = value if isinstance(value, list) else [node]
+            items = map(_without_line_ends, value if isinstance(value, list) else [node])
             texts = [self.build(v, str, f"{path}[{i}]") for i, v in enumerate(items)]
             text = re.sub(f"{re.escape(separator)} +", separator, separator.join(texts))
             return self._convert(node, text, annotation, path)
@@ -213,7 +221,7 @@ class Builder:
         if isinstance(node.value, str):
             items = [node]
         elif isinstance(node.value, list) and item is not str:
-            items = node.value
+            items = [_without_line_ends(each) for each in node.value]
             texts = [each.value for each in items]
             if not all(isinstance(text, str) for text in texts) or "," not in "".join(texts):
                 return items
@@ -244,13 +252,22 @@ class Builder:
     def _build_field(self, node: Node, field: msgspec.structs.FieldInfo, path: str) -> Any:
         if is_secret(field) and isinstance(node.value, str):
             self._secrets.add(node.value)
-            if node.template is not None and (problem := _secret_problem(node.value)):
-                log.warning("%s", self._origin.error(path, node.line, problem))
+        if field.name in TLS_FILES:
+            node = self._path_node(node)
         value = self.build(node, field.type, path)
+        if isinstance(value, str) and (problem := _credential_problem(value, node, field)):
+            log.warning("%s", self._origin.error(path, node.line, problem))
         if field.name in TLS_FILES and isinstance(value, str):
             return self._find_tls_file(value, node, path)
         # msgspec may have converted a FileText to a plain str.
         return node.value if isinstance(node.value, FileText) and value == node.value else value
+
+    def _path_node(self, node: Node) -> Node:
+        """Return a path without its variables' line breaks, unless a file has that very name."""
+        if node.bare is None:
+            return node
+        exists = any(map(os.path.lexists, (node.value, self._origin.folder / node.value)))
+        return node if exists else _without_line_ends(node)
 
     def _find_tls_file(self, name: str, node: Node, path: str) -> str:
         """Return the path of a TLS file, which may be relative to the settings file."""
@@ -288,7 +305,7 @@ class Builder:
         try:
             result = msgspec.convert(value, annotation, strict=not substituted)
         except msgspec.ValidationError:
-            message = mismatch_message(value, annotation, node.hint)
+            message = mismatch_message(value, annotation, node.hint) + line_break_hint(value)
         else:
             if isinstance(result, float) and not math.isfinite(result):
                 message = f"must be {describe(annotation)}, and finite"
@@ -310,13 +327,13 @@ class Builder:
             message = f"the environment variable {name} is not set"
         if message:
             raise self._origin.error(path, node.line, message)
-        self._secrets.add(self._variables[name])
+        self._secrets |= {self._variables[name], without_line_end(self._variables[name])}
         return self._variables[name]
 
     def _empty_variable(self, text: str) -> str:
-        """Return the name of a variable in ``text`` whose value is empty, or ""."""
+        """Return the name of a variable in ``text`` that is empty or only a line break, or ""."""
         names = (name for escaped, name, _ in _VARIABLE.findall(text) if not escaped)
-        return next((name for name in names if not self._variables[name]), "")
+        return next((name for name in names if not without_line_end(self._variables[name])), "")
 
     def _node_from_file(self, field: msgspec.structs.FieldInfo, node: Node, parent: str) -> Node:
         """Return the value of ``field``, read from the file that ``node`` names."""
@@ -324,7 +341,7 @@ class Builder:
         if not isinstance(node.value, str) or not node.value:
             message = f"must be a path, got {describe_value(node.value)}"
             raise self._origin.error(path + FILE_SUFFIX, node.line, message)
-        file = self._origin.folder / node.value
+        file = self._origin.folder / self._path_node(node).value
         try:
             text = read_text(file)
         except ValueError as error:
@@ -337,7 +354,7 @@ class Builder:
             text = trimmed(text)
         self._secrets.add(text)
         self.templates[path] = HIDDEN
-        if is_secret(field) or field.encode_name in _LOGIN_KEYS:
+        if _is_credential(field):
             text = FileText.of(text, file)
         return Node(text, node.line, template=HIDDEN)
 
@@ -359,16 +376,29 @@ def _is_unbraced_variable(text: str) -> bool:
     return word.startswith("$") and bool(_VARIABLE_NAME.fullmatch(word[1:]))
 
 
-def _secret_problem(text: str) -> str:
-    """Return a warning for a secret from a variable or a file that is probably wrong, or "".
+def _without_line_ends(node: Node) -> Node:
+    if node.bare is None:
+        return node
+    return msgspec.structs.replace(node, value=node.bare, bare=None)
 
-    The secret is not changed, because the server may have got its password from the same source.
+
+def _credential_problem(text: str, node: Node, field: msgspec.structs.FieldInfo) -> str:
+    """Return a warning for a credential that is probably wrong, or "".
+
+    The value is not changed, because the server may have got it from the same source.
     """
+    stray = "begins or ends with white space or a line break, which is used as part of the value"
+    if text != without_line_end(text):
+        return stray if _is_credential(field) else ""
+    if node.template is None or not is_secret(field):  # the user can see what is written
+        return ""
     if not text:
         return "is empty"
-    if text != text.strip():
-        return "begins or ends with white space or a line break, which is used as part of the value"
-    return ""
+    return stray if text != text.strip() else ""
+
+
+def _is_credential(field: msgspec.structs.FieldInfo) -> bool:
+    return is_secret(field) or field.encode_name in _LOGIN_KEYS
 
 
 def _seconds(value: Any) -> Any:

@@ -110,6 +110,20 @@ def is_relative_to_settings(annotation: Any) -> bool:
     return bool(_meta_extra(annotation, "relative_to"))
 
 
+def takes_line_break(text: str, annotation: Any) -> bool:
+    """Return whether ``text``, which has a line break, is a possible value of the type.
+
+    A field of free text declares that it has none with ``Meta(extra={"one_line": True})``.
+    """
+    if _meta_extra(annotation, "one_line"):
+        return False
+    try:
+        msgspec.convert(text, annotation)
+    except (msgspec.ValidationError, UnicodeError):
+        return False
+    return True
+
+
 def _meta_extra(annotation: Any, name: str) -> str:
     metas = (meta for meta in get_args(annotation) if isinstance(meta, msgspec.Meta))
     return next((str(value) for m in metas if (value := (m.extra or {}).get(name))), "")

@@ -27,6 +27,8 @@ class Node(msgspec.Struct, kw_only=False):
     """Advice to append to the error if the value has the wrong type."""
     template: str | None = None
     """The text before variables were expanded; None if the value is literal."""
+    bare: str | None = None
+    """The value without the line break at the end of each variable; None if none has one."""
 
     def __repr__(self) -> str:
         return f"Node(line={self.line})"  # any value may be a secret

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
+import click
 from click.testing import CliRunner, Result
 
 from distjob.cli.app import cli
@@ -27,6 +28,19 @@ def invoke(*args: object) -> Result:
         return CliRunner().invoke(cli, words)
     # By default, click 8.1 writes stderr into stdout.
     return _ResultOfClick81(**vars(CliRunner(mix_stderr=False).invoke(cli, words)))
+
+
+def commands(group: click.Group) -> dict[str, click.Command]:
+    """Return all commands under ``group``, also hidden ones, by names such as "config path"."""
+    found, context = {}, click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        assert command is not None
+        if isinstance(command, click.Group):
+            found |= {f"{name} {inner}": each for inner, each in commands(command).items()}
+        else:
+            found[name] = command
+    return found
 
 
 def python(script: str) -> subprocess.CompletedProcess[str]:

@@ -208,7 +208,7 @@ def test_unusable_settings_file_is_reported(tmp_path: Path, write: Write) -> Non
     assert f"is an SQLite store, not a settings file; give the URL sqlite://{tmp_path}/" in message
     assert "got int" in error_of(3)
     assert "did you mean 'redis'?" in error_of(f"Redis://u:{SECRET}@h")
-    assert "u:***@h" in error_of(f"redis:/u:{SECRET}@h")
+    assert "redis:***@h" in error_of(f"redis:/u:{SECRET}@h")
     assert "for a server give its URL, such as redis://" in error_of("localhost:6379")
 
 

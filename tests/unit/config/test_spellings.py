@@ -162,7 +162,8 @@ def test_a_variable_in_a_limits_pattern_is_expanded(monkeypatch):
     [
         ("${UNSET_NODE}/out", "a", "UNSET_NODE is not set"),
         ("${NODE}/out", "", "NODE is empty"),
-        ("${NODE}/out", "a\r", r"invisible character U\+000D"),
+        ("${NODE}/out", "a\r", r"the line break U\+000D"),
+        ("b/${NODE}", "out\n", r"the line break U\+000A"),
         ("${NODE}/out", "b", "is given twice"),
         ("*/out\u200b", "", r"invisible character U\+200B"),
         ("\ufeff*/out", "", r"invisible character U\+FEFF"),

@@ -8,7 +8,7 @@ from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_zookeeper import ZookeeperSettings
 
-STRAY = ["{}\r", "{}\n", "{}\r\n", "{} ", "{}\t", " {}", "{}\xa0", "\ufeff{}", "{}\u200b", '"{}"']
+STRAY = ["\n{}", "{}\nx", "{} \n", "{} ", "{}\t", " {}", "{}\xa0", "\ufeff{}", "{}\u200b", '"{}"']
 SELECTORS = {
     "namespace": ("prod", lambda value: {"namespace": value}),
     "absolute path": ("/srv/jobs.db", lambda value: {"sqlite": {"path": value}}),
