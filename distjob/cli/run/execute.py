@@ -11,13 +11,16 @@ from __future__ import annotations
 import errno
 import os
 import re
+import socket
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
+from distjob._internal import run_on_shard_of
 from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, fail, print_message
 from distjob.cli.run.enclosing import enclosing_advice
 from distjob.cli.run.supervise import RENEWAL_INTERVAL, Outcome, supervise
@@ -28,8 +31,11 @@ from distjob.errors import DistjobError, JobTimeout, LeaseLost
 from distjob.hooks import Event, Waiting
 from distjob.hooks.logs import LogHook
 from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease
-from distjob.limits.kind import MAX_NAMED_HOLDERS
+from distjob.limits.kind import MAX_NAMED_HOLDERS, RESOURCE
+from distjob.protocol.update import read_record
+from distjob.rules.keys import Key
 from distjob.rules.messages import job_title, owner_name
+from distjob.rules.vm import VM
 
 _JOB_VARIABLES = re.compile(
     r"DISTJOB_(COUNT|PHASE|PROGRESS|ABORT|(VM|JOB|SLOT|TICKET|TOKEN|FENCE)(_\d+)?)"
@@ -287,31 +293,49 @@ def _report_holders(client: Client, lease: Lease) -> None:
             print_message(f"VM {lease.vm!r}: {holder} holds {other.job} now, token {other.token}")
 
 
-def _report_waiting(event: Event) -> None:
-    """On a terminal, report the blocking jobs, so that the wait does not look like a hang."""
-    if isinstance(event, Waiting) and sys.stderr.isatty():
-        blockers = [
-            f"{job_title(job.job, job.job_name)} of {owner_name(job.owner)}, {job.api}"
-            for job in event.blockers
-        ]
-        if (more := len(blockers) - MAX_NAMED_HOLDERS) > 0:
-            blockers[-more:] = [f"{more} more"]
-        print_message(
-            f"{'resource' if event.resource else 'VM'} {event.vm!r}: {event.job} waits for"
-            f" {'; '.join(blockers) or 'earlier requests'}"
-        )
-        if advice := enclosing_advice(job.owner for job in event.blockers):
+def _report_waiting(client: Client, event: Waiting) -> None:
+    """Report the blocking jobs, so that the wait does not look like a hang."""
+    blockers = [
+        f"{job_title(job.job, job.job_name)} of {owner_name(job.owner)}, {job.api}"
+        for job in event.blockers
+    ]
+    if (more := len(blockers) - MAX_NAMED_HOLDERS) > 0:
+        blockers[-more:] = [f"{more} more"]
+    print_message(
+        f"{'resource' if event.resource else 'VM'} {event.vm!r}: {event.job} waits for"
+        f" {'; '.join(blockers) or 'earlier requests'}"
+    )
+    # A hook must not wait for the store.
+    threading.Thread(target=_report_enclosing, args=(client, event), daemon=True).start()
+
+
+def _report_enclosing(client: Client, event: Waiting) -> None:
+    """Print the `enclosing_advice`. The event does not say whether a blocking job has an owner."""
+    if all(job.owner.host != socket.gethostname() for job in event.blockers):
+        return
+    key, tokens = (
+        Key(RESOURCE if event.resource else VM, event.vm),
+        {job.token for job in event.blockers},
+    )
+    with suppress(DistjobError):  # the request itself reports an outage
+        record = run_on_shard_of(client, key.name, lambda state: read_record(state, key)).record
+        if advice := enclosing_advice(job for _, job in record.holders() if job.token in tokens):
             print_message(advice)
 
 
 @contextmanager
 def open_client(settings: Settings) -> Iterator[Client]:
     """Yield a client. An error while closing it is printed, but does not change the exit code."""
-    client = connect(settings, hooks=[LogHook(), _report_waiting])
+
+    def report_waiting(event: Event) -> None:
+        if isinstance(event, Waiting) and sys.stderr.isatty():
+            _report_waiting(client, event)
+
+    client = connect(settings, hooks=[LogHook(), report_waiting])
     try:
         yield client
     except JobTimeout as error:
-        if advice := enclosing_advice(holder.ticket.owner for holder in error.blockers):
+        if advice := enclosing_advice(error.blockers):
             error.add_note(advice)
         raise
     finally:

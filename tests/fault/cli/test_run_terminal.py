@@ -117,6 +117,23 @@ def test_waiting_run_prints_the_blocking_job(harness: RunHarness, terminal: Term
     assert run.wait(TIMEOUT) == 0
 
 
+def test_waiting_run_names_a_parent_only_if_that_owns_the_job(
+    harness: RunHarness, terminal: Terminal
+) -> None:
+    with harness.client() as holder:
+        with holder.begin("vm", "modify"):
+            run = run_on_terminal(harness, terminal, "true")
+            terminal.read_until("is a parent of this process.*without the inner call of distjob")
+        assert run.wait(TIMEOUT) == 0
+        holder.begin_async("vm", "backup").detach()
+        run = run_on_terminal(harness, terminal, "echo", "ran")
+        terminal.read_until("waits for async backup")
+        holder.discard("vm")
+    terminal.read_until("(?s)waits for async backup.*ran")
+    assert terminal.output.count("is a parent") == 1
+    assert run.wait(TIMEOUT) == 0
+
+
 def test_ctrl_z_does_not_suspend_the_command(harness: RunHarness, terminal: Terminal) -> None:
     script = "echo ready; read line; echo got-$line"
     run = run_on_terminal(harness, terminal, "sh", "-c", script)
