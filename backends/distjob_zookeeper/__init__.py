@@ -12,6 +12,7 @@ No acknowledged write is lost as long as a majority of the servers keeps its dis
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from distjob._util.moved import moved_modules
@@ -30,6 +31,8 @@ def _parse_url(url: str) -> Mapping[str, str]:
     parts = url_parts(url, expected)
     if not parts.hosts:
         raise InvalidSetting("", f"must be {expected}")
+    if re.search(r"@[^/]*:[0-9]+(/|\Z)", parts.path):  # a "/" in the password has ended the hosts
+        raise InvalidSetting("", "special characters in user and password must be percent-encoded")
     return {"hosts": ",".join(parts.hosts) + parts.path.rstrip("/"), **parts.login}
 
 

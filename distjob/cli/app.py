@@ -104,10 +104,11 @@ class _Group(AdvisingGroup):
             notes = getattr(error, "__notes__", ())
             fail("; ".join((str(error), *notes)), exit_code(error))
         except click.UsageError as error:
-            if "://" in error.message:  # click quotes a store's URL that lacks its --store
-                from distjob._util.redact import redacted  # imported late: --help needs no msgspec
+            from distjob._util.redact import redacted  # imported late: --help needs no msgspec
 
-                error.message = redacted(error.message)
+            # click quotes a store's URL that lacks its --store.
+            if "://" in (message := error.format_message()) and redacted(message) != message:
+                raise click.UsageError(redacted(message), error.ctx) from None
             raise
         except KeyboardInterrupt:
             fail("interrupted", 130)  # 128 + SIGINT, as shells report it

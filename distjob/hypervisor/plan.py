@@ -19,9 +19,9 @@ from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from distjob._util.url import split_url
 from distjob import __version__
 from distjob._util.extras import missing_extra
+from distjob._util.redact import redacted
 from distjob._util.url import split_url
 from distjob.backend.findings import Finding, danger, warning
 from distjob.errors import ConfigError
@@ -250,8 +250,9 @@ class Plan:
             real = path.resolve() if self._tree.is_live and path.is_absolute() else path
             is_hidden = any(one.is_relative_to(tmp) for one in (path, real) for tmp in _TEMPORARY)
             if is_hidden and self._has_units:
+                name = redacted(str(path))  # it may be a URL that was given as a file
                 self._report_missing(
-                    f"the units cannot see {path}, because it is in a temporary folder",
+                    f"the units cannot see {name}, because it is in a temporary folder",
                     "move it to /etc or /opt",
                 )
 
