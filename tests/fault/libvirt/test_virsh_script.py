@@ -94,7 +94,8 @@ def test_libvirt_refuses_a_snapshot_during_the_copy_of_a_killed_script(backup) -
     assert "cannot acquire state change lock" in snapshot.output
 
 
-def test_result_of_an_earlier_backup_does_not_count_when_a_poll_fails(backup, scene) -> None:
+@pytest.mark.parametrize("fault", ["failed poll", "power-off", "restart"])
+def test_result_of_an_earlier_backup_does_not_count(backup, scene, fault) -> None:
     target = f"<target file='{backup.folder.parent}/other'/>"
     backup.folder.parent.chmod(0o777)
     disks = f"<disks><disk name='vdb' type='file'>{target}</disk></disks>"
@@ -104,7 +105,11 @@ def test_result_of_an_earlier_backup_does_not_count_when_a_poll_fails(backup, sc
     process = backup.start()
     assert scene.await_point(process)
 
-    scene.go_on(fail=True)
+    if fault != "failed poll":
+        backup.guest.destroy()
+    if fault == "restart":
+        backup.guest.create()
+    scene.go_on(fail=fault == "failed poll")
 
     assert_has_failed_without_a_trace(backup, process)
 
