@@ -9,7 +9,7 @@ import sys
 
 import click
 
-from distjob.cli.names import resolve, stopped_guest_hint
+from distjob.cli.names import resolve, uuid_hint
 from distjob.cli.options import Line, Source, resource_option, store_options, vm_argument
 from distjob.cli.output import (
     EX_USAGE,
@@ -86,9 +86,7 @@ def evict(
         subject, selected = describe_subject(status), _select_jobs(status, slot, ticket)
         if not selected:
             cause = _describe_no_match(status, slot, ticket)
-            hint = (
-                "" if resource else _resource_hint(client, vm) or stopped_guest_hint(client, name)
-            )
+            hint = "" if resource else _resource_hint(client, vm) or uuid_hint(client, name)
             fail(f"{subject}: there is nothing to evict: {cause}{hint}", 1)
         if not yes:
             _confirm(subject, selected)

@@ -35,14 +35,14 @@ def resolve_all(client: Client, names: Sequence[str]) -> list[str]:
 
 @contextmanager
 def advising_uuid(client: Client, vm: str) -> Iterator[None]:
-    """Add the `stopped_guest_hint` to a `WrongJob` that leaves the block."""
+    """Add the `uuid_hint` to a `WrongJob` that leaves the block."""
     try:
         yield
     except WrongJob as error:
-        raise WrongJob(f"{error}{stopped_guest_hint(client, vm)}") from None
+        raise WrongJob(f"{error}{uuid_hint(client, vm)}") from None
 
 
-def stopped_guest_hint(client: Client, vm: str) -> str:
+def uuid_hint(client: Client, vm: str) -> str:
     """Return a further sentence if the idle ``vm`` may be a guest with a job, or else "".
 
     The store has a guest's name only while the guest runs on a host with the hook, or in a label.

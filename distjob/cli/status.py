@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 
 from distjob.cli.filters import column_options, read_conflicts, read_statuses
-from distjob.cli.names import stopped_guest_hint
+from distjob.cli.names import uuid_hint
 from distjob.cli.options import (
     Source,
     complete_vms,
@@ -71,7 +71,7 @@ def status(
         conflicts = [] if resource else read_conflicts(client, statuses if vms else None)
         # The hint costs a scan, which a script that polls an idle VM must not pay.
         wants_hint = len(vms) == 1 and not resource and sys.stdout.isatty()
-        hint = stopped_guest_hint(client, name_of(statuses[0])) if wants_hint else ""
+        hint = uuid_hint(client, name_of(statuses[0])) if wants_hint else ""
     if json_:
         from distjob.cli.output.json_format import status_json
 
