@@ -81,6 +81,13 @@ class Context(NamedTuple):
     """Tells the worker that another job may start."""
 
 
+class _RunningHandler:
+    """Makes a closing client warn of a handler, as it does of a block in another thread or task."""
+
+    def has_other_than(self, _caller: object, /) -> bool:
+        return True
+
+
 class Attempt:
     """One adoption of an accepted job, until the job is ended, detached or lost."""
 
@@ -154,6 +161,7 @@ class Attempt:
         lease, call = self._lease, self._context.call
         await self._perform(self._start_timer())
         self._is_in_handler = True
+        blocks, self._held.blocks = self._held.blocks, _RunningHandler()
         try:
             lease.check()
             error = await call(handler, lease)
@@ -164,6 +172,7 @@ class Attempt:
         except DistjobError as raised:
             error = raised
         self._is_in_handler = False
+        self._held.blocks = blocks
         await self._perform(self._pause_timer())
         return self._ending(error)
 

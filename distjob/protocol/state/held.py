@@ -177,7 +177,7 @@ class HeldJob:
 class Blocks(Protocol):
     """The ``with`` blocks that rely on a job."""
 
-    def has_other_than(self, caller: object) -> bool:
+    def has_other_than(self, caller: object, /) -> bool:
         """Return whether a block is open in a thread or task other than ``caller``."""
 
 

@@ -57,6 +57,34 @@ def test_stop_keeps_the_job_until_its_thread_has_ended(
     asyncio.run(main())
     assert states == ["running"]
     assert jobs.status("vm").long.awaits_worker
+    assert "still work on" not in caplog.text
+
+
+def test_close_after_a_second_cancellation_names_the_vm_of_a_running_handler(
+    jobs, settings, monkeypatch, caplog
+):
+    monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
+    worker.accept(jobs, "vm", "backup")
+    started, may_return = threading.Event(), threading.Event()
+
+    def step():
+        started.set()
+        may_return.wait(TIMEOUT)
+
+    async def main():
+        async with distjob.aio.connect(settings) as client:
+            work = asyncio.create_task(
+                aio.run(client, {"backup": lambda _: asyncio.to_thread(step)})
+            )
+            await asyncio.to_thread(started.wait, TIMEOUT)
+            work.cancel()
+            await asyncio.to_thread(until, lambda: "stops once" in caplog.text)
+            work.cancel()
+            await asyncio.wait([work])
+        may_return.set()
+
+    asyncio.run(main())
+    assert "other threads or tasks still work on VM 'vm'" in caplog.text
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
