@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -285,3 +286,22 @@ def test_adopter_that_has_lost_the_job_leaves_the_permits_to_the_next_owner(a, b
     with taken[0] as job:
         job.check(ask=True)
     assert remains(b) == {}
+
+
+def test_failed_migrations_block_their_host_until_one_is_discarded(a, b):
+    """The warning beside the example in docs/howto/limits.md, and its two remedies."""
+
+    def migration(vm):
+        options = {"on_owner_loss": "orphan", "on_error": "detach", "wait": 0}
+        return a.begin_async(vm, OUT, limits={"host-a/out": 2}, **options)
+
+    with migration("vm-0"), suppress(OSError):
+        raise OSError("the target has refused the migration")
+    for vm in ("vm-1", "vm-2"):
+        leave(migration(vm), OSError("the connection was lost"))
+    with pytest.raises(JobTimeout, match="host-a/out"):
+        migration("vm-3")
+
+    assert sorted(orphan.vm for orphan in b.orphans()) == ["vm-1", "vm-2"]
+    b.discard("vm-1")
+    migration("vm-3").end()
