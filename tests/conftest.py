@@ -9,6 +9,7 @@ pytest_plugins = (
     "support.plugins.seeds",
     "support.fixtures.clock",
     "support.fixtures.concurrency",
+    "support.fixtures.databases",
     "support.fixtures.pool",
     "support.fixtures.telemetry",
     "support.fixtures.tls",

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import shlex
 import signal
-import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -22,19 +19,9 @@ import distjob
 from distjob import Job
 from support.fixtures.stores import settings_of
 from support.plugins.processes import started
-from support.production import blocks_of
 from support.servers import RedisServer, free_port
-from support.servers.plan import skip_missing
+from support.services_guide import example, is_listening, server_command
 from support.wait import until
-
-PAGE = Path(__file__).parent.parent.parent / "docs" / "howto" / "services.md"
-
-
-def _example_containing(marker: str) -> str:
-    """Return the page's only Python example that contains ``marker``."""
-    examples = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-    (code,) = [example for example in examples if marker in example]
-    return str(code)
 
 
 @pytest.fixture
@@ -51,7 +38,7 @@ def test_celery_example_finishes_its_tasks_and_closes_its_client_in_every_pool(
 ) -> None:
     """The worker gets SIGTERM while its last task waits for a job."""
     settings.write_text(f"namespace: celery\nbackend: redis\nredis: {{url: {redis_server.url}}}\n")
-    patient = _example_containing("Celery(").replace("wait=5", "wait=60")
+    patient = example("services", "Celery(").replace("wait=5", "wait=60")
     (settings.parent / "tasks.py").write_text(patient)
     log = settings.parent / "worker.log"
     options = [f"--pool={pool}", "--concurrency=2", "--without-mingle", "--without-gossip"]
@@ -92,31 +79,23 @@ def store(request, settings, fresh_namespace):
     return settings
 
 
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
 @contextmanager
 def serving(heading, code, *, without=""):
     """Run ``code`` with the command under ``heading``, and yield a function that sends requests."""
-    [command], port = blocks_of("howto/services.md", heading), free_port()
-    name, *options = shlex.split(command.replace("8000", str(port)).replace(without, ""))
-    if not (program := Path(sys.executable).with_name(name)).exists():
-        skip_missing(f"no {name}: pip install {name}")
+    command = server_command(heading, port := free_port(), without=without)
     Path("web.py").write_text(code)
 
-    def resume(vm):
+    def post(vm, action="disks"):
         with closing(HTTPConnection("127.0.0.1", port, timeout=100)) as connection:
-            connection.request("POST", f"/vms/{vm}/resume")
+            connection.request("POST", f"/vms/{vm}/{action}")
             response = connection.getresponse()
             return response.status, response.read().decode()
 
     home = {"HOME": str(Path.cwd()), "XDG_RUNTIME_DIR": str(Path.cwd())}  # for gunicorn's socket
-    with subprocess.Popen([program, *options], env=os.environ | home, process_group=0) as server:
+    with subprocess.Popen(command, env=os.environ | home, process_group=0) as server:
         try:
             until(lambda: is_listening(port), 60)
-            yield resume
+            yield post
             server.terminate()
             assert server.wait(60) == 0
         finally:
@@ -138,53 +117,72 @@ def serving(heading, code, *, without=""):
         ),
     ],
 )
+@pytest.mark.usefixtures("vms_database")
 def test_each_worker_of_the_django_example_has_its_own_session(store, heading, without, at_import):
-    code = _example_containing("django").replace("wait=5", "wait=60") + at_import
+    code = example("services", "django").replace("wait=5", "wait=60") + at_import
     with (
         distjob.connect(store) as jobs,
         ThreadPoolExecutor(4) as pool,
-        serving(heading, code, without=without) as resume,
+        serving(heading, code, without=without) as post,
     ):
-        assert resume("other/vm")[0] == 200
+        assert post("other/vm")[0] == 200
         with jobs.begin("vm", Job.MODIFY):
-            requests = [pool.submit(resume, "vm") for _ in range(4)]
+            requests = [pool.submit(post, "vm") for _ in range(4)]
             until(lambda: len(jobs.status("vm").waiters) == 4, 60)
             waiters = jobs.status("vm").waiters
         assert len({one.pid for one in waiters}) == len({one.session for one in waiters}) == 4
         assert [request.result()[0] for request in requests] == [200] * 4
+        assert {json.loads(request.result()[1])["disk"] for request in requests} == {0, 1, 2, 3}
         assert jobs.list() == []
 
 
-@pytest.mark.parametrize(("server", "framework"), [("gunicorn", "django"), ("uvicorn", "fastapi")])
-def test_web_example_refuses_a_busy_vm_without_naming_hosts(settings, server, framework):
-    with (
-        distjob.connect(settings) as jobs,
-        serving(server, _example_containing(framework)) as resume,
-    ):
+@pytest.mark.parametrize(
+    ("server", "markers", "action", "result"),
+    [
+        pytest.param("gunicorn", ["django"], "disks", {"disk": 0}, id="django"),
+        pytest.param("gunicorn", ["flask"], "disks", {"disk": 0}, id="flask"),
+        pytest.param("uvicorn", ["FastAPI("], "resume", {"resumed": "vm"}, id="fastapi"),
+        pytest.param("uvicorn", ["FastAPI(", "AsyncSession"], "disks", {"disk": 0}, id="session"),
+    ],
+)
+@pytest.mark.usefixtures("vms_database")
+def test_web_example_refuses_a_busy_vm_without_naming_hosts(
+    settings, server, markers, action, result
+):
+    code = "".join(example("services", marker) for marker in markers)
+    with distjob.connect(settings) as jobs, serving(server, code) as post:
         with jobs.begin("vm", Job.MODIFY):
             [holder] = jobs.status("vm").holders
-            status, body = resume("vm")
+            status, body = post("vm", action)
         assert status == 409
         [blocker] = json.loads(body)["jobs"]
         assert blocker.keys() == holder.public().keys()
         assert "modify" in blocker.values()
         assert holder.host not in blocker.values()
 
-        status, body = resume("vm")
-        assert (status, json.loads(body)) == (200, {"resumed": "vm"})
+        status, body = post("vm", action)
+        assert (status, json.loads(body)) == (200, result)
 
 
-def test_sigterm_example_finishes_its_change_and_cancels_a_wait(settings):
+def test_django_example_reports_a_missing_decorator(settings, vms_database):
+    code = example("services", "django").replace("@transaction.non_atomic_requests\n", "")
+    with serving("gunicorn", code) as post:
+        assert post("vm")[0] == 500
+    assert vms_database.query("SELECT * FROM disks") == []
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_shutdown_example_finishes_its_change_and_cancels_a_wait(settings, number):
     settings.write_text(settings.read_text() + "session: {ttl: 600}\njob: {wait: 600}\n")
-    command = [sys.executable, "-c", _example_containing("signal.signal")]
+    command = [sys.executable, "-c", example("services", "def main")]
     with distjob.connect(settings) as jobs:
         with started(command, stdout=subprocess.PIPE, text=True) as holder:
             assert holder.stdout.readline() == "changing\n"
-            holder.terminate()
+            holder.send_signal(number)
             assert holder.stdout.read().endswith("changed\n")
             assert holder.wait(60) == 0
         with jobs.begin("vm-42", Job.MODIFY, wait=0), started(command) as waiter:
             until(lambda: jobs.status("vm-42").waiters, 60)
-            waiter.terminate()
+            waiter.send_signal(number)
             assert waiter.wait(60) == 0
         assert jobs.status("vm-42").idle

@@ -88,6 +88,18 @@ class MigrationWithLimits(PrintedSteps):
     steps = (("start", 'print("migrate")'), ("wait for the end", 'print("migrate")'))
 
 
+class GroupSnapshot(PrintedSteps):
+    name = "group snapshot"
+    sources = (("docs/howto/jobs.md", "snapshot db-1"),)
+    vm = "app-1"
+    begins = 'distjob.Client, "begin_many"'
+    steps = (("app", 'print("snapshot app-1'), ("db", 'print("snapshot db-1'))
+
+    def follow_advice(self):
+        for self.vm in ("db-1", "app-1"):
+            super().follow_advice()
+
+
 class TutorialController(Program):
     """Each line that the controller appends is a complete change."""
 

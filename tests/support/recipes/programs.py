@@ -15,6 +15,7 @@ RECIPES = [
     plain_programs.MigrationWithMask,
     plain_programs.HandOver,
     plain_programs.MigrationWithLimits,
+    plain_programs.GroupSnapshot,
     plain_programs.TutorialController,
     plain_programs.FlaskService,
     plain_programs.HandlerUnderTest,
@@ -31,6 +32,7 @@ ONE_STEP = "each job has one step"
 NO_WORK = "it shows how jobs are granted or reported, and does no work on a VM"
 A_TEST = "it is a test, which does no work on a VM"
 ON_ITS_ENGINE = "an engine repeats its steps, so tests/fault/test_engines.py interrupts it"
+OUTLASTING = "it has one step, which tests/fault/test_outlasting_work.py interrupts"
 
 NO_RECIPES = [
     NoRecipe("docs/examples/engines/resize_celery.py", "begin_step", ON_ITS_ENGINE),
@@ -42,15 +44,18 @@ NO_RECIPES = [
     NoRecipe("docs/explanation/fencing.md", "def add_memory", "its work is one transaction"),
     NoRecipe("docs/howto/async-jobs.md", "wait_abort", "it reports the progress of one step"),
     NoRecipe("docs/howto/async-jobs.md", "jobs.orphans()", NO_WORK),
-    NoRecipe("docs/howto/asyncio.md", "cancel_if_lost", ONE_STEP),
+    NoRecipe("docs/howto/asyncio.md", "def resize", ONE_STEP),
+    NoRecipe("docs/howto/asyncio.md", "def in_thread", OUTLASTING),
+    NoRecipe("docs/howto/asyncio.md", "def copy_disk", OUTLASTING),
     NoRecipe("docs/howto/coming-from.md", "old_lock", ONE_STEP),
     NoRecipe("docs/howto/engines.md", "resize-17", NO_WORK),
     NoRecipe("docs/howto/errors.md", "def resize", ONE_STEP),
+    NoRecipe("docs/howto/errors.md", "def copy_disk", OUTLASTING),
     NoRecipe("docs/howto/history.md", "jobs.history(", NO_WORK),
     NoRecipe("docs/howto/history.md", "audit_hook", NO_WORK),
     NoRecipe("docs/howto/jobs.md", "held for", ONE_STEP),
     NoRecipe("docs/howto/jobs.md", "try_begin", NO_WORK),
-    NoRecipe("docs/howto/jobs.md", "begin_many", NO_WORK),
+    NoRecipe("docs/howto/jobs.md", "AgentJob.MODIFY", NO_WORK),
     NoRecipe("docs/howto/libvirt.md", "distjob.libvirt.install(", "it makes one change"),
     NoRecipe("docs/howto/limits.md", "template-7", ONE_STEP),
     NoRecipe("docs/howto/limits.md", "two holders", NO_WORK),
@@ -60,10 +65,12 @@ NO_RECIPES = [
     NoRecipe("docs/howto/metrics.md", "def alert", NO_WORK),
     NoRecipe("docs/howto/quickstart.md", "holding", NO_WORK),
     NoRecipe("docs/howto/services.md", "FastAPI(", ONE_STEP),
-    NoRecipe("docs/howto/services.md", "django", ONE_STEP),
-    NoRecipe("docs/howto/services.md", "def attach", ONE_STEP),
+    NoRecipe("docs/howto/services.md", "AsyncSession", OUTLASTING),
+    NoRecipe("docs/howto/services.md", "django", OUTLASTING),
+    NoRecipe("docs/howto/services.md", "flask", OUTLASTING),
+    NoRecipe("docs/howto/services.md", "ThreadPool", OUTLASTING),
     NoRecipe("docs/howto/services.md", "Celery(", ONE_STEP),
-    NoRecipe("docs/howto/services.md", "signal.signal", ONE_STEP),
+    NoRecipe("docs/howto/services.md", "def main", ONE_STEP),
     NoRecipe("docs/howto/testing.md", "test_busy_vm", A_TEST),
     NoRecipe("docs/howto/testing.md", "test_service_uses", A_TEST),
     NoRecipe("docs/howto/testing.md", "test_on_asyncio", A_TEST),
