@@ -5,9 +5,11 @@ In each case a rival waits in the VM's queue for a ``modify``, and all changes p
 
 import re
 import runpy
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +18,7 @@ import distjob
 from distjob.fencing import Guard
 from support.engines import (
     EXAMPLES,
+    PATIENCE,
     UNWRAPPED,
     VM,
     Celery,
@@ -192,6 +195,29 @@ def test_cancelled_workflow_is_rolled_back_after_its_running_step(prepare):
     engine.await_event("before step 4")
     engine.note("disturbed")
     check_end(engine, ["stop", "resize", "restore"], "CANCELED")
+
+
+@third_tier
+@pytest.mark.parametrize("waits_for_thread", [True, False])
+def test_ctrl_c_of_the_worker_ends_no_step_before_its_thread(prepare, waits_for_thread):
+    engine = prepare(Temporal, "cancel")
+    replace_in(engine.program, "TIMEOUT = 60", "TIMEOUT = 600")
+    handler = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)"
+    replace_in(engine.program, "    asyncio.run(", f"    {handler}; asyncio.run(")
+    if not waits_for_thread:
+        replace_in(engine.program, "await in_thread(", "await asyncio.to_thread(")
+    start_with_rival(engine)
+    engine.await_event("in resize")
+    repeat = partial(engine.jobs.begin_step, VM, operation=engine.operation, step=2)
+
+    engine.worker.send_signal(signal.SIGINT)
+    if waits_for_thread:
+        with pytest.raises(distjob.JobTimeout):
+            repeat(wait=3)
+        engine.note("disturbed")
+
+    with repeat(wait=PATIENCE):
+        assert engine.landed == (["stop", "resize"] if waits_for_thread else ["stop"])
 
 
 @third_tier

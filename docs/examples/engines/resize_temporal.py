@@ -3,6 +3,8 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
 from datetime import timedelta
 
 from temporalio import activity, workflow
@@ -21,6 +23,17 @@ WAIT, HOLD = TIMEOUT / 4, TIMEOUT * 3 / 4
 RETRY = RetryPolicy(maximum_attempts=10, non_retryable_error_types=["NoMemory", "StepRefused"])
 
 
+async def in_thread(function: Callable, *args: object) -> None:
+    """Call the function in a thread, and wait for it even if the activity is cancelled."""
+    call = asyncio.get_running_loop().run_in_executor(None, copy_context().run, function, *args)
+    try:
+        await asyncio.shield(call)
+    finally:
+        while not call.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([call])
+
+
 @activity.defn
 async def reserve(vm: str, operation: str) -> None:
     await jobs.reserve(vm, "maintenance", operation=operation, api="resize", wait=WAIT)
@@ -31,7 +44,7 @@ async def step(vm: str, operation: str, number: int, action: str, memory: int) -
     async with jobs.begin_step(vm, operation=operation, step=number, wait=WAIT, hold=HOLD) as lease:
         if lease.abort_requested and action != "restore":
             raise ApplicationError("the resize was aborted", non_retryable=True)
-        await asyncio.to_thread(hypervisor.call, vm, action, memory, lease.fence)
+        await in_thread(hypervisor.call, vm, action, memory, lease.fence)
 
 
 @activity.defn
