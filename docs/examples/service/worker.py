@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-from contextlib import suppress
 
 import hypervisor
 from database import fenced
@@ -54,11 +53,14 @@ async def migrate(job: aio.AsyncJobLease) -> None:
 
 
 async def main() -> None:
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-    async with aio.connect("distjob.yaml") as jobs:
+    stopping = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    async with aio.connect("distjob.yaml") as jobs, asyncio.TaskGroup() as tasks:
         print("the worker is ready", flush=True)
-        await worker.run(jobs, {"migration out": migrate})
+        work = tasks.create_task(worker.run(jobs, {"migration out": migrate}))
+        await stopping.wait()
+        work.cancel()
 
 
-with suppress(asyncio.CancelledError, KeyboardInterrupt):
-    asyncio.run(main())
+asyncio.run(main())
