@@ -15,7 +15,6 @@ from urllib.parse import unquote
 
 import msgspec
 
-from distjob._util.url import split_url
 from distjob._util.redact import Secret
 from distjob._util.text import suggestion
 from distjob._util.url import split_url

@@ -17,7 +17,6 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
-from distjob._util.url import split_url
 from distjob._util import clock
 from distjob._util.libvirt_keepalive import keepalive_for
 from distjob._util.url import split_url

@@ -14,7 +14,6 @@ from typing import cast
 import yaml
 
 from distjob._util.url import split_url
-from distjob._util.url import split_url
 from distjob.backend.findings import Finding, warning
 from distjob.config.backends import url_to_mapping
 from distjob.hypervisor.files import Tree

@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import Any, TypeAlias, TypeVar, cast
 from weakref import WeakSet
 
-from distjob._util.url import split_url
 from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob._util.locks import signal_safe
 from distjob._util.url import split_url

@@ -7,7 +7,6 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from distjob._util.url import split_url
 from distjob._util import clock
 from distjob._util.url import split_url
 from distjob.backend.sections import InvalidSetting, host_and_port
