@@ -26,7 +26,7 @@ from support.leases import keep
         ((), "distjob demo"),
         (("config",), "/var/lib/distjob/jobs.db for root, else $XDG_STATE_HOME/distjob/jobs.db"),
         (("run",), "Exit code"),
-        (("run",), "the lookup reads every busy VM. On other platforms, give --literal"),
+        (("run",), "lookup can read every busy VM. On other platforms, give --literal"),
         (("status",), "that lookup can read every busy VM"),
         (("status",), "the next request removes it"),
         (("ls",), "until Ctrl-C"),
