@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 from importlib import import_module
 from typing import Any
 
@@ -107,8 +108,10 @@ class _Group(AdvisingGroup):
             from distjob._util.redact import redacted  # imported late: --help needs no msgspec
 
             # click quotes a store's URL that lacks its --store.
-            if "://" in (message := error.format_message()) and redacted(message) != message:
-                raise click.UsageError(redacted(message), error.ctx) from None
+            message = error.format_message()
+            hidden = re.sub(r"(?s)[A-Za-z]+://.*", lambda url: redacted(url[0]), message)
+            if hidden != message:
+                raise click.UsageError(hidden, error.ctx) from None
             raise
         except KeyboardInterrupt:
             fail("interrupted", 130)  # 128 + SIGINT, as shells report it

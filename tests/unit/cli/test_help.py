@@ -298,3 +298,14 @@ def test_reference_lists_every_command_with_its_options() -> None:
     }
     assert listed == {name: _options(command) - shared for name, command in commands.items()}
     assert [option for option in _options(cli) if option not in page] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (["redis://app:Xk9fQ2mZ@db", "ls"], "no such command: 'redis://app:***@db'"),
+        (["ls", "--older-than", "qemu+ssh://root@host/system"], "qemu+ssh://root@host/system"),
+    ],
+)
+def test_usage_error_hides_only_the_password_of_a_url(words, text):
+    assert text in invoke(*words).output
