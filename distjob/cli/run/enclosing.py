@@ -20,9 +20,12 @@ from typing import NamedTuple
 
 from distjob._util import clock
 from distjob.limits.rules import Permit
+from distjob.rules.jobs import Job
 from distjob.rules.ticket import AsyncHolder, Holder, Ticket
 
 _PROC = Path("/proc")
+_JOBS_FOR_CHANGES = (Job.MODIFY, Job.ASYNC, Job.ASYNC_NESTED)
+"""Any other job, such as a query, can be granted during a migration."""
 
 
 class _Process(NamedTuple):
@@ -47,6 +50,11 @@ def enclosing_advice(blockers: Iterable[Holder]) -> str:
         )
         if isinstance(holder, Permit):  # The parent may have no job on the command's VM.
             return text
+        if holder.ticket.job not in _JOBS_FOR_CHANGES:
+            return (
+                f"{text}. Its type may not protect a change, so first give it the type 'modify'."
+                " Then run the command without the inner call of distjob"
+            )
         return (
             f"{text}. If the enclosing job covers all that the command changes, run the command"
             " without the inner call of distjob"

@@ -68,6 +68,13 @@ def test_parent_that_owns_the_job_is_named(harness: RunHarness) -> None:
         text = refusal(*inner_run(harness))
     assert f"(pid {os.getpid()}) is a parent" in text
     assert ADVICE in text
+    assert "first give it" not in text
+
+
+@pytest.mark.parametrize("job", ["query", "destroy"])
+def test_parent_whose_job_protects_no_change_must_change_its_type(harness, job):
+    with harness.client() as client, client.begin("vm", job):
+        assert "first give it the type 'modify'" in refusal(*inner_run(harness))
 
 
 @pytest.mark.parametrize("state", ["reserved", "detached", "orphaned"])
