@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 import distjob
 from support import outlasting
 from support.outlasting.cases import CASES, CTRL_C, EVICTION, NORMAL, PATIENCE
+from support.services_guide import example
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(300)
@@ -82,3 +85,18 @@ def test_unsafe_form_goes_on_after_the_next_grant(run):
     run, pool = run
     at_grant, at_end = states_of_the_work(run, pool, run.made_unsafe(run.code()), PATIENCE)
     assert at_grant != at_end
+
+
+def test_thread_of_the_asyncio_guide_does_not_wait_for_the_default_executor():
+    """A call in that queue would start later, even after its job was lost."""
+    exec(example("asyncio", "def in_thread"), names := {"asyncio": asyncio})
+    is_called = threading.Event()
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        busy = loop.run_in_executor(None, is_called.wait, PATIENCE)
+        await names["in_thread"](is_called.set)
+        assert await busy
+
+    asyncio.run(main())

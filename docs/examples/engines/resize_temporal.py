@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from datetime import timedelta
@@ -25,13 +26,14 @@ RETRY = RetryPolicy(maximum_attempts=10, non_retryable_error_types=["NoMemory", 
 
 async def in_thread(function: Callable, *args: object) -> None:
     """Call the function in a thread, and wait for it even if the activity is cancelled."""
-    call = asyncio.get_running_loop().run_in_executor(None, copy_context().run, function, *args)
-    try:
-        await asyncio.shield(call)
-    finally:
-        while not call.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([call])
+    with ThreadPoolExecutor(1) as pool:  # in a shared pool, the call could start after a delay
+        call = asyncio.wrap_future(pool.submit(copy_context().run, function, *args))
+        try:
+            await asyncio.shield(call)
+        finally:
+            while not call.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([call])
 
 
 @activity.defn

@@ -143,8 +143,6 @@ class ThreadOnAsyncio(Case):
         if self.how == NORMAL:  # the task is started, but not awaited
             start = f"task = asyncio.create_task({call}); await probe.async_wait_for('interrupt')"
             return replaced(code, f"await {call}", start)
-        if self.how == TWO_CANCELLATIONS:
-            return replaced(code, "while not call.done()", "if not call.done()")
         return replaced(code, "await in_thread(", "await asyncio.to_thread(")
 
 
@@ -193,6 +191,46 @@ class AsyncioWorker(BlockingWorker):
         step = f'await worker.step(job, "copy", asyncio.to_thread, {work})'
         code = example("workers", "asyncio.run(main())")
         return after_line(code, '"copying"', f"loop = asyncio.get_running_loop(); {step}")
+
+
+class WorkerDemo(BlockingWorker):
+    """The first program of the guide to workers, which is both the API and the worker."""
+
+    name = "worker demo"
+    interruptions = (CTRL_C,)
+
+    def code(self):
+        step = 'await worker.step(job, "copy", asyncio.to_thread, probe.change_disk)'
+        return after_line(example("workers", "async def demo"), '"copying"', step)
+
+    def made_unsafe(self, code):
+        code = replaced(code, "async with asyncio.TaskGroup() as tasks:", "if True:")
+        return replaced(code, "tasks.create_task", "asyncio.create_task")
+
+    def start(self, code):
+        settings = '{"sqlite": {"path": "jobs.db"}, "history": True}'
+        Case.start(self, replaced(code, settings, '"distjob.yaml"'))
+
+    def interrupt(self):
+        self.press_ctrl_c()
+
+
+class TasksOnAsyncio(Case):
+    """The first program of the guide to asyncio. One task fails while the other has its job."""
+
+    name = "tasks on asyncio"
+    interruptions = (EXCEPTION,)
+
+    def code(self):
+        code = example("asyncio", "def in_thread") + example("asyncio", "def resize")
+        code = replaced(code, "asyncio.sleep(0.1)", "in_thread(probe.change_disk)")
+        second = "tasks.create_task(resize(jobs))\n        if"
+        code = replaced(code, second, second.replace("resize(jobs)", "probe.fail()"))
+        return code.replace('"vm-1"', repr(VM))
+
+    def made_unsafe(self, code):
+        gather = "await asyncio.gather(resize(jobs), probe.fail())"
+        return replaced(code, "async with asyncio.TaskGroup() as tasks:", f"if {gather}:")
 
 
 # -- subprocesses ----------------------------------------------------------------------------------
@@ -348,5 +386,6 @@ class FastAPI(Django):
 CASES = [
     *(Django, Flask, FastAPI),
     *(Subprocess, SubprocessOnAsyncio),
-    *(ThreadPool, ThreadOnAsyncio, BlockingWorker, AsyncioWorker),
+    *(ThreadPool, ThreadOnAsyncio, TasksOnAsyncio),
+    *(BlockingWorker, AsyncioWorker, WorkerDemo),
 ]

@@ -82,8 +82,7 @@ async def interrupted(work):
     elif HOW == "exception":
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(work)
-            await async_wait_for("interrupt")
-            raise RuntimeError("another task has failed")
+            await fail()
     elif HOW == "two cancellations":
         task = asyncio.create_task(work)
         await async_wait_for("interrupt")
@@ -93,6 +92,11 @@ async def interrupted(work):
         await task
     else:
         await work
+
+
+async def fail():
+    await async_wait_for("interrupt")
+    raise RuntimeError("another task has failed")
 
 
 async def _expire(timeout):
