@@ -171,7 +171,7 @@ def test_django_example_reports_a_missing_decorator(settings, vms_database):
     assert vms_database.query("SELECT * FROM disks") == []
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_shutdown_example_finishes_its_change_and_cancels_a_wait(settings, number):
     settings.write_text(settings.read_text() + "session: {ttl: 600}\njob: {wait: 600}\n")
     command = [sys.executable, "-c", example("services", "def main")]
