@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, chdir, closing, suppress
 from http.client import HTTPConnection
 from itertools import cycle
 from pathlib import Path
@@ -103,11 +103,10 @@ def logins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, tuple
 @pytest.fixture(autouse=True)
 def own_host(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Keep the commands' files in a folder whose path is short enough for a socket."""
-    with tempfile.TemporaryDirectory(prefix="distjob-") as folder, monkeypatch.context() as patch:
-        patch.chdir(folder)
-        patch.setenv("DISTJOB_HOST", "test-host")
-        patch.setenv("DISTJOB_HOOK_STATE", f"{folder}/state")
-        patch.setenv("DISTJOB_CONFIG", f"sqlite://{folder}/jobs.db")
+    with tempfile.TemporaryDirectory(prefix="distjob-") as folder, chdir(folder):
+        monkeypatch.setenv("DISTJOB_HOST", "test-host")
+        monkeypatch.setenv("DISTJOB_HOOK_STATE", f"{folder}/state")
+        monkeypatch.setenv("DISTJOB_CONFIG", f"sqlite://{folder}/jobs.db")
         Path(HOOK_SETTINGS).parent.mkdir(parents=True)
         Path(HOOK_SETTINGS).write_text(f"DISTJOB_HOOK_STATE={folder}/state\n")
         yield
