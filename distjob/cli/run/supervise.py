@@ -259,6 +259,10 @@ def _signal_wakeup_sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
     """Yield a (reader, writer) socket pair that receives each signal's number as one byte.
 
     Signals that were ignored when the process started stay ignored.
+
+    A signal that had its default action keeps a handler that does nothing after the block.
+    Otherwise a late SIGUSR1 would kill this process before it has ended the job. Python also prints
+    a traceback if a handler is removed while another thread is still receiving its signal.
     """
     wakeup_reader, wakeup_writer = socket.socketpair()
     wakeup_reader.settimeout(0)
@@ -276,7 +280,8 @@ def _signal_wakeup_sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
             yield wakeup_reader, wakeup_writer
         finally:
             for number, handler in previous_handlers.items():
-                signal.signal(number, handler)
+                if callable(handler) or number == signal.SIGTTOU:
+                    signal.signal(number, handler)
             signal.set_wakeup_fd(previous_fd)
 
 

@@ -22,7 +22,7 @@ import pytest
 from distjob import Fence, Slot
 from distjob._util import clock
 from distjob.cli.demo.processes import freeze
-from support.run_command import DISTJOB, TTL, RunHarness, wait_for_exit
+from support.run_command import DISTJOB, TIMEOUT, TTL, RunHarness, wait_for_exit
 
 
 def child_of(pid: int) -> int:
@@ -307,6 +307,44 @@ def test_sigterm_ends_a_command_that_was_stopped(harness: RunHarness) -> None:
     harness.until(lambda: ") T " in command.read_text())
     run.terminate()
     assert wait_for_exit(run, 20)[0] == 143
+
+
+SIGNAL_BEFORE_THE_END = """
+import ctypes, os, signal, sys
+from distjob.cli import main
+from distjob.lease import Leases
+
+number = int(sys.argv.pop(1))
+signal.signal(number, signal.SIG_DFL)  # a shell makes background commands ignore SIGQUIT
+# Python has one C handler for all signals. SIGINT has it from the start.
+signal.signal(signal.SIGINT, signal.default_int_handler)
+ctypes.pythonapi.PyOS_getsig.restype = ctypes.c_void_p
+c_handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(ctypes.pythonapi.PyOS_getsig(int(signal.SIGINT)))
+end = Leases.end
+
+def end_after_signals(leases):
+    c_handler(number)  # as a thread does that received the signal while the command was running
+    os.kill(os.getpid(), number)
+    print("signalled")
+    end(leases)
+
+Leases.end = end_after_signals
+main()
+"""
+
+
+@pytest.mark.parametrize("name", ["SIGCONT", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP"])
+def test_signal_after_the_command_has_exited_does_not_disturb_the_end(
+    harness: RunHarness, name: str
+) -> None:
+    program = [sys.executable, "-c", SIGNAL_BEFORE_THE_END, str(signal.Signals[name].value)]
+    arguments = ["run", "vm", "--job", "modify", "--config", str(harness.config), "--", "true"]
+    run = subprocess.run(
+        [*program, *arguments], capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
+    assert (run.returncode, run.stdout, run.stderr) == (0, "signalled\n", "")
+    with harness.client() as client:
+        assert client.list() == []
 
 
 def test_command_can_run_longer_than_the_ttl(harness: RunHarness) -> None:
