@@ -280,6 +280,7 @@ def _signal_wakeup_sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
             yield wakeup_reader, wakeup_writer
         finally:
             for number, handler in previous_handlers.items():
+                # SIGTTOU was ignored and had no handler, so it is safe to restore.
                 if callable(handler) or number == signal.SIGTTOU:
                     signal.signal(number, handler)
             signal.set_wakeup_fd(previous_fd)
