@@ -7,13 +7,15 @@ each of three calls, and the process that makes a call can die at any point:
     begin_step   adopts the job. The same commit refuses a late step, and stores the step's number.
     end          adopts the job as a step does, writes the end into the history, and ends the job.
 
-The history has one entry for the reservation as a whole, which answers the calls that arrive after
-the job is gone. Two orders keep that answer right:
+The history has one entry for the reservation as a whole, with or without the ``history`` setting.
+It answers the calls that arrive after the job is gone. Three rules keep that answer right:
 
 - `end` writes the entry *before* it ends the job. So if the job is gone and the entry has no end,
   an operator has removed the job.
 - `reserve` reads the entry *after* it has got the VM, and `end` reads the VM's record *after* it
   has written the entry. If the two calls overlap, at least one of them sees the other.
+- Of several ends, the one with the highest ``last_step`` counts. An `end` can die after it has
+  written the entry, and a rollback can follow it.
 
 Like `distjob.protocol`, this module does no I/O.
 """
@@ -22,7 +24,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Literal, NamedTuple, cast
 
@@ -44,11 +45,12 @@ from distjob.errors import (
     JobTimeout,
     NotOwner,
     OutcomeUnknown,
+    RecordError,
     StepRefused,
     WrongJob,
 )
 from distjob.history import protocol as history
-from distjob.history.rules import HistoryEntry, Outcome, accepted_entry
+from distjob.history.rules import END_AFTER, HistoryEntry, Outcome, accepted_entry, last_step_of
 from distjob.limits import protocol as limits
 from distjob.protocol import async_job, lease
 from distjob.protocol.begin_many import Item, Plan, R
@@ -80,8 +82,8 @@ from distjob.rules.vm import VM
 
 FIRST_INTERVAL, MAX_INTERVAL = 0.05, 0.5
 """Seconds between two reads of a job that a call waits for. The interval doubles."""
-_END_AFTER = "the end after step "
-"""Precedes ``last_step`` in messages, and in the ``reason`` of an entry that has ended."""
+_MAX_STEP = 2**53 - 1
+"""The largest integer that every reader of JSON, such as a browser, represents exactly."""
 
 
 class Operation(NamedTuple):
@@ -124,8 +126,10 @@ def check_operation(vm: str, operation: object) -> Operation:
 
 
 def _check_number(operation: Operation, name: str, number: object) -> int:
-    if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < 2**53:
+    if isinstance(number, bool) or not isinstance(number, int) or number < 0:
         raise BadRequest(f"{operation}: {name} must be an int of 0 or more, got {number!r:.60}")
+    if number > _MAX_STEP:
+        raise BadRequest(f"{operation}: {name} must be less than 2**53, got {number!r:.60}")
     return int(number)
 
 
@@ -223,17 +227,25 @@ def _complete(state: ClientState, operation: Operation, job: HeldJob) -> Op[None
                 raise
         raise _refusal(operation, entry)
     yield from async_job.detach_job(state, job)
-    yield from _report_start(state, operation, job.ticket, job.ticket.asked)
+    if cause := (yield from _report_start(state, operation, job.ticket, job.ticket.asked)):
+        risk = "Unless its end is recorded, a late reserve can run it again"
+        history.warn_once(state, f"{operation} was not recorded: {cause}. {risk}")
 
 
 def _report_start(
     state: ClientState, operation: Operation, owner: Ticket, since: float
-) -> Op[None]:
-    """Create the entry, by which a later call knows that an operator has removed the job."""
-    if history.buffer_of(state) is not None:
-        entry = _new_entry(operation, owner, since, Outcome.DETACHED)
-        with suppress(DistjobError):  # the VM is reserved, and its removal writes the entry too
-            yield from with_session(state, partial(_write_entry, state, operation, entry))
+) -> Op[str | None]:
+    """Create the entry, by which a later call knows that an operator has removed the job.
+
+    Return the cause of a failure. The VM is reserved anyway, and an end or a removal by an operator
+    writes the entry too.
+    """
+    entry = _new_entry(operation, owner, since, Outcome.DETACHED)
+    try:
+        is_kept = yield from _write_entry(state, operation, entry)
+    except DistjobError as error:
+        return str(error)
+    return None if is_kept else "the history is too large for a value of this store"
 
 
 # -- steps -------------------------------------------------------------------------------------
@@ -355,12 +367,17 @@ def _timeout(
 # -- ending ------------------------------------------------------------------------------------
 
 
-def end(state: ClientState, operation: Operation, last_step: int, wait: Seconds | None) -> Op[None]:
-    """End the reservation, unless a step after ``last_step`` has begun."""
+def end(
+    state: ClientState, operation: Operation, last_step: int, wait: Seconds | None
+) -> Op[str | None]:
+    """End the reservation, unless a step after ``last_step`` has begun.
+
+    Return a warning for the log if the caller seems to have named the wrong operation or VM.
+    """
     timeout = state.wait if wait is None else check_wait(wait)
     granted: list[HeldJob] = []
     number = _check_number(operation, "last_step", last_step)
-    title = f"{_END_AFTER}{number}"
+    title = f"{END_AFTER}{number}"
     request = _StepRequest("", number=number, title=title, on_granted=granted.append)
     try:
         if not (yield from _try_end(state, operation, request, timeout)):
@@ -378,6 +395,20 @@ def end(state: ClientState, operation: Operation, last_step: int, wait: Seconds 
         return not operation.is_reserved_in(record)
 
     yield from confirm(state, operation.key, "the end of the reservation", is_gone)
+    if granted or number == 0:  # an end before the first step can overtake its `reserve`
+        return None
+    return (yield from _warning_if_unknown(state, operation, number))
+
+
+def _warning_if_unknown(state: ClientState, operation: Operation, last_step: int) -> Op[str | None]:
+    """Return a warning unless the operation has had the VM, without which no step can have run."""
+    if (yield from _read_last_step(state, operation)) >= 0:
+        return None
+    text = f"{operation} had no reservation to end after step {last_step}"
+    record = yield from with_retries(state, partial(_read_record, state, operation.key))
+    if other := find_reservation(record.async_):
+        text += f", and the VM stays reserved for operation {other.operation!r}"
+    return f"{text}. Check the id and the VM's name"
 
 
 def _try_end(
@@ -406,14 +437,14 @@ def _try_end(
 
 
 def _report_end(state: ClientState, operation: Operation, owner: Ticket, reason: str) -> Op[bool]:
-    """Write the end into the history. Return False if there is no history."""
+    """Write the end into the history. Return False if the store cannot keep it."""
     wall = round(state.clock.wall(), 3)
     entry = replace(_new_entry(operation, owner, wall, Outcome.ENDED), ended=wall, reason=reason)
     if owner.kind is None:
         entry = replace(entry, job="reservation")
     elif start := (yield from _read_entry(state, operation)):
         entry = replace(entry, requested=start.requested, granted=start.granted)
-    is_kept = yield from with_session(state, partial(_write_entry, state, operation, entry))
+    is_kept = yield from _write_entry(state, operation, entry)
     if is_kept:
         yield from _confirm_end(state, operation)
     return is_kept
@@ -453,29 +484,35 @@ def _read_record(state: ClientState, key: Key) -> Op[JobRecord]:
 
 
 def _read_entry(state: ClientState, operation: Operation) -> Op[HistoryEntry | None]:
-    def read() -> Op[Sequence[HistoryEntry] | None]:
+    def read() -> Op[HistoryEntry | None]:
         state.set_deadline(state.clock.monotonic() + 2 * GRACE)
-        return history.read_entries(state, operation.vm)
+        return history.read_entry(state, operation.vm, operation.ticket)
 
-    entries = yield from with_retries(state, read)
-    return next((entry for entry in entries or () if entry.ticket == operation.ticket), None)
+    return with_retries(state, read)
 
 
 def _read_last_step(state: ClientState, operation: Operation) -> Op[int]:
-    """Return the ``last_step`` with which the operation has ended, or 0 if it had no job."""
+    """Return the ``last_step`` with which the operation has ended, or -1 if it had no job."""
     entry = yield from _read_entry(state, operation)
-    number = ((entry and entry.reason) or "").removeprefix(_END_AFTER)
-    return int(number) if number.isdecimal() else 0
+    return -1 if entry is None else last_step_of(entry)
 
 
 def _new_entry(operation: Operation, owner: Ticket, since: float, outcome: Outcome) -> HistoryEntry:
     return replace(accepted_entry(owner, operation.ticket, since, outcome), job_name=operation.id)
 
 
-def _write_entry(
-    state: ClientState, operation: Operation, entry: HistoryEntry, session: Session
-) -> Op[bool]:
-    return history.write_now(state, session, operation.vm, [entry])
+def _write_entry(state: ClientState, operation: Operation, entry: HistoryEntry) -> Op[bool]:
+    """Add ``entry`` to the history. Return False if the store has no room for it."""
+
+    def write(session: Session) -> Op[bool]:
+        return history.write_now(state, session, operation.vm, [entry])
+
+    try:
+        return (yield from with_session(state, write))
+    except RecordError as error:
+        if error.too_large:  # a repeat would fail too, and the VM would stay reserved for ever
+            return False
+        raise
 
 
 def _refusal(operation: Operation, entry: HistoryEntry | None) -> StepRefused:
@@ -483,7 +520,7 @@ def _refusal(operation: Operation, entry: HistoryEntry | None) -> StepRefused:
     reason: Literal["finished", "removed", "unknown"]
     if entry is None:
         reason = "unknown"
-        text = "has no reservation. Call reserve first; without the history, it may also be over"
+        text = "has no reservation. Check the id and the VM's name, and call reserve first"
     elif entry.outcome is Outcome.ENDED:
         reason, text = "finished", "has already finished. Use a new id for each operation"
     else:

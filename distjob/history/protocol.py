@@ -35,6 +35,7 @@ from distjob.history.rules import (
     entry_in_record,
     error_fields,
     merge,
+    records_jobs,
     select,
 )
 from distjob.hooks import HistoryDropped, How
@@ -90,6 +91,8 @@ class HistoryExtension(Extension):
 
     def __init__(self, state: ClientState) -> None:
         self.state = state
+        self.has_warned = False
+        """Whether `warn_once` has been called."""
 
     def jobs_removed(self, key: Key, jobs: Sequence[Holder], how: Removal, reason: str) -> Op[None]:
         if _has_history(key) and how != "expired":
@@ -188,6 +191,14 @@ def create_extension(state: ClientState, setting: object) -> HistoryExtension:
 def buffer_of(state: ClientState) -> HistoryBuffer | None:
     """Return the unwritten entries of a client, or None if it records no history."""
     return next((each.buffer for each in state.extensions if isinstance(each, Recorder)), None)
+
+
+def warn_once(state: ClientState, why: str) -> None:
+    """Report that the store cannot keep an entry, unless this client has already reported that."""
+    for extension in state.extensions:
+        if isinstance(extension, HistoryExtension) and not extension.has_warned:
+            extension.has_warned = True
+            state.outbox.emit(HistoryDropped(why=why))
 
 
 def _has_history(key: Key) -> bool:
@@ -295,19 +306,22 @@ def write_now(
 ) -> Op[bool]:
     """Add ``entries`` to the history of ``vm`` without the buffer. Return whether it has them.
 
-    A client without the setting adds them only to a history that exists, within its limits. Raises
+    A client without the setting always adds the entry of a reservation, but other entries only if
+    another client records the VM's jobs. It keeps the limits of a history that exists. Raises
     `RecordError`, `ConfigError` and the errors of `rewrite`.
     """
-    buffer = buffer_of(state)
+    buffer, defaults = buffer_of(state), HistorySettings()
 
     def edit(stored: Versioned) -> bytes | None:
         if buffer is not None:
             new = StoredHistory(buffer.settings.keep, buffer.settings.max_age)
-        elif stored.value is not None:
-            old = history_codec.decode(vm, stored.value)
-            new = StoredHistory(old.keep, old.max_age)
         else:
-            return None
+            old = StoredHistory(defaults.keep, defaults.max_age)
+            if stored.value is not None:
+                old = history_codec.decode(vm, stored.value)
+            if records_jobs(entries) and not records_jobs(old.entries):
+                return stored.value
+            new = StoredHistory(old.keep, old.max_age)
         new = new.add(entries, ())
         return history_codec.extend(vm, stored.value, new, _now(state), state.max_record_size)
 
@@ -360,7 +374,7 @@ def _report_accepted(
 def _report_removal(
     state: ClientState, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str
 ) -> Op[None]:
-    """Add an eviction or a discard to a history that exists, within the limits of that history.
+    """Add an eviction or a discard to the history, if another client records the VM's jobs.
 
     This is for an operator's client, which often lacks the setting. A store failure is ignored.
     """
@@ -452,7 +466,7 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
             entries=tuple(entries),
             gaps=(*past.gaps, *crash_gaps(entries, wall)),
             removed_until=past.removed_until,
-            enabled=True,
+            enabled=buffer is not None or records_jobs(stored.entries),
         )
         return select(history, since, until)
 
@@ -460,12 +474,22 @@ def read(state: ClientState, vm: str, since: float | None, until: float | None) 
 
 
 def read_entries(state: ClientState, vm: str) -> Op[Sequence[HistoryEntry] | None]:
-    """Return the stored and the unwritten entries of ``vm``, or None if it can have none."""
+    """Return the stored and the unwritten entries of ``vm``, or None if its history is off."""
+    entries = yield from _all_entries(state, vm)
+    return entries if buffer_of(state) or records_jobs(entries) else None
+
+
+def read_entry(state: ClientState, vm: str, ticket: str) -> Op[HistoryEntry | None]:
+    """Return the entry of ``ticket``, or None if the history of ``vm`` has none."""
+    entries = yield from _all_entries(state, vm)
+    return next((entry for entry in entries if entry.ticket == ticket), None)
+
+
+def _all_entries(state: ClientState, vm: str) -> Op[Sequence[HistoryEntry]]:
     buffer = buffer_of(state)
     unwritten = buffer.entries(vm) if buffer else []
-    if (stored := (yield from _read_stored(state, vm))) is None:
-        return merge(unwritten) if buffer else None
-    return merge((*stored.entries, *unwritten))
+    stored = yield from _read_stored(state, vm)
+    return merge((*(stored.entries if stored else ()), *unwritten))
 
 
 def _read_stored(state: ClientState, vm: str) -> Op[StoredHistory | None]:

@@ -20,12 +20,14 @@ import msgspec
 from distjob.errors import BadRequest
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import job_name, owner_name, shown
-from distjob.rules.ownerless import accepted_name, reservation_of
+from distjob.rules.ownerless import RESERVATION_PREFIX, accepted_name, reservation_of
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, Left, Owner, Ticket
 
 MAX_WRITE_DELAY = 5.0
 """The longest time, in seconds, for which a controller collects entries before it writes them."""
 MAX_KEEP = 5000
+END_AFTER = "the end after step "
+"""Precedes ``last_step`` in the ``reason`` of a reservation that has ended. Stored data has it."""
 
 
 class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -197,7 +199,10 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     None if no such entry is known, or if all of them are outside the selected period.
     """
     enabled: bool = False
-    """Whether this client has the ``history`` setting, or the store has a history of the VM."""
+    """Whether this client has the ``history`` setting, or another one has recorded jobs of the VM.
+
+    The entries of reservations do not count, because every client writes them.
+    """
 
 
 def entry_of(
@@ -252,6 +257,24 @@ def is_accepted(entry: HistoryEntry) -> bool:
     return "." not in entry.ticket and Slot.ASYNC in entry.slots
 
 
+def is_reservation(entry: HistoryEntry) -> bool:
+    """Return whether ``entry`` is the `accepted_entry` of a reservation."""
+    return entry.ticket.startswith(RESERVATION_PREFIX)
+
+
+def records_jobs(entries: Iterable[HistoryEntry]) -> bool:
+    """Return whether ``entries`` show that the history is on. Reservations are always recorded."""
+    return not all(map(is_reservation, entries))
+
+
+def last_step_of(entry: HistoryEntry) -> int:
+    """Return the ``last_step`` with which the job of a reservation was ended, or else -1."""
+    if not is_reservation(entry) or entry.outcome is not Outcome.ENDED:
+        return -1
+    number = (entry.reason or "").removeprefix(END_AFTER)
+    return int(number) if number.isdecimal() else -1
+
+
 def outcome_tickets(entries: Sequence[HistoryEntry]) -> set[str]:
     """Return the tickets of the entries that hold the keys and outcomes of accepted jobs.
 
@@ -299,14 +322,22 @@ def merge(entries: Iterable[HistoryEntry]) -> list[HistoryEntry]:
 
 
 def _combine(*reports: HistoryEntry) -> HistoryEntry:
-    """Combine reports about one request: the best one, with the times that only others know."""
+    """Combine reports about one request: the best one, with the times that only others know.
 
-    def precedence(entry: HistoryEntry) -> tuple[int, bool, bool]:
-        return _RANK[entry.outcome], entry.by is not None, entry.reason is not None
+    A reservation can report several ends, because a call can die between its report and the end of
+    the job. The end with the highest ``last_step`` counts. Step numbers never decrease, so that end
+    is the one that has freed the VM, whatever the clocks and the order of the writes are.
+    """
+
+    def result(entry: HistoryEntry) -> tuple[int, int]:
+        return _RANK[entry.outcome], last_step_of(entry)
+
+    def precedence(entry: HistoryEntry) -> tuple[tuple[int, int], bool, bool]:
+        return result(entry), entry.by is not None, entry.reason is not None
 
     best = max(reports, key=lambda entry: (precedence(entry), -(entry.ended or inf)))
     # A holder notices a loss before the store lets another controller remove the job.
-    ends = [entry.ended for entry in reports if entry.ended and entry.outcome is best.outcome]
+    ends = [entry.ended for entry in reports if entry.ended and result(entry) == result(best)]
     left_at = [entry.left_at for entry in reports if entry.left_at]
     return msgspec.structs.replace(
         best,

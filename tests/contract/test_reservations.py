@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import pickle
 from enum import IntEnum
+from unittest.mock import Mock
 
 import pytest
 
 from distjob import (
+    BackendUnavailable,
     BadRequest,
     JobTimeout,
     LeaseLost,
@@ -21,6 +23,7 @@ from distjob import (
     StepRefused,
 )
 from distjob.fencing import Guard
+from distjob.protocol import lease as lease_ops
 from distjob.testing.replay import EVENT_TIMEOUT
 from support.wait import until
 
@@ -29,12 +32,12 @@ OPERATION = {"operation": "resize-17"}
 
 @pytest.fixture
 def jobs(clients):
-    return clients("engine", history=True)
+    return clients("engine")
 
 
 @pytest.fixture
 def other(clients):
-    return clients("other", history=True)
+    return clients("other")
 
 
 def reserve(jobs, **options):
@@ -158,8 +161,67 @@ def test_repeated_end_leaves_the_next_job_alone(clients, history):
     jobs.reserve("vm", "maintenance", operation="resize-18")
     token = jobs.status("vm").holders[0].token
     end(jobs, 0)
-    assert refusal(step, jobs, 1) == ("finished" if history else "unknown")
+    assert refusal(step, jobs, 1) == "finished"
     assert jobs.status("vm").holders[0].token == token
+
+
+@pytest.mark.parametrize("history", [True, False])
+def test_finished_operation_cannot_run_again(clients, history):
+    with clients("first", history=history) as first:
+        reserve(first)
+        step(first, 1).end()
+        end(first, 1)
+    late = clients("late", history=history)
+    assert [refusal(reserve, late), refusal(step, late, 1)] == ["finished", "finished"]
+    assert late.status("vm").idle
+
+
+def test_reservation_does_not_turn_on_the_history_of_other_jobs(jobs, other):
+    ticket = reserve(jobs)
+    other.discard("vm", ticket=ticket)
+    jobs.begin("vm", "modify").end()
+    jobs.begin_async("vm", "backup").detach()
+    other.discard("vm")
+    history = other.history("vm")
+    assert ([entry.ticket for entry in history.entries], history.enabled) == ([ticket], False)
+
+
+def test_end_that_was_interrupted_is_late_after_a_rollback(jobs, other, monkeypatch):
+    reserve(jobs)
+    step(jobs, 3).end()
+    with monkeypatch.context() as patch:  # the call has written the end, but not ended the job
+        patch.setattr(lease_ops, "end", Mock(side_effect=BackendUnavailable("interrupted")))
+        with pytest.raises(BackendUnavailable, match="interrupted"):
+            end(jobs, 3)
+    step(other, 4, wait=EVENT_TIMEOUT).end()
+    end(other, 4)
+    assert refusal(end, jobs, 3) == "late"
+    end(jobs, 4)
+
+
+def test_end_of_an_unknown_operation_warns_and_names_the_one_that_has_the_vm(jobs, caplog):
+    reserve(jobs)
+    for _ in range(2):  # the first call leaves an entry, which must not silence the second
+        jobs.end_reservation("vm", operation="resize-71", last_step=3)
+    jobs.end_reservation("VM", **OPERATION, last_step=3)
+    wrong_id = (
+        "VM 'vm': operation 'resize-71' had no reservation to end after step 3, and the VM stays"
+        " reserved for operation 'resize-17'. Check the id and the VM's name"
+    )
+    wrong_vm = (
+        "VM 'VM': operation 'resize-17' had no reservation to end after step 3."
+        " Check the id and the VM's name"
+    )
+    assert caplog.messages == [wrong_id, wrong_id, wrong_vm]
+    assert jobs.status("vm").long.reservation.operation == "resize-17"
+
+
+def test_repeated_end_and_end_before_the_first_step_do_not_warn(jobs, caplog):
+    reserve(jobs)
+    end(jobs, 3)
+    end(jobs, 3)
+    jobs.end_reservation("vm", operation="not reserved yet", last_step=0)
+    assert caplog.messages == []
 
 
 def test_reserve_is_refused_after_the_end_even_if_it_arrives_last(jobs, other):
@@ -178,7 +240,9 @@ def test_reserve_that_waits_during_the_end_does_not_keep_the_vm(jobs, other, poo
 
 
 @pytest.mark.parametrize("how", ["discard", "evict", "adopt"])
-def test_every_call_reports_a_removal_by_an_operator_without_the_history(jobs, clients, how):
+@pytest.mark.parametrize("history", [True, False])
+def test_every_call_reports_a_removal_by_an_operator(clients, history, how):
+    jobs = clients("engine", history=history)
     ticket, operator = reserve(jobs), clients("operator")
     step(jobs, 1).end()
     if how == "adopt":
@@ -209,7 +273,8 @@ def test_permits_stay_taken_from_the_reservation_to_its_end(jobs, other):
     other.acquire("pool", limit=1, wait=EVENT_TIMEOUT).end()
 
 
-def test_history_names_the_operation_and_its_steps(jobs):
+def test_history_names_the_operation_and_its_steps(clients):
+    jobs = clients("engine", history=True)
     ticket = reserve(jobs, api="resize")
     step(jobs, 1).end()
     with pytest.raises(JobTimeout):
@@ -239,6 +304,9 @@ def test_invalid_arguments_are_refused(jobs):
             jobs.begin_step("vm", operation=operation, step=1)
     for call, number in [(step, "stop"), (step, -1), (step, True), (end, 1.5), (end, None)]:
         with pytest.raises(BadRequest, match="step must be an int"):
+            call(jobs, number)
+    for call, number, limit in [(step, -1, "0 or more"), (end, 2**53, r"less than 2\*\*53")]:
+        with pytest.raises(BadRequest, match=f"{limit}, got {number}$"):
             call(jobs, number)
     assert jobs.status("vm").long.reservation.step is None
 
