@@ -24,16 +24,22 @@ column says whether the caller holds the job after the error::
      +-- ConfigError         the settings are invalid
      +-- RecordError         the store holds data that this version cannot read
 
-Exceptions carry their details as attributes, and can be pickled.
+Exceptions carry their details as attributes, and can be pickled. Some engines, such as Celery, send
+``args`` as JSON instead and call ``cls(*args)``, so details that differ from the defaults follow
+the message in ``args``, as a dict. In an error that was rebuilt in this way, an attribute that held
+objects (``blockers``, ``holders``, ``delays`` or ``by``) is None, which means "not known".
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from distjob._util import install_check
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from distjob.rules.delays import Delay
     from distjob.rules.status import JobStatus
     from distjob.rules.ticket import Holder, Owner
@@ -60,8 +66,58 @@ class DistjobError(Exception):
             `JobStatus.public` of each job that holds the VM. The holders of a resource are omitted.
         """
         holders = () if getattr(self, "resource", False) else getattr(self, "holders", ())
-        jobs = {job.ticket: job.public() for job in holders}  # a job can hold two slots
+        jobs = {job.ticket: job.public() for job in holders or ()}  # a job can hold two slots
         return {"error": type(self).__name__, "jobs": list(jobs.values())}
+
+
+_Error = TypeVar("_Error", bound=DistjobError)
+
+
+def _details_in_args(cls: type[_Error]) -> type[_Error]:
+    """Make ``cls(*error.args)`` restore the keyword arguments, and not apply their defaults.
+
+    The details are added when ``args`` is read. So `str`, `repr` and pickles, which use the stored
+    arguments, have only the message.
+    """
+    init: Any = cls.__init__
+    stored_args = vars(BaseException)["args"]
+    defaults = {name: _to_json(value) for name, value in init.__kwdefaults__.items()}
+
+    @wraps(init)
+    def init_or_rebuild(error: _Error, *args: Any, **keywords: Any) -> None:
+        match args:
+            case (message, dict(details)):
+                init(error, message)
+                # Another release may have sent more or fewer details.
+                vars(error).update({name: _from_json(details.get(name)) for name in defaults})
+            case _:
+                init(error, *args, **keywords)
+
+    def get_args(error: _Error) -> Any:
+        args = stored_args.__get__(error)
+        if type(error).__init__ is not init_or_rebuild:  # a program's subclass has other parameters
+            return args
+        details = {name: _to_json(getattr(error, name, None)) for name in defaults}
+        return args if details == defaults else (*args, details)
+
+    def set_args(error: _Error, args: Iterable[object]) -> None:
+        # A program that edits the message passes the details back: (text, *error.args[1:]).
+        stored_args.__set__(error, [each for each in args if not isinstance(each, dict)])
+
+    cls.__init__ = init_or_rebuild  # type: ignore[assignment, method-assign]
+    cls.args = property(get_args, set_args)  # type: ignore[assignment]
+    return cls
+
+
+def _to_json(value: object) -> object:
+    """Return an attribute as plain data, or None if it holds objects."""
+    if isinstance(value, tuple | list) and all(isinstance(item, str) for item in value):
+        return list(value)
+    return value if isinstance(value, str | int) else None
+
+
+def _from_json(value: object) -> object:
+    return tuple(value) if isinstance(value, list) else value
 
 
 class _AboutJob(DistjobError):
@@ -76,6 +132,7 @@ class _AboutJob(DistjobError):
         self.vm, self.resource = vm, resource
 
 
+@_details_in_args
 class _NotGranted(_AboutJob):
     """Base class of the errors that end a request without a grant."""
 
@@ -108,6 +165,7 @@ class _NotGranted(_AboutJob):
         self.libvirt_text = libvirt_text
 
 
+@_details_in_args
 class JobTimeout(_NotGranted):
     """The job was not granted, or the VM of `Client.wait_idle` was not idle, within ``wait``.
 
@@ -139,6 +197,7 @@ class JobTimeout(_NotGranted):
         self.delays, self.holders, self.paused = delays, holders, paused
 
 
+@_details_in_args
 class JobEvicted(_NotGranted):
     """The request was removed with `Client.evict` while it was waiting. The job is not held."""
 
@@ -185,6 +244,7 @@ class WrongJob(DistjobError):
     """No async job is running on the VM, or its type or ticket is not the requested one."""
 
 
+@_details_in_args
 class StepRefused(WrongJob):
     """A call for a reservation (see `Client.reserve`) came too late. A retry cannot succeed.
 
@@ -199,8 +259,9 @@ class StepRefused(WrongJob):
     - "late": a step with a higher number has begun.
     - "finished": `Client.end_reservation` was called for the operation.
     - "removed": an operator has discarded, evicted or ended the job.
-    - "unknown": the VM was not reserved for the operation. Without the history, this is also the
-      reason for an operation that has finished or was removed.
+    - "unknown": the VM was not reserved for the operation, or the operation has been over for
+      longer than ``history.max_age`` (30 days by default). Until then an operation is remembered,
+      whether or not the history is on.
     """
 
     def __init__(
@@ -215,6 +276,7 @@ class StepRefused(WrongJob):
         self.reason = reason
 
 
+@_details_in_args
 class WrongHost(DistjobError):
     """The guest is on another host, according to its placement. The guest was not changed."""
 
@@ -229,6 +291,7 @@ class WrongHost(DistjobError):
         self.hosts = hosts
 
 
+@_details_in_args
 class LeaseLost(_AboutJob):
     """The lease is no longer valid. Stop working on the VM immediately.
 
@@ -251,6 +314,7 @@ class LeaseLost(_AboutJob):
         self.token = token
 
 
+@_details_in_args
 class OutcomeUnknown(_AboutJob):
     """The store did not reply, so the change may or may not have been applied.
 
@@ -270,6 +334,7 @@ class OutcomeUnknown(_AboutJob):
         self.job = job
 
 
+@_details_in_args
 class StaleToken(DistjobError):
     """A guard rejected the fence because it has seen a newer job. The job is no longer held."""
 
@@ -292,6 +357,7 @@ class StaleToken(DistjobError):
         self.highest = highest
 
 
+@_details_in_args
 class StaleDefinition(DistjobError):
     """`distjob.libvirt` refused a ``defineXML``: the definition has changed since it was read.
 
@@ -306,6 +372,7 @@ class StaleDefinition(DistjobError):
         self.vm = vm
 
 
+@_details_in_args
 class BackendUnavailable(DistjobError):
     """The store is unreachable or cannot serve the request. It is safe to try again."""
 
@@ -348,6 +415,7 @@ class ConfigError(DistjobError):
     """The settings are invalid. The message names the file, the key and the expected value."""
 
 
+@_details_in_args
 class RecordError(DistjobError):
     """A record in the store cannot be read by this version of distjob, or is too large to write.
 

@@ -44,7 +44,9 @@ def note_killed(error: DistjobError) -> None:
 @cache
 def _combined(plain: type[DistjobError]) -> type[DistjobError]:
     def reduce(error: DistjobError) -> tuple[object, ...]:
-        return libvirt_error, (plain, error.args, vars(error))
+        # Unlike ``error.args``, these arguments lack the details, which are in the attributes.
+        args = BaseException.__reduce__(error)[1]
+        return libvirt_error, (plain, args, vars(error))
 
     names = {name: getattr(plain, name) for name in ("__module__", "__qualname__", "__doc__")}
     return type(plain.__name__, (plain, libvirt.libvirtError), names | {"__reduce__": reduce})

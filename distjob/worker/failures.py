@@ -99,8 +99,9 @@ def _shortened(value: object) -> object:
 
 
 def _arguments_of(error: BaseException) -> str:
-    # The `args` of an OSError lack its file names.
-    arguments = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
+    # The `args` of an OSError lack its file names, and those of a DistjobError add its attributes.
+    base = OSError if isinstance(error, OSError) else BaseException
+    arguments = base.__reduce__(error)[1]
     # JSON turns a tuple into a list, which would change the text.
     if _is_small_json(arguments) and json.loads(to_json(arguments)) == list(arguments):
         return to_json(arguments)

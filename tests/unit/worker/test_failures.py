@@ -9,7 +9,7 @@ import subprocess
 import msgspec
 import pytest
 
-from distjob import JobFailed
+from distjob import JobFailed, StaleToken
 from distjob.worker.failures import Failure
 
 
@@ -40,6 +40,7 @@ def restored(error):
         QuotaError(pool="cold"),
         json.JSONDecodeError("no value", "{", 1),
         subprocess.CalledProcessError(1, ["qemu-img", "resize"], stderr=b"\xff is full"),
+        StaleToken("token 3 is stale", vm="vm", slot="sync", token=3, highest=4),
     ],
     ids=lambda error: type(error).__name__,
 )
