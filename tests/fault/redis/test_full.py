@@ -67,6 +67,15 @@ def test_one_of_two_permits_is_released(client, fill):
     second.end()
 
 
+def test_reservation_ends_and_is_remembered(client, fill):
+    jobs = client()
+    jobs.reserve("vm", "maintenance", operation="resize")
+    fill()
+    jobs.end_reservation("vm", operation="resize", last_step=0)
+    with pytest.raises(distjob.StepRefused, match="has already finished"):
+        jobs.reserve("vm", "maintenance", operation="resize")
+
+
 def test_step_ends_and_a_new_client_adopts_and_ends_the_detached_job(client, fill):
     backup = client().begin_async("vm", "backup", on_owner_loss="orphan")
     step = backup.nested()

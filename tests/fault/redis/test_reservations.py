@@ -30,9 +30,9 @@ class Engine(accepted.Controller):
         self.end = partial(self, self.jobs.end_reservation, "vm", operation="op", last_step=9)
 
 
-@pytest.fixture
-def engine(stack, api, settings):
-    return Engine(stack, api, settings)
+@pytest.fixture(params=[False, True], ids=["default settings", "history"])
+def engine(request, stack, api, settings):
+    return Engine(stack, api, settings | {"history": request.param})
 
 
 @pytest.fixture
