@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 import distjob
-from compat.releases import WITH_MARKERS, WITH_RESERVATIONS
+from compat.releases import (
+    RELEASES,
+    WITH_FEATURES,
+    WITH_MARKERS,
+    WITH_RESERVATIONS,
+    create_namespace,
+)
 from compat.test_workers_beside_old_releases import (  # noqa: F401
     old,
     old_tree,
@@ -73,6 +79,65 @@ def test_end_and_removal_are_known_after_an_earlier_release_has_written(settings
         for vm, message in [("ended", "already finished"), ("discarded", "which old .* removed")]:
             with pytest.raises(distjob.StepRefused, match=message):
                 jobs.reserve(vm, "maintenance", **OPERATION)
+
+
+@pytest.fixture
+def ticket(settings, old_tree):  # noqa: F811
+    """Turn the history off, finish an operation on "vm", and provide the operation's ticket."""
+    del settings["history"]
+    create_namespace(old_tree, settings)
+    with distjob.connect(settings) as jobs:
+        ticket = jobs.reserve("vm", "maintenance", **OPERATION)
+        jobs.begin_step("vm", **OPERATION, step=1).end()
+        jobs.end_reservation("vm", **OPERATION, last_step=1)
+    return ticket
+
+
+def assert_operation_is_remembered(settings):  # noqa: F811
+    with distjob.connect(settings) as jobs:
+        with pytest.raises(distjob.StepRefused, match="already finished"):
+            jobs.reserve("vm", "maintenance", **OPERATION)
+        with pytest.raises(distjob.StepRefused, match="step 1 has begun"):
+            jobs.end_reservation("vm", **OPERATION, last_step=0)
+
+
+@with_each(RELEASES[1:])  # 0.1.0 cannot share a namespace with a later release
+@pytest.mark.usefixtures("ticket")
+def test_earlier_release_works_beside_an_operation_remembered_by_default(settings, old):  # noqa: F811
+    old("""
+            assert jobs.list() == []
+            jobs.sweep()
+            jobs.begin("vm", "modify", wait=0).end()
+            jobs.sweep()
+    """)
+    assert_operation_is_remembered(settings)
+
+
+@with_each(WITH_FEATURES)
+def test_earlier_release_reads_and_extends_a_history_created_by_default(settings, old, ticket):  # noqa: F811
+    old(f"""
+            history = jobs.history("vm")
+            [entry] = history.entries
+            assert (entry.ticket, entry.outcome) == ({ticket!r}, "ended")
+            # An earlier release assumes that every stored history records all jobs.
+            assert history.enabled
+            jobs.begin_async("vm", "backup").detach()
+            jobs.discard("vm")
+    """)
+    settings["history"] = True
+    old("""
+            jobs.begin("vm", "modify").end()
+            jobs.sweep()
+    """)
+    del settings["history"]
+    with distjob.connect(settings) as jobs:
+        entries = jobs.history("vm").entries
+    assert [(entry.job, entry.outcome) for entry in entries] == [
+        ("async maintenance", "ended"),
+        ("async backup", "discarded"),
+        ("modify", "ended"),
+    ]
+    assert_operation_is_remembered(settings)
 
 
 @with_each(WITH_RESERVATIONS)
