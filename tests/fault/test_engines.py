@@ -17,6 +17,7 @@ import pytest
 import distjob
 from distjob.fencing import Guard
 from support.engines import (
+    DOCS,
     EXAMPLES,
     PATIENCE,
     UNWRAPPED,
@@ -143,10 +144,82 @@ def test_attempt_that_wakes_after_its_retry_changes_nothing(prepare, kind, fault
     assert "before step 4" not in engine.events
 
 
+def finish_after_the_copy(engine):
+    """Let the end begin once Celery has no other task, so that a rollback would come first."""
+
+    def is_decided():
+        events = engine.events
+        only_ends_remain = engine.count_unacknowledged() == events.count("before end")
+        return only_ends_remain or "before step 4" in events
+
+    engine.await_event("before end")
+    engine.wait_until(is_decided, "the end of the other tasks")
+    assert "before step 4" not in engine.events
+    engine.note("disturbed")
+
+
 @third_tier
-@pytest.mark.parametrize(("is_fenced", "error"), [(True, "StaleToken"), (False, "LeaseLost")])
-def test_flow_that_wakes_after_a_takeover_does_not_roll_back(prepare, is_fenced, error):
-    engine = prepare(TaskFlow, "abort")  # the flow hangs in "resize"
+@pytest.mark.parametrize("is_last_retry", [False, True])
+def test_hung_task_that_fails_after_its_copy_starts_no_rollback(prepare, is_last_retry):
+    engine = prepare(Celery, "hung")
+    replace_in(engine.program, "hold=HOLD", "hold=hypervisor.hold_of(number)")
+    replace_in(engine.program, "TIMEOUT = 60", "TIMEOUT = 600")
+    replace_in(engine.program, "default_retry_delay = WAIT", "default_retry_delay = 0")
+    if is_last_retry:
+        replace_in(engine.program, "max_retries = 10", "max_retries = 0")
+    start_with_rival(engine)
+    engine.await_event("connection broke")
+    finish_after_the_copy(engine)
+    check_end(engine, RESIZED, "COMPLETED")
+    assert "failed LeaseLost" in engine.events
+    assert "before step 4" not in engine.events
+
+
+@third_tier
+def test_hung_activity_that_fails_after_its_retry_starts_no_rollback(prepare):
+    engine = prepare(Temporal, "hung")
+    engine.shorten_timeout()
+    # Even an error that would start the rollback in a current attempt has no effect.
+    replace_in(engine.program, '"NoMemory"', '"NoMemory", "ConnectionResetError"')
+    start_with_rival(engine)
+    engine.await_event("connection broke")
+    engine.note("disturbed")
+    check_end(engine, RESIZED, "COMPLETED")
+    assert "before step 4" not in engine.events
+
+
+@third_tier
+def test_copy_of_a_task_that_has_succeeded_cannot_fail_in_the_hypervisor(prepare):
+    start_with_rival(engine := prepare(Celery, "failed_copy"))
+    finish_after_the_copy(engine)
+    check_end(engine, RESIZED, "COMPLETED")
+    assert engine.events.count("before step 3") > 1
+    assert "connection broke" not in engine.events
+
+
+@third_tier
+def test_task_that_passes_its_time_limit_is_rolled_back_and_not_repeated(prepare):
+    engine = prepare(Celery, "abort")  # every attempt hangs in "resize"
+    replace_in(engine.program, "TIMEOUT = 60", "TIMEOUT = 600")
+    task = 'step.si(vm, operation, 2, "resize", memory)'
+    replace_in(engine.program, task, f"{task}.set(time_limit=3)")
+    start_with_rival(engine)
+    check_end(engine, ["stop", "restore"], "FAILED")
+    assert engine.events.count("before step 2") <= 1
+    assert "Hard time limit" in (engine.folder / "worker.log").read_text()
+
+
+@third_tier
+@pytest.mark.parametrize(
+    ("fault", "is_fenced", "outcome"),
+    [
+        ("abort", True, "stale resize"),
+        ("abort", False, "landed resize"),
+        ("hung_flow", False, "connection broke"),
+    ],
+)
+def test_flow_that_wakes_after_a_takeover_does_not_roll_back(prepare, fault, is_fenced, outcome):
+    engine = prepare(TaskFlow, fault)  # the flow hangs in "resize"
     replace_in(engine.program, "hold=60", "hold=1 if number == 2 else 60")
     start_with_rival(engine)
     engine.await_event("in resize")
@@ -159,7 +232,7 @@ def test_flow_that_wakes_after_a_takeover_does_not_roll_back(prepare, is_fenced,
             guard.admit(VM, lease.fence)
     engine.note("disturbed")
     check_kept(engine, 3)
-    assert f"failed {error}" in engine.events
+    assert engine.events[-2:] == [outcome, "failed LeaseLost"]
     assert "before step 4" not in engine.events
 
 
@@ -309,6 +382,146 @@ def test_resize_whose_job_was_removed_starts_no_rollback(prepare, kind):
     assert "before step 4" not in engine.events
 
 
+# -- a reset of the Temporal workflow --------------------------------------------------------------
+
+
+def check_refused(engine, words):
+    """Check that the run has failed, and that Temporal shows the refusal."""
+    engine.await_end()
+    assert engine.status == "FAILED"
+    assert words in engine.failure
+
+
+@third_tier
+def test_workflow_that_is_reset_while_reserve_waits_completes(prepare):
+    engine = prepare(Temporal)
+    with engine.jobs.begin_async(VM, "backup"):
+        engine.start()
+        engine.wait_until(lambda: engine.jobs.status(VM).waiters, "the request of reserve")
+        engine.reset()
+        engine.wait_until(lambda: engine.events.count("before reserve") > 1, "the new run")
+    engine.await_event("after reserve")
+    engine.start_rival()
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+@pytest.mark.parametrize(
+    ("fault", "event", "is_terminated"),
+    [
+        ("removed", "before step 2", True),
+        ("terminate", "in resize", False),
+        ("cancel_end", "before end", True),
+    ],
+)
+def test_workflow_that_is_reset_to_its_latest_activity_completes(
+    prepare, fault, event, is_terminated
+):
+    start_with_rival(engine := prepare(Temporal, fault))
+    engine.await_event(event)
+    if is_terminated:
+        engine.terminate()
+    engine.reset()
+    engine.note("disturbed")
+    engine.await_end()
+    assert engine.status == "COMPLETED"
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+def test_workflow_that_is_reset_to_its_start_before_step_2_completes(prepare):
+    start_with_rival(engine := prepare(Temporal, "slow_stop"))
+    engine.await_event("in stop")
+    engine.reset_to(0)
+    engine.note("disturbed")
+    engine.await_end()
+    assert engine.status == "COMPLETED"
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+def test_workflow_that_is_reset_too_far_keeps_its_vm_for_another_reset(prepare):
+    start_with_rival(engine := prepare(Temporal, "terminate"))
+    engine.await_event("in resize")
+    engine.terminate()
+    engine.note("disturbed")
+    for activity in 0, 1:
+        engine.reset_to(activity)
+        check_refused(engine, "step 1 is late, because step 2 has begun")
+        check_kept(engine, step=2)
+    engine.reset_to(2)
+    check_end(engine, RESIZED, "COMPLETED")
+
+
+@third_tier
+@pytest.mark.parametrize(
+    ("memory", "landed", "status"),
+    [(8, RESIZED, "COMPLETED"), (TOO_MUCH, ["stop", "restore"], "FAILED")],
+)
+def test_workflow_that_is_reset_after_its_end_changes_nothing(prepare, memory, landed, status):
+    start_with_rival(engine := prepare(Temporal), memory)
+    check_end(engine, landed, status)
+    for activity in 0, 2, 3:
+        engine.reset_to(activity)
+        check_refused(engine, "has already finished")
+        assert engine.landed == [*landed, "rival"]
+        assert engine.jobs.status(VM).idle
+
+
+@third_tier
+def test_failed_rollback_continues_only_after_a_reset_to_its_own_activity(prepare):
+    start_with_rival(engine := prepare(Temporal, "failed_rollback"), TOO_MUCH)
+    check_kept(engine, step=4)
+    engine.note("repaired")
+    engine.reset()
+    check_refused(engine, "the old size does not fit either")
+    engine.reset_to(2)
+    check_refused(engine, "step 2 is late, because step 4 has begun")
+    check_kept(engine, step=4)
+    engine.reset_to(3)
+    check_end(engine, ["stop", "restore"], "FAILED")
+
+
+# -- the step that copies a disk -------------------------------------------------------------------
+
+KILLED_COPY = """
+import distjob
+from distjob import fencing
+
+def copy_half(old, new):
+    new.write(old.read(2))
+    new.flush()
+    os.kill(os.getpid(), 9)
+
+fencing.IN_MEMORY = frozenset()  # the folder may be on tmpfs
+if os.path.exists("kill"):
+    shutil.copyfileobj = copy_half
+with distjob.connect({"sqlite": {"path": "jobs.db"}}) as jobs:
+    copy_disk(jobs, "vm-42", "move-1", "source", "target")
+"""
+
+
+@third_tier
+def test_killed_copy_of_a_disk_is_repeated_only_until_it_has_succeeded(tmp_path):
+    blocks = re.findall(r"(?s)```python\n(.*?)```", (DOCS / "howto" / "engines.md").read_text())
+    [example] = (block for block in blocks if "def copy_disk" in block)
+
+    def attempt():
+        command = [sys.executable, "-c", example + KILLED_COPY]
+        code = subprocess.run(command, cwd=tmp_path, timeout=PATIENCE, check=False).returncode
+        return code, (tmp_path / "target").read_text()
+
+    (tmp_path / "source").write_text("disk")
+    with distjob.connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs:
+        jobs.reserve(VM, "maintenance", operation="move-1")
+    (kill := tmp_path / "kill").touch()
+    assert attempt() == (-signal.SIGKILL, "di")
+    kill.unlink()
+    assert attempt() == (0, "disk")
+    kill.touch()
+    assert attempt() == (0, "disk")
+
+
 # -- the reconcile loop ----------------------------------------------------------------------------
 
 
@@ -349,6 +562,27 @@ def test_repeated_and_outdated_passes_of_the_loop_change_nothing(loop, capsys):
         states.append(following)
     changes = capsys.readouterr().out.splitlines()
     assert changes == [f"{VM} {action}" for action in RESIZED for _ in range(2)]
+
+
+def test_pass_that_fails_after_losing_its_step_asks_for_no_rollback(loop, monkeypatch):
+    jobs, run_pass = loop
+    state = run_pass(run_pass("new"))
+    stub, begin_step = sys.modules["hypervisor"], distjob.Client.begin_step
+
+    def begin_with_short_hold(client, *args, **options):
+        return begin_step(client, *args, **options | {"hold": 1})
+
+    def fail_after_a_newer_pass(*_):
+        patch.undo()
+        assert run_pass(state) == "start"
+        raise stub.NoMemory
+
+    with monkeypatch.context() as patch:
+        patch.setattr(distjob.Client, "begin_step", begin_with_short_hold)
+        patch.setattr(stub, "call", fail_after_a_newer_pass)
+        with pytest.raises(distjob.LeaseLost):
+            run_pass(state)
+    assert jobs.status(VM).long.reservation.step == 2
 
 
 def test_aborted_loop_rolls_back_and_frees_the_vm(loop, capsys):

@@ -7,6 +7,7 @@ also wraps the clients' three methods, so that each call reports these *events*:
     after reserve, after step 2, after end                   the call or the block has succeeded
     landed resize, stale resize                              the guard's answer
     refused late, failed JobTimeout                          the call or the block has raised
+    connection broke                                         the hypervisor's call has raised
 
 All processes of a test append their events to one file, and wait for each other's events there.
 """
@@ -35,6 +36,7 @@ DELAYED = {  # the first attempt hangs at one event until the other
     "late_first": ("before reserve", "after end"),
     "late_step": ("before step 1", "before end"),
     "zombie": ("in resize", "landed resize"),
+    "hung": ("in stop", "after step 3"),
 }
 HELD_AT = {  # all attempts wait at the event until the test has acted
     "abort": "in resize",
@@ -43,7 +45,13 @@ HELD_AT = {  # all attempts wait at the event until the test has acted
     "outage": "in resize",
     "removed": "before step 2",
     "cancel_end": "before end",
+    "hung": "before end",
+    "failed_copy": "before end",
+    "hung_flow": "in resize",
+    "slow_stop": "in stop",
 }
+BREAKS = {"hung": "in stop", "hung_flow": "in resize"}
+"""The attempt that has waited at this event then fails with the error of a socket."""
 END_AWAITS = {"late_step": "refused late", "zombie": "stale resize"}
 """The reservation, and not the rival's job, must be the reason for these refusals."""
 
@@ -53,9 +61,24 @@ def note(event):
         file.write(f"{event}\n")
 
 
+def has_happened(event):
+    return event in Path("events").read_text().splitlines()
+
+
 def wait_for(event):
-    while event not in Path("events").read_text().splitlines():
+    while not has_happened(event):
         time.sleep(0.02)
+
+
+def hang(event, *, until):
+    wait_for(until)
+    if event == BREAKS.get(FAULT):
+        break_connection()
+
+
+def break_connection():
+    note("connection broke")
+    raise ConnectionResetError("the host has closed the connection")
 
 
 def is_first_time():
@@ -64,6 +87,11 @@ def is_first_time():
     except FileExistsError:
         return False
     return True
+
+
+def hold_of(step):
+    """Return a time limit that is short only for the attempt that hangs in step 1."""
+    return 3 if step == 1 and not Path("fired").exists() else 450
 
 
 def deliver_again():
@@ -81,12 +109,16 @@ def reach(event):
         os.kill(os.getpid(), signal.SIGKILL)
     elif FAULT in DELAYED and event == DELAYED[FAULT][0] and is_first_time():
         deliver_again()
-        wait_for(DELAYED[FAULT][1])
+        hang(event, until=DELAYED[FAULT][1])
     elif event == HELD_AT.get(FAULT):
-        wait_for("disturbed")
+        hang(event, until="disturbed")
+    elif FAULT == "failed_copy" and event == "after step 3" and is_first_time():
+        deliver_again()
+    elif FAULT == "failed_copy" and event == "in start" and has_happened("after step 3"):
+        break_connection()
     elif event == "before end" and FAULT in END_AWAITS:
         wait_for(END_AWAITS[FAULT])
-    elif event == "in restore" and FAULT == "failed_rollback":
+    elif event == "in restore" and FAULT == "failed_rollback" and not has_happened("repaired"):
         raise NoMemory("the old size does not fit either")
     elif event == "after reserve":
         wait_for("rival waits")

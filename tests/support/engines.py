@@ -215,6 +215,10 @@ class Celery(Engine):
     def limit_attempts(self):
         replace_in(self.program, "max_retries = 10", "max_retries = 1")
 
+    def count_unacknowledged(self):
+        """Return the number of tasks that are running, or waiting for their retry."""
+        return self.broker.hlen("unacked") + self.broker.llen("celery")
+
     def is_over(self):
         # A worker takes a message from the queue before it records it as unacknowledged. So count
         # the messages that were ever queued, and those that were acknowledged or queued again.
@@ -262,7 +266,8 @@ class Temporal(Engine):
     def start(self, memory=8):
         self.worker = self.spawn(command_with("resize_temporal.py"))
         started = self.run([*command_with("temporal workflow start", memory), "--output", "json"])
-        self.operation = f"{VM}/{json.loads(started)['runId']}"
+        self.first_run = json.loads(started)["runId"]
+        self.operation = f"{VM}/{self.first_run}"
         self._result = self.spawn(self._command("result"), "result")
 
     def limit_attempts(self):
@@ -282,6 +287,25 @@ class Temporal(Engine):
 
     def terminate(self):
         self.run(self._command("terminate"))
+
+    def reset(self):
+        """Reset the workflow with the guide's command."""
+        self.run(command_with("temporal workflow reset"))
+        self._result = self.spawn(self._command("result"), "result")
+
+    def reset_to(self, activity):
+        """Reset the first run to where it scheduled an activity. The number of `reserve` is 0."""
+        run = ["--run-id", self.first_run]
+        events = json.loads(self.run([*self._command("show"), *run, "--output", "json"]))["events"]
+        scheduled = [each.get("activityTaskScheduledEventAttributes") for each in events]
+        event_id = [each for each in scheduled if each][activity]["workflowTaskCompletedEventId"]
+        self.run([*self._command("reset"), *run, "--event-id", event_id, "--reason", "a test"])
+        self._result = self.spawn(self._command("result"), "result")
+
+    @property
+    def failure(self):
+        """The error of the latest run, as an operator sees it."""
+        return self.run(self._command("describe"))
 
     def _command(self, verb):
         return ["temporal", "workflow", verb, "--workflow-id", VM]

@@ -34,9 +34,16 @@ def reserve(vm: str, operation: str) -> None:
 @app.task(base=Retried)
 def step(vm: str, operation: str, number: int, action: str, memory: int) -> None:
     with jobs.begin_step(vm, operation=operation, step=number, wait=WAIT, hold=HOLD) as lease:
+        if lease.phase == action:  # another copy of this task has succeeded
+            return
         if lease.abort_requested and action != "restore":
             raise RuntimeError("the resize was aborted")
-        hypervisor.call(vm, action, memory, lease.fence)
+        try:
+            hypervisor.call(vm, action, memory, lease.fence)
+        except Exception:
+            lease.check()  # an outdated attempt raises LeaseLost instead of its own error
+            raise
+        lease.set_phase(action)
 
 
 @app.task(base=Retried)
@@ -46,7 +53,8 @@ def end(vm: str, operation: str, last_step: int) -> None:
 
 @app.task
 def recover(_request: object, error: Exception, _traceback: object, tasks: dict) -> None:
-    if not isinstance(error, distjob.StepRefused):  # a late copy must not undo the resize
+    outdated = distjob.StepRefused, distjob.StaleToken, distjob.LeaseLost
+    if not isinstance(error, outdated):  # another copy of the task may have succeeded
         app.signature(tasks).delay()
 
 

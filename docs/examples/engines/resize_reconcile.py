@@ -21,7 +21,11 @@ def reconcile(jobs: distjob.Client, vm: str, operation: str, memory: int, state:
             with jobs.begin_step(vm, operation=operation, step=STEPS[state], hold=60) as lease:
                 if lease.abort_requested and state != "restore":
                     return "restore"
-                hypervisor.call(vm, state, memory, lease.fence)
+                try:
+                    hypervisor.call(vm, state, memory, lease.fence)
+                except Exception:
+                    lease.check()  # an outdated pass raises LeaseLost instead of its own error
+                    raise
             return NEXT[state]
         jobs.end_reservation(vm, operation=operation, last_step=3 if state == "finish" else 4)
         return "done" if state == "finish" else "failed"

@@ -15,7 +15,11 @@ def step(vm: str, operation: str, number: int, action: str, memory: int) -> None
     with jobs.begin_step(vm, operation=operation, step=number, hold=60) as lease:
         if lease.abort_requested and action != "restore":
             raise RuntimeError("the resize was aborted")
-        hypervisor.call(vm, action, memory, lease.fence)
+        try:
+            hypervisor.call(vm, action, memory, lease.fence)
+        except Exception:
+            lease.check()  # an outdated attempt raises LeaseLost instead of its own error
+            raise
 
 
 def end(vm: str, operation: str) -> None:

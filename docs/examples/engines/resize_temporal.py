@@ -70,21 +70,27 @@ async def complete(function: Callable, *args: object) -> None:
         await running
 
 
+def is_refusal(error: BaseException) -> bool:
+    return getattr(error.__cause__, "type", None) == "StepRefused"
+
+
 @workflow.defn
 class Resize:
     @workflow.run
     async def run(self, vm: str, memory: int) -> None:
-        operation = f"{workflow.info().workflow_id}/{workflow.info().run_id}"
+        info = workflow.info()
+        operation = f"{info.workflow_id}/{info.original_execution_run_id}"  # a reset keeps this id
         try:
             await execute(reserve, vm, operation)
-        except (ActivityError, asyncio.CancelledError):
-            await complete(end, vm, operation, 0)  # `reserve` may have succeeded, or still wait
+        except (ActivityError, asyncio.CancelledError) as error:
+            if not is_refusal(error):
+                await complete(end, vm, operation, 0)  # `reserve` may have succeeded, or still wait
             raise
         try:
             for number, action in enumerate(["stop", "resize", "start"], 1):
                 await execute(step, vm, operation, number, action, memory)
         except (ActivityError, asyncio.CancelledError) as error:
-            if getattr(error.__cause__, "type", None) != "StepRefused":
+            if not is_refusal(error):
                 await complete(step, vm, operation, 4, "restore", memory)
                 await complete(end, vm, operation, 4)
             raise

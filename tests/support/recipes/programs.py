@@ -49,6 +49,7 @@ NO_RECIPES = [
     NoRecipe("docs/howto/asyncio.md", "def copy_disk", OUTLASTING),
     NoRecipe("docs/howto/coming-from.md", "old_lock", ONE_STEP),
     NoRecipe("docs/howto/engines.md", "resize-17", NO_WORK),
+    NoRecipe("docs/howto/engines.md", "def copy_disk", ON_ITS_ENGINE),
     NoRecipe("docs/howto/errors.md", "def resize", ONE_STEP),
     NoRecipe("docs/howto/errors.md", "def copy_disk", OUTLASTING),
     NoRecipe("docs/howto/history.md", "jobs.history(", NO_WORK),
