@@ -254,6 +254,28 @@ def test_emptied_store_grants_jobs_after_init(site):
             assert jobs.try_begin(VM, "modify") is None
 
 
+def test_vm_of_a_lost_reservation_is_protected_by_the_hold(site):
+    site.jobs.reserve(VM, "maintenance", operation="resize-17")
+    site.jobs.begin_step(VM, operation="resize-17", step=1).end()
+    site.jobs.close()
+    site.redis.cli("flushall")
+    with runbook("The store has lost data", site.terminal) as book:
+        book.run("distjob ls", codes=(78,))
+        book.run("init")
+        book.run("hold")
+        book.check()
+    with distjob.connect(site.config("distjob")) as jobs:
+        for step in 2, 4:  # the next step, and the rollback
+            with pytest.raises(distjob.StepRefused) as refusal:
+                jobs.begin_step(VM, operation="resize-17", step=step)
+            assert refusal.value.reason == "unknown"
+        with pytest.raises(distjob.JobTimeout):
+            jobs.reserve(VM, "maintenance", operation="resize-17", wait=0)
+    assert (
+        "held by a person" in site.terminal.execute(f"distjob status {VM} --config distjob.yaml")[1]
+    )
+
+
 def test_doctor_reports_the_round_trip_of_a_slow_store(site):
     with SlowLink(site.redis.address) as link, slow_replies([link], 0.2):
         config = site.config("slow", redis={"url": f"redis://{link.address}"})
