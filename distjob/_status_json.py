@@ -8,11 +8,9 @@ A holder is a controller that holds a job; the holder of an async job is called 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
-from msgspec.structs import replace
 
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
@@ -118,19 +116,6 @@ class ResourceData(msgspec.Struct, frozen=True, kw_only=True):
     unreadable: Annotated[
         str | None, msgspec.Meta(description="The error, if the record cannot be read.")
     ]
-
-
-def with_reservations(
-    resources: Iterable[ResourceStatus], vms: Iterable[VMStatus]
-) -> list[ResourceStatus]:
-    """Give each permit without an owner the reservation of its VM, or it would look lost."""
-    reserved = {vm.vm: vm.long.reservation for vm in vms if vm.long}
-
-    def mark(permit: PermitStatus) -> PermitStatus:
-        is_kept = permit.left and permit.vms
-        return replace(permit, reservation=reserved.get(permit.vms[0])) if is_kept else permit
-
-    return [replace(each, holders=tuple(map(mark, each.holders))) for each in resources]
 
 
 def vm_data(status: VMStatus) -> VMData:

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 import click
 
 from distjob._internal import overview, read_by_shard, run_with_vms_of_shard
-from distjob._status_json import with_reservations
 from distjob._util.text import suggestion
 from distjob._validation import check_vm
 from distjob.cli.names import note_names, resolve_all
@@ -23,7 +22,13 @@ from distjob.cli.options import Line, Seconds
 from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, Status, domain_name, name_of
 from distjob.client import Client
 from distjob.limits.arguments import check_resource
-from distjob.limits.status import ResourceStatus, resources_of, vm_statuses_of
+from distjob.limits.status import (
+    ResourceStatus,
+    resources_of,
+    vm_statuses_of,
+    vms_of_ownerless_permits,
+    with_ownerless_jobs,
+)
 from distjob.placement.conflicts import Conflict, conflicts_of, find_conflicts
 from distjob.rules.status import VMStatus
 
@@ -109,9 +114,10 @@ def read_statuses(
             it selects ``resource``.
         needs_guest_names: Read the guests' names even if no table or column shows them.
     """
+    if resource and names:
+        return _with_ownerless_jobs(client, _read_resources(client, names), ())
     if resource:
-        found = _read_resources(client, names) if names else client.resources()
-        return _with_reservations(client, found, ())
+        return client.resources()
     both = columns is COLUMNS or "resource" in columns
     if not names:
         vms, resources = overview(client)
@@ -121,16 +127,15 @@ def read_statuses(
     if needs_guest_names or "name" in columns or sys.stdout.isatty():
         note_names(client, vms)
     shown = [status for status in resources if both and not status.idle]
-    return [*vms, *_with_reservations(client, shown, vms)]
+    return [*vms, *_with_ownerless_jobs(client, shown, vms)]
 
 
-def _with_reservations(
+def _with_ownerless_jobs(
     client: Client, resources: Sequence[ResourceStatus], known: Sequence[VMStatus]
 ) -> list[ResourceStatus]:
-    """Apply `with_reservations`, and read the VMs that it needs besides the ``known`` ones."""
-    needed = {vm for each in resources for job in each.holders if job.left for vm in job.vms}
-    missing = needed.difference(status.vm for status in known)
-    return with_reservations(resources, [*known, *_read_vms(client, missing)])
+    """Apply `with_ownerless_jobs`, and read the VMs that it needs besides the ``known`` ones."""
+    missing = vms_of_ownerless_permits(resources).difference(status.vm for status in known)
+    return with_ownerless_jobs(resources, [*known, *_read_vms(client, missing)])
 
 
 def read_conflicts(client: Client, statuses: Sequence[Status] | None) -> list[Conflict]:

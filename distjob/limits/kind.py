@@ -34,7 +34,9 @@ class PermitStatus(JobStatus, frozen=True, kw_only=True):
     """A holder of a resource, or a request that waits for it.
 
     ``job`` is ``shared`` or ``exclusive``, and the ``slot`` of a holder is always the sync slot.
-    ``left`` is set if the permit has no owner, because its job is orphaned or detached.
+    ``left`` is set if the permit has no owner, because its job is orphaned or detached. In a
+    `ResourceStatus`, such a permit also has the ``reservation`` or ``accepted`` of its job, unless
+    a shard is unreachable or the record of that VM is unreadable.
     """
 
     shared: bool

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -13,7 +15,7 @@ from distjob.errors import BackendUnavailable, RecordError
 from distjob.limits.announcements import ANNOUNCEMENT, Announced, PermitWaiter
 from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.protocol.effects import Op
-from distjob.protocol.shards import on_shard
+from distjob.protocol.shards import on_shard, state_of_shard
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import busy, scan, status, statuses, statuses_of, unreadable_status
 from distjob.rules.keys import Key
@@ -50,7 +52,8 @@ class ResourceStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 def resource(state: ClientState, name: str) -> Op[ResourceStatus]:
     """Return the status of one resource."""
-    return _convert((yield from status(state, name, RESOURCE)))
+    found = _convert((yield from status(state, name, RESOURCE)))
+    return (yield from _read_ownerless_jobs(state, [found]))[0]
 
 
 def resources_of(state: ClientState, names: Sequence[str]) -> Op[dict[str, ResourceStatus]]:
@@ -61,7 +64,49 @@ def resources_of(state: ClientState, names: Sequence[str]) -> Op[dict[str, Resou
 
 def resources(state: ClientState) -> Op[list[ResourceStatus]]:
     """Return the status of every resource that is not idle, sorted by name."""
-    return list(map(_convert, (yield from statuses(state, RESOURCE))))
+    found = list(map(_convert, (yield from statuses(state, RESOURCE))))
+    return (yield from _read_ownerless_jobs(state, found))
+
+
+def vms_of_ownerless_permits(found: Iterable[ResourceStatus]) -> set[str]:
+    """Return the VMs whose statuses `with_ownerless_jobs` needs."""
+    permits = (permit for each in found for permit in each.holders)
+    return {permit.vms[0] for permit in permits if permit.left and permit.vms}
+
+
+def with_ownerless_jobs(
+    found: Iterable[ResourceStatus], vms: Iterable[VMStatus]
+) -> list[ResourceStatus]:
+    """Copy the reservation or acceptance of its job into each permit without an owner.
+
+    Only the VM's record says that a step or a worker will continue the job. Such a job has one VM.
+    """
+    jobs = {vm.vm: vm.long for vm in vms}
+
+    def mark(permit: PermitStatus) -> PermitStatus:
+        if permit.left and permit.vms and (job := jobs.get(permit.vms[0])):
+            return replace(permit, reservation=job.reservation, accepted=job.accepted)
+        return permit
+
+    return [replace(each, holders=tuple(map(mark, each.holders))) for each in found]
+
+
+def _read_ownerless_jobs(
+    state: ClientState, found: Sequence[ResourceStatus]
+) -> Op[list[ResourceStatus]]:
+    """Apply `with_ownerless_jobs`, and read the VMs that it needs in batches.
+
+    The permits are still returned if the shard of their VMs is unreachable.
+    """
+    by_shard: dict[ClientState, list[str]] = defaultdict(list)
+    with suppress(BackendUnavailable):  # outside the loop, or each VM would wait for a timeout
+        for vm in sorted(vms_of_ownerless_permits(found)):
+            by_shard[(yield from state_of_shard(state, vm))].append(vm)
+    vms: dict[str, VMStatus] = {}
+    for names in by_shard.values():
+        with suppress(BackendUnavailable):
+            vms |= yield from on_shard(state, names[0], partial(statuses_of, names=names, kind=VM))
+    return with_ownerless_jobs(found, vms.values())
 
 
 def vm_status(state: ClientState, vm: str) -> Op[VMStatus]:

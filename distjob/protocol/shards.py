@@ -27,6 +27,16 @@ def on_shard(state: ClientState, name: str, operation: Callable[[ClientState], O
     return result
 
 
+def state_of_shard(state: ClientState, name: str) -> Op[ClientState]:
+    """Return the state of the shard of ``name``, to group names by shard. Raises as `on_shard`."""
+
+    def own_state(shard: ClientState) -> Op[ClientState]:
+        yield from ()
+        return shard
+
+    return on_shard(state, name, own_state)
+
+
 class ShardWait:
     """The retries of a call that may wait ``wait`` seconds, and cannot connect to its shard."""
 

@@ -14,9 +14,9 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from distjob._status_json import resource_data, vm_data, with_reservations
+from distjob._status_json import resource_data, vm_data
 from distjob.limits.announcements import PermitWaiter
-from distjob.limits.status import ResourceStatus
+from distjob.limits.status import ResourceStatus, with_ownerless_jobs
 from distjob.placement.conflicts import Conflict
 from distjob.placement.names import name_in_labels
 from distjob.rules.status import JobStatus, VMStatus
@@ -135,7 +135,7 @@ class NamespaceSnapshot:
                 self._record_state(vm, "held", now - max(job.seconds for job in status.holders))
             history = self._record_state(vm, vm_state(status), now)
             self.vms[vm] = Entry(status, next_revision, _encode_vm(status, names[vm], history, now))
-        in_use = {resource.name: resource for resource in with_reservations(resources, statuses)}
+        in_use = {each.name: each for each in with_ownerless_jobs(resources, statuses)}
         resource_changes = self._resources.update(in_use, next_revision)
         for name in resource_changes.changed:
             encoded = msgspec.json.encode(status_to_dict(in_use[name], now))
@@ -277,7 +277,7 @@ def _change_key(status: VMStatus | ResourceStatus) -> tuple[object, ...]:
     requests that wait for permits are in other records.
     """
     jobs: tuple[JobStatus, ...] = (*status.holders, *status.waiters)
-    liveness = (*(job.alive for job in jobs), *((job.left, job.reservation) for job in jobs))
+    liveness = ((job.alive, job.left, job.reservation, job.accepted) for job in jobs)
     elsewhere = (
         (job.ticket, job.resource, job.position) for job in jobs if isinstance(job, PermitWaiter)
     )

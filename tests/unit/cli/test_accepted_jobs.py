@@ -142,6 +142,15 @@ def test_each_log_line_and_history_entry_has_the_name(config, client, caplog, na
     assert table.count(name) == len(entries)
 
 
+@pytest.mark.parametrize("selection", [["--resources"], ["--resource", "pool"]])
+def test_permit_of_a_job_that_waits_for_a_worker_needs_no_operator(client, selection):
+    store_job(client, "vm", limits={"pool": 2})
+    assert invoke("ls", "--orphans", *selection).stdout == ""
+    assert "\twaiting for a worker\t" in invoke("ls", *selection).stdout
+    [resource] = json.loads(invoke("ls", "--json", *selection).stdout)["resources"]
+    assert resource["holders"][0]["awaits_worker"]
+
+
 def test_report_of_an_earlier_release_does_not_remove_the_name(client):
     worker.accept(client, "vm", "maintenance", name="resize")
     entry = client.history("vm").entries[0]
