@@ -25,8 +25,9 @@ from distjob.cli.output.json_format import history_json
 from distjob.cli.output.rows import Row
 from distjob.client import connect
 from distjob.config import load
-from distjob.history.rules import History, HistoryEntry, HistoryGap
-from distjob.history.times import parse_time
+from distjob.history.display import for_display
+from distjob.history.rules import History, HistoryEntry, HistoryGap, select
+from distjob.history.times import parse_period, parse_time
 
 COLUMNS = (
     "requested",
@@ -82,7 +83,8 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
-        result = client.history(resolve(client, vm), since=since, at=at)
+        whole = client.history(resolve(client, vm))
+    result = select(whole if json_ else for_display(whole), *parse_period(since, at))
     location = location_suffix(settings)
     if json_:
         click.echo(history_json(result))
@@ -105,6 +107,8 @@ def _print_history(result: History, location: str) -> None:
             " history.keep or history.max_age"
         )
     rows = history_rows(result)
+    if rows and not result.enabled:
+        print_note("only present jobs and reservations are shown")
     if rows and sys.stdout.isatty():
         from distjob.cli.output.tables import print_history_table  # rich is slow to import
 

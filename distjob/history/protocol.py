@@ -63,7 +63,7 @@ from distjob.rules import codec
 from distjob.rules.eviction import eviction_of
 from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RangeKey, RangeKind
-from distjob.rules.ownerless import acceptance_of, lasting_ticket
+from distjob.rules.ownerless import acceptance_of, lasting_ticket, reservation_of
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket, becomes_orphan
 from distjob.rules.vm import SWEEPER, VM
@@ -517,7 +517,11 @@ def _present_entries(state: ClientState, vm: str) -> Op[list[HistoryEntry]]:
     for job in jobs:
         ticket = job if isinstance(job, Ticket) else job.ticket
         if isinstance(job, AsyncHolder) and job.owner_gone:
-            entries.append(entry_in_record(job, Outcome(job.owner_gone)))
+            reservation, left_at = reservation_of(job.more), None
+            # A release up to 0.8.0 does not update this time when it orphans a step.
+            if reservation and reservation.left_at >= ticket.asked:
+                left_at = reservation.left_at
+            entries.append(entry_in_record(job, Outcome(job.owner_gone), left_at=left_at))
         elif ticket.session not in ended:
             entries.append(
                 entry_in_record(job, Outcome.WAITING if job is ticket else Outcome.RUNNING)

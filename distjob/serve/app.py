@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
-from datetime import UTC, datetime, tzinfo
+from datetime import tzinfo
 from functools import partial
 from importlib.resources import files
 from itertools import chain
@@ -37,6 +37,7 @@ from distjob.errors import (
     QueueFull,
     WrongJob,
 )
+from distjob.history.display import for_display
 from distjob.history.json_form import history_data
 from distjob.history.rules import select
 from distjob.history.times import parse_period
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
 MAX_STREAMS = 1_000
 MAX_READS = 4
 """The number of histories that are read at once. Further requests wait."""
-_HISTORY_PARAMETERS = ("vm", "since", "at", "tz")
+_HISTORY_PARAMETERS = ("vm", "since", "at", "tz", "display")
 _PAGE_PATHS = {"index.html": "/", "history.html": "/history"}
 _MEDIA_TYPES = {
     "html": "text/html",
@@ -259,8 +260,6 @@ class HistoryHandler:
         vm = check_vm(request.path_params.get("vm") or query.get("vm", ""))
         since, at = (query.get(name, "").strip() or None for name in ("since", "at"))
         start, end = parse_period(since, at, _zone(query.get("tz", "")))
-        # Not every date is valid as a number, or as a datetime in UTC. `select` applies the rest.
-        first = datetime.fromtimestamp(min(max(start, 0), clock.wall()), UTC) if start else None
         async with self._reads:
             snapshot, client = await self._poller.fresh_snapshot(), self._poller.client
             if snapshot.error or client is None:
@@ -268,7 +267,9 @@ class HistoryHandler:
             guest = busy_vm_named(vm, snapshot.names)
             if guest not in snapshot.names and not is_uuid(guest):
                 guest = await guest_named(client, vm)
-            history = select(await client.history(guest, since=first), start, end)
+            whole = await client.history(guest)
+            # Only the history page sends this parameter, which is no part of the API.
+            history = select(for_display(whole) if "display" in query else whole, start, end)
             name = vm if guest != vm else snapshot.names.get(vm)
             if not name and is_uuid(vm):
                 placed = await run_on_shard_of_async(client, vm, partial(placed_names, vms=[vm]))

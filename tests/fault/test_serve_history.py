@@ -29,6 +29,7 @@ from distjob.history.rules import HistoryBlocker, HistoryEntry, HistoryGap, Outc
 from distjob.rules.jobs import Slot
 from distjob.rules.ticket import Left, Owner
 from distjob.store import ABSENT, Committed
+from support.accepted import store_job
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve, save_screenshot, set_screen
 from support.page import (
     FIND_LOW_CONTRAST,
@@ -409,10 +410,66 @@ def test_reserved_job_is_one_bar_until_and_after_its_end(
     with connect(recording) as client:
         client.reserve("db-8", "backup", operation="backup-17")
         client.begin_step("db-8", operation="backup-17", step=1).end()
-    assert only_bar().startswith("backup-17 (async backup) (backup, step 1)")
+    assert only_bar().startswith("backup-17 (async backup) (backup)")
+    assert only_bar().endswith("running: waiting for a step")
+    assert texts(page, "#rows td:last-child") == ["»running: waiting for a step", "ended"]
     with connect(recording) as client:
         client.end_reservation("db-8", operation="backup-17", last_step=1)
     assert only_bar().endswith("ended: the end after step 1")
+    assert texts(page, "#rows td:last-child") == ["ended: the end after step 1", "ended"]
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_waits_of_a_reserved_job_are_not_drawn_as_a_lost_owner(
+    page: Any, server: ServeProcess, settings: Any, scheme: str
+) -> None:
+    def owner(
+        api: str, start: float, holds: float, left_after: float, **fields: Any
+    ) -> HistoryEntry:
+        fields = {"outcome": Outcome.ADOPTED, "left": Left.DETACHED} | fields
+        fields |= {"left_at": NIGHT + start + left_after, "job_name": "resize-17"}
+        return entry("async maintenance", api, "a", start, 0, holds, **fields)
+
+    discarded = {"outcome": Outcome.DISCARDED, "by": Owner("anna", "ops-1", 811)}
+    whole = entry("async maintenance", "resize, step 2", "a", 0, 0, 1000, **discarded)
+    entries = [
+        replace(whole, ticket="op-17", token=None, job_name="resize-17"),
+        owner("resize", 0, 100, 0.01),
+        owner("resize, step 1", 100, 500, 100, left=Left.ORPHANED),
+        owner("resize, step 2", 600, 400, 200, **discarded),
+    ]
+    store_history(settings, vm := f"reserved-{scheme}", entries)
+    set_screen(page, 1280, 900, scheme)
+    open_history(page, server, vm)
+    find(page, ".bar").click()
+    save_screenshot(page, f"history-reserved-{scheme}")
+    outcomes = ["▽discarded by anna (ops-1, pid 811)", "?orphaned", "ended"]
+    assert texts(page, "#rows td:last-child") == outcomes
+    assert texts(page, ".ownerless-time") == []
+    assert "waiting for a step" in texts(page, "#legend li")
+    parts = page.execute_script(BOXES, ".bar > :is(.reserved, .holding)")
+    widths = [box["right"] - box["left"] for box in parts]
+    assert [width / widths[0] for width in widths] == pytest.approx([1, 1, 4, 2, 2], abs=0.05)
+    assert len(texts(page, ".bar .holding")) == 2
+    assert_readable(page, 1280)
+    assert page.execute_script(FIND_LOW_CONTRAST) == []
+    assert len(apis(server, f"/{vm}")) == len(entries)
+
+
+def test_reservation_is_shown_while_the_history_is_off(
+    page: Any, server: ServeProcess, settings: Any
+) -> None:
+    with connect(settings) as client:
+        client.reserve("db-11", "backup", operation="backup-17")
+        open_history(page, server, "db-11")
+        assert texts(page, "#rows td:last-child") == ["»running: waiting for a step"]
+        client.end_reservation("db-11", operation="backup-17", last_step=0)
+    open_history(page, server, "db-11")
+    find(page, ".bar").click()
+    save_screenshot(page, "history-reserved-off")
+    assert texts(page, "#rows td:last-child") == ["ended: the end after step 0"]
+    assert text(page, "#notes").startswith("The history is off, so only present jobs and reserv")
+    assert "null" not in text(page, "#details")
 
 
 @pytest.mark.parametrize("width", [1280, 375])
@@ -608,6 +665,16 @@ def test_permit_of_a_detached_job_has_no_owner_and_links_to_its_vm(
     assert find(page, ".hosts a").get_property("href") == f"{server.url}history?vm=db-9"
     jobs.discard("db-9")
     until(lambda: not names(page))
+
+
+def test_permit_of_a_job_that_waits_for_a_worker_is_not_lost(
+    page: Any, server: ServeProcess, jobs: Client
+) -> None:
+    store_job(jobs, "db-10", limits={"hv10": 2})
+    page.get(server.url + "?filter=db-10")
+    until(lambda: texts(page, "td.state") == ["waiting for a worker"] * 2)
+    open_rows(page, "resource hv10")
+    jobs.discard("db-10")
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

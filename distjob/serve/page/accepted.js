@@ -1,6 +1,9 @@
 // Joins the entries of an accepted or reserved job, so that the timeline draws it as one bar.
 //
-// The history has an entry for each owner of such a job: the controller that accepted it, and a
+// The server sends a reserved job as one entry for the operation, and one for each step; see
+// history/display.py.
+//
+// The history has an entry for each owner of an accepted job: the controller that accepted it, and a
 // worker for each attempt. One more entry describes the whole job. Until the job ends, that entry has
 // the first owner's token; afterwards only its period shows which owners belong to it. Any entry can be
 // missing: it was too old, is outside the selected period, or its controller was killed.
@@ -10,14 +13,17 @@ const LEFT = new Set(["orphaned", "detached", "adopted"]);
 // See is_accepted in history/rules.py.
 const isWhole = (entry) => entry.slots.includes("async") && !entry.ticket.includes(".");
 const isOwner = (entry) => entry.slots.includes("async") && entry.token !== null && !isWhole(entry);
+const isOperation = (entry) => entry.ticket.startsWith("op-");
 const hasEnded = (entry) => !LEFT.has(entry.outcome);
 
-// Return the entries, with one in place of all those of an accepted job. That one has the
-// replaced entries as `members`, and those of the owners as `owners`.
+// Return the entries, with one in place of all those of an accepted or reserved job. That one has the
+// replaced entries as `members`, and those of the owners as `owners` or `steps`.
 export function joinAccepted(entries) {
-  const wholes = entries.filter(isWhole);
-  const chains = chainsOf(entries.filter(isOwner), wholes);
-  const jobs = [];
+  const jobs = entries.filter(isOperation).map((operation) => withSteps(operation, entries));
+  const reserved = new Set(jobs.flatMap((job) => job.members));
+  const others = entries.filter((entry) => !reserved.has(entry));
+  const wholes = others.filter(isWhole);
+  const chains = chainsOf(others.filter(isOwner), wholes);
   for (const owners of chains) {
     const whole = best(wholes, (each) => fit(each, owners));
     // With clock skew, an accepted job can also overlap its neighbours.
@@ -26,6 +32,11 @@ export function joinAccepted(entries) {
   }
   const replaced = new Set(jobs.flatMap((job) => job.members));
   return [...entries.filter((entry) => !replaced.has(entry)), ...jobs].sort((a, b) => a.start - b.start);
+}
+
+function withSteps(operation, entries) {
+  const steps = entries.filter((entry) => isOwner(entry) && entry.job === operation.job && entry.job_name === operation.job_name);
+  return { ...operation, members: [operation, ...steps], steps };
 }
 
 // Return a list of successive owners for each async job.
@@ -50,8 +61,6 @@ function continues(last, next, wholes) {
 // Return how well the owners fit a whole job, in seconds of overlap. A negative result excludes them.
 function fit(whole, owners) {
   if (whole.job !== owners[0].job) return -1;
-  // The entry of a reserved job has no token, but its name is the id of one operation.
-  if (whole.ticket.startsWith("op-") && whole.job_name === owners[0].job_name && !hasEnded(whole)) return Infinity;
   if (!hasEnded(whole)) return whole.token === owners[0].token ? Infinity : -1;
   return Math.min(whole.end, owners.at(-1).end) - Math.max(whole.start, owners[0].waitEnd);
 }

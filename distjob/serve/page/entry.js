@@ -33,7 +33,7 @@ export const describe = (entry) =>
 export function details(entry) {
   const times = { requested: entry.requested, granted: entry.granted, [entry.left]: entry.left_at, ended: entry.ended };
   const moments = Object.entries(times).filter(([, time]) => time !== null).map(([name, time]) => `${name} ${dateTime(time, true)}`);
-  const facts = [...moments, `waited ${waited(entry)}`, ...(held(entry) ? [`held ${held(entry)}`, `token ${entry.token}`] : [])];
+  const facts = [...moments, `waited ${waited(entry)}`, held(entry) && `held ${held(entry)}`, entry.token && `token ${entry.token}`].filter(Boolean);
   return [
     element("p", {}, element("strong", {}, jobTitle(entry)), " ", api(entry), " of ", element("b", {}, entry.controller), " ", process(entry)),
     element("p", {}, symbol(entry.outcome), entry.summary),

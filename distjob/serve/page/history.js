@@ -36,7 +36,7 @@ async function load() {
   if (query.has("since") || query.has("at")) query.set("tz", ZONE);
   // The name is a parameter, because a browser would remove the names "." and ".." from a path.
   $("json").href = `v1/history?${query}`;
-  const body = await fetch($("json").href, { signal })
+  const body = await fetch(`${$("json").href}&display`, { signal })
     .then((response) => response.json())
     .catch(() => ({ error: "distjob serve is not responding" }));
   if (signal.aborted) return;
@@ -51,7 +51,7 @@ function show(body) {
   data = { ...body, entries, joined: joinAccepted(entries) };
   const scope = body.until !== null ? ` from ${period(body.since, body.until)}` : body.since !== null ? ` since ${dateTime(body.since)}` : "";
   const notes = [
-    !body.enabled && "This VM has no stored history, and distjob serve has no history setting. To record jobs, add history: {keep: 200, max_age: 30d} to the settings of the controllers.",
+    !body.enabled && "The history is off, so only present jobs and reservations are shown. To record all jobs and steps, add history: {keep: 200, max_age: 30d} to the settings of the controllers.",
     body.removed_until !== null && `Entries up to ${dateTime(body.removed_until)} were removed as too old or too many.`,
     ...body.gaps.map(describeGap),
   ];
@@ -77,6 +77,8 @@ function legend() {
     ["waiting", "waiting"],
     ["several", "several short jobs"],
     data.entries.some((entry) => entry.left_at !== null) && ["ownerless-time", "without an owner"],
+    // Without the history, the times of past steps are not known.
+    data.joined.some((entry) => entry.steps) && ["reserved", data.enabled ? "waiting for a step" : "reserved"],
     data.gaps.length > 0 && ["gap", "entries may be missing"],
     data.until !== null && ["band", "the entered time"],
   ];

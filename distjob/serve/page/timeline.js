@@ -2,7 +2,7 @@
 //
 // No bar covers another. A bar has a minimum width, and takes the first lane of its row that has
 // room. Short entries that would collide are drawn as one bar with their number.
-// An accepted job is one entry here; see accepted.js.
+// An accepted or reserved job is one entry here; see accepted.js.
 
 import { element, plural } from "./dom.js";
 import { describe, symbol } from "./entry.js";
@@ -92,7 +92,7 @@ function partsOfRequest(entry, x, isVisible) {
 }
 
 // A short attempt takes its minimum width from the next part, so that many of them do not lengthen the bar.
-function partsOfAccepted(job, x, isVisible) {
+function partsOfJoined(job, x, isVisible) {
   const parts = [];
   let right = x(job.start);
   const extendTo = (time, kind, minimum = 0) => {
@@ -102,6 +102,14 @@ function partsOfAccepted(job, x, isVisible) {
     right += width;
   };
   extendTo(job.waitEnd, "waiting");
+  if (job.steps) {
+    for (const step of job.steps) {
+      extendTo(step.waitEnd, "reserved");
+      if (isVisible(step)) extendTo(step.end, "holding", MIN_BAR);
+    }
+    extendTo(job.end, "reserved", parts.length ? 0 : MIN_BAR);
+    return parts;
+  }
   extendTo(job.owners[0].waitEnd, "holding"); // earlier owners may be missing
   for (const owner of job.owners) {
     extendTo(owner.waitEnd, "ownerless-time");
@@ -112,15 +120,17 @@ function partsOfAccepted(job, x, isVisible) {
   return parts;
 }
 
+const widest = (parts) => [...parts].sort((a, b) => b.width - a.width)[0];
+
 function entryBar(entry, x, isVisible) {
   const left = x(entry.start);
-  const parts = (entry.owners ? partsOfAccepted : partsOfRequest)(entry, x, isVisible);
+  const parts = (entry.members ? partsOfJoined : partsOfRequest)(entry, x, isVisible);
   for (const part of parts) part.node = sized(element("span", { class: part.kind }), { width: part.width });
   const mark = isVisible({ start: entry.end, end: entry.end }) && symbol(entry.outcome);
   const width = parts.reduce((sum, part) => sum + part.width, mark ? SYMBOL : 0);
   const node = button([entry], describe(entry), ...parts.map((part) => part.node), mark);
   const label = `${entry.controller} · ${entry.job_name ?? entry.job.replace(/^async /, "")}${entry.outcome === "ended" ? "" : ` · ${entry.outcome}`}`;
-  return { node, left, width, label, inside: parts.findLast((part) => part.kind === "holding") };
+  return { node, left, width, label, inside: entry.steps ? widest(parts) : parts.findLast((part) => part.kind === "holding") };
 }
 
 function groupBar(entries, x) {

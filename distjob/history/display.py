@@ -1,0 +1,80 @@
+"""Show a reservation as one operation with its steps, in ``distjob history`` and on its page.
+
+The history has an entry for the operation, and one for each owner of its job: `reserve`, each step,
+and `end_reservation`. An owner's entry lasts until the next owner comes, so the last one repeats
+the end of the operation. Programs get these entries unchanged.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from distjob.history.rules import History, HistoryEntry, Outcome, is_reservation
+from distjob.rules.ticket import Left
+
+_STEP = re.compile(r", step \d+$")
+"""The end of ``api`` from a reservation's first step on; see `distjob.history.rules.entry_of`."""
+
+
+def for_display(history: History) -> History:
+    """Return ``history`` with one entry for each operation, and one for each of its steps.
+
+    Call this before `distjob.history.rules.select`, which can omit a part of an operation.
+    """
+    operations = {(e.job, e.job_name): e for e in history.entries if is_reservation(e)}
+    owners, shown = defaultdict(list), []
+    for entry in history.entries:
+        if entry.token and (entry.job, entry.job_name) in operations:
+            owners[entry.job, entry.job_name].append(entry)
+        elif not is_reservation(entry):
+            shown.append(entry)
+    for key, operation in operations.items():
+        shown += _with_steps(operation, sorted(owners[key], key=lambda entry: entry.token or 0))
+    return replace(history, entries=tuple(shown))
+
+
+def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list[HistoryEntry]:
+    """Return the entries of ``operation`` and of its steps. Any of ``owners`` can be missing."""
+    operation, steps = replace(operation, api=_STEP.sub("", operation.api)), list(owners)
+    if not owners:
+        return [operation]
+    first, last = owners[0], owners[-1]
+    if last.ended is None:  # the job is still in the VM's record
+        reason = "waiting for a step" if last.left else None
+        operation = replace(operation, outcome=Outcome.RUNNING, ended=None, reason=reason)
+    elif operation.outcome is Outcome.DETACHED:  # only the owner has the end, as after `adopt`
+        operation = replace(
+            operation, outcome=last.outcome, ended=last.ended, by=last.by, reason=last.reason
+        )
+    else:  # only `end_reservation` and a late `reserve` end the job, and they are no steps
+        steps = [owner for owner in owners if owner.outcome is not Outcome.ENDED]
+    if first.left is Left.DETACHED and not _STEP.search(first.api):  # `reserve` is no step either
+        steps = [owner for owner in steps if owner is not first]
+        operation = replace(
+            first,
+            ticket=operation.ticket,
+            outcome=operation.outcome,
+            ended=operation.ended,
+            by=operation.by,
+            reason=operation.reason,
+            left=None,
+            left_at=None,
+        )
+    return [operation, *map(_step, steps)]
+
+
+def _step(owner: HistoryEntry) -> HistoryEntry:
+    """Return the part of an entry that describes the owner's own time with the job."""
+    if owner.left:
+        outcome = Outcome.ENDED if owner.left is Left.DETACHED else Outcome.ORPHANED
+        ended = owner.left_at or owner.ended
+        return replace(
+            owner, outcome=outcome, ended=ended, by=None, reason=None, left=None, left_at=None
+        )
+    if owner.outcome is Outcome.EVICTED:  # the operation's entry says by whom, and why
+        return replace(owner, outcome=Outcome.LOST, by=None, reason=None)
+    return owner
