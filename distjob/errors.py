@@ -26,12 +26,13 @@ column says whether the caller holds the job after the error::
 
 Exceptions carry their details as attributes, and can be pickled. Some engines, such as Celery, send
 ``args`` as JSON instead and call ``cls(*args)``, so details that differ from the defaults follow
-the message in ``args``, as a dict. In an error that was rebuilt in this way, an attribute that held
-objects (``blockers``, ``holders``, ``delays`` or ``by``) is None, which means "not known".
+the message in ``args``, as a second string. In an error that was rebuilt in this way, an attribute
+that held objects (``blockers``, ``holders``, ``delays`` or ``by``) is None, for "not known".
 """
 
 from __future__ import annotations
 
+import json
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -73,6 +74,12 @@ class DistjobError(Exception):
 _Error = TypeVar("_Error", bound=DistjobError)
 
 
+class _Details(str):
+    """The attributes of an error as JSON. It is a str because programs join ``args`` to a text."""
+
+    __slots__ = ()
+
+
 def _details_in_args(cls: type[_Error]) -> type[_Error]:
     """Make ``cls(*error.args)`` restore the keyword arguments, and not apply their defaults.
 
@@ -86,8 +93,9 @@ def _details_in_args(cls: type[_Error]) -> type[_Error]:
     @wraps(init)
     def init_or_rebuild(error: _Error, *args: Any, **keywords: Any) -> None:
         match args:
-            case (message, dict(details)):
+            case (message, str(encoded)) if encoded.startswith("{"):
                 init(error, message)
+                details = json.loads(encoded)
                 # Another release may have sent more or fewer details.
                 vars(error).update({name: _from_json(details.get(name)) for name in defaults})
             case _:
@@ -98,11 +106,11 @@ def _details_in_args(cls: type[_Error]) -> type[_Error]:
         if type(error).__init__ is not init_or_rebuild:  # a program's subclass has other parameters
             return args
         details = {name: _to_json(getattr(error, name, None)) for name in defaults}
-        return args if details == defaults else (*args, details)
+        return args if details == defaults else (*args, _Details(json.dumps(details)))
 
     def set_args(error: _Error, args: Iterable[object]) -> None:
         # A program that edits the message passes the details back: (text, *error.args[1:]).
-        stored_args.__set__(error, [each for each in args if not isinstance(each, dict)])
+        stored_args.__set__(error, [each for each in args if not isinstance(each, _Details)])
 
     cls.__init__ = init_or_rebuild  # type: ignore[assignment, method-assign]
     cls.args = property(get_args, set_args)  # type: ignore[assignment]

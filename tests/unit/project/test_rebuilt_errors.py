@@ -97,6 +97,10 @@ def test_error_with_only_a_message_has_the_defaults_and_one_argument():
     assert error.args == ("the text",)
 
 
+def test_program_can_still_join_the_args():
+    assert " ".join(StepRefused("the text", reason="late").args).startswith("the text ")
+
+
 def test_edited_message_keeps_the_details_out_of_the_text():
     error = StepRefused("the text", reason="late")
     error.args = ("more text", *error.args[1:])
@@ -105,7 +109,7 @@ def test_edited_message_keeps_the_details_out_of_the_text():
 
 
 def test_details_of_another_release_are_unknown_if_missing_and_ignored_if_new():
-    error = StepRefused("the text", {"vm": "vm-1", "added_later": 1})
+    error = StepRefused("the text", '{"vm": "vm-1", "added_later": 1}')
     assert vars(error) == {"vm": "vm-1", "reason": None}
 
 
