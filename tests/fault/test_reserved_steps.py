@@ -6,19 +6,35 @@ its checks can fail.
 
 from __future__ import annotations
 
+import math
 import os
+import re
 from functools import partial
+from itertools import cycle
 
 import pytest
 
+from distjob.config import load, open_backend, open_backend_async, shards_of
 from support import reserved_steps
-from support.fixtures.stores import opener_of
+from support.fixtures.stores import AsyncOpener, Opener, opener_of, settings_of
 from support.guards import Guard
-from support.reserved_steps import Fault, Message, Schedule, generate
+from support.reserved_steps import (
+    Fault,
+    Message,
+    Schedule,
+    generate,
+    generate_rollback,
+    generate_succession,
+)
 
 SEEDS = {"memory": 15, "sqlite": 5, "redis": 5, "etcd": 3, "zookeeper": 3}
 """The number of schedules for each store and API. Each variant gets different ones."""
 VARIANTS = (*SEEDS, *(f"{store}+asyncio" for store in SEEDS))
+SHARDED = tuple(f"{store}-shards{api}" for store in SEEDS for api in ("", "+asyncio"))
+"""Two namespaces of a store, or two memory servers, which a client uses as its shards."""
+CLUSTERS = ("redis-cluster", "redis-cluster+asyncio")
+GENERATORS = (generate, generate_succession, generate_rollback)
+FLEETS = ("default", "history", "mixed")
 LATER = 100
 """A number of turns that ends after the last delivery."""
 
@@ -26,14 +42,35 @@ LATER = 100
 @pytest.fixture
 def check(kind, request, manual_clock, quick_folder, fresh_namespace):
     """Provide ``check(schedule)``. With ``open_store``, the gate would run only one server."""
-    opener = opener_of(kind, request, quick_folder, fresh_namespace)
+    openers = openers_of(kind, request, quick_folder, fresh_namespace)
     with Guard(quick_folder / "guard.db") as guard:
-        yield partial(reserved_steps.check, opener, manual_clock, guard)
+        yield partial(reserved_steps.check, openers, manual_clock, guard)
+
+
+def openers_of(kind, request, folder, namespace):
+    """Return the `Opener` of each shard."""
+    if kind in SHARDED:
+        variant = kind.replace("-shards", "")
+        return [opener_of(variant, request, folder, f"{namespace}-{shard}") for shard in (0, 1)]
+    if kind in CLUSTERS:
+        settings = load(settings_of("redis-cluster", request, folder, namespace))
+        shards = range(shards_of(settings))
+        if kind.endswith("+asyncio"):
+            return [AsyncOpener(partial(open_backend_async, settings, shard)) for shard in shards]
+        return [Opener(partial(open_backend, settings, shard)) for shard in shards]
+    return [opener_of(kind, request, folder, namespace)]
 
 
 def seeds(kind, times):
-    prefix, count = os.environ.get("DISTJOB_TEST_SEED", ""), SEEDS[kind.partition("+")[0]]
-    return [f"{prefix}/{kind}/{times}/{number}" for number in range(times * count)]
+    """Return ``times`` the store's number of seeds, and at least one."""
+    prefix, store = os.environ.get("DISTJOB_TEST_SEED", ""), re.split("[-+]", kind)[0]
+    count = math.ceil(times * SEEDS[store])
+    return [f"{prefix}/{kind}/{times}/{number}" for number in range(count)]
+
+
+def on_shards(schedule):
+    """Give the operations a permit, without which they would use only the shard of their VM."""
+    return schedule._replace(limit=schedule.limit or 1)
 
 
 @pytest.mark.parametrize("kind", VARIANTS)
@@ -42,12 +79,47 @@ def test_disturbed_operation_keeps_its_vm_and_its_steps_land_in_order(check, kin
         check(generate(seed))
 
 
+@pytest.mark.parametrize("kind", VARIANTS)
+def test_disturbed_operation_keeps_its_vm_with_the_default_settings(check, kind):
+    for seed in seeds(kind, 0.2):
+        check(generate(seed)._replace(fleet="default"))
+
+
+@pytest.mark.parametrize("kind", VARIANTS)
+def test_delayed_calls_do_not_affect_the_next_operation(check, kind):
+    for seed, fleet in zip(seeds(kind, 0.2), cycle(FLEETS)):
+        check(generate_succession(seed)._replace(fleet=fleet))
+
+
+@pytest.mark.parametrize("kind", VARIANTS)
+def test_repeat_of_an_interrupted_end_is_late_after_a_rollback(check, kind):
+    for seed, fleet in zip(seeds(kind, 0.2), cycle(FLEETS)):
+        check(generate_rollback(seed)._replace(fleet=fleet))
+
+
+@pytest.mark.parametrize("kind", ["memory-shards+asyncio", "redis-shards"])
+@pytest.mark.parametrize("generator", GENERATORS)
+def test_disturbed_operation_keeps_its_vm_and_its_permit_on_two_shards(check, kind, generator):
+    for seed, fleet in zip(seeds(kind, 0.1), cycle(FLEETS)):
+        check(on_shards(generator(seed))._replace(fleet=fleet))
+
+
 @pytest.mark.third_tier
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", VARIANTS)
-def test_many_disturbed_operations_keep_their_vms(check, kind):
-    for seed in seeds(kind, 8):
-        check(generate(seed))
+@pytest.mark.parametrize(("generator", "times"), [*zip(GENERATORS, (12, 3, 3), strict=True)])
+def test_many_disturbed_operations_keep_their_vms(check, kind, generator, times):
+    for seed, fleet in zip(seeds(kind, times), cycle(FLEETS)):
+        check(generator(seed)._replace(fleet=fleet))
+
+
+@pytest.mark.third_tier
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", [*SHARDED, *CLUSTERS])
+@pytest.mark.parametrize("generator", GENERATORS)
+def test_many_disturbed_operations_keep_their_vms_on_shards(check, kind, generator):
+    for seed, fleet in zip(seeds(kind, 1), cycle(FLEETS)):
+        check(on_shards(generator(seed))._replace(fleet=fleet))
 
 
 @pytest.mark.parametrize("kind", ["memory"])

@@ -15,18 +15,21 @@ import inspect
 import queue
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
+from itertools import cycle
 
 from distjob.aio import AsyncClient
 from distjob.backend.runtime import run_sync
 from distjob.drivers.aio import AsyncEvent
+from distjob.protocol.retry import ENDED_BY_STORE
 from distjob.testing import crash
 from distjob.testing.replay import EVENT_TIMEOUT
-from distjob.testing.sync_adapter import LoopThread
+from distjob.testing.sync_adapter import BlockingWrapper, LoopThread
 from support.fixtures.stores import AsyncOpener
 from support.sessions import LONG_TTL
+from support.shards import async_sharded_client, sharded_client
 from support.wait import until
 
 SLEEP = "sleep"
@@ -57,18 +60,42 @@ async def block(opening):
 
 
 class Processes:
-    """The clients of one run. Each runs one call at a time, and is then used again."""
+    """The clients of one run. Each runs one call at a time, and is then used again.
 
-    def __init__(self, opener, clock):
-        self.opener, self.clock = opener, clock
-        self.loop = LoopThread() if isinstance(opener, AsyncOpener) else None
-        self.idle, self._all = [], []
+    Args:
+        openers: The `Opener` of each shard.
+        clock: The `ManualClock` of the clients.
+        names: The VMs and resources that the calls use.
+        history: The values of the setting ``history``, which new clients get in turn.
+    """
+
+    def __init__(self, openers, clock, names, history):
+        self.openers, self.clock, self.names = openers, clock, names
+        self.loop = LoopThread() if isinstance(openers[0], AsyncOpener) else None
+        self.idle, self._all, self._history = [], [], cycle(history)
 
     def take(self):
         if not self.idle:
-            self._all.append(Process(self))
+            self._all.append(Process(self, next(self._history)))
             return self._all[-1]
         return self.idle.pop(0)
+
+    async def connect(self, **settings):
+        """Return a new client of the run's API."""
+        first, *others = self.openers
+        if others and self.loop:
+            openers = [opener.connect_async for opener in self.openers]
+            return await async_sharded_client(openers, ttl=LONG_TTL, **settings)
+        if others:
+            return sharded_client(self.openers, ttl=LONG_TTL, **settings)
+        if self.loop:
+            return await AsyncClient(await first.connect_async(), ttl=LONG_TTL, **settings)
+        return first.client(ttl=LONG_TTL, **settings)
+
+    def free_client(self):
+        """Return a client with blocking methods, whose calls do not stop. The caller closes it."""
+        jobs = self.run(self.connect())
+        return BlockingWrapper(self.loop, jobs) if self.loop else jobs
 
     def run(self, coroutine):
         return self.loop.run(coroutine) if self.loop else run_sync(coroutine)
@@ -81,20 +108,22 @@ class Processes:
 
 
 class Process:
-    """A client with the history, whose calls stop at each request."""
+    """A client whose calls stop at each request, on every shard."""
 
-    def __init__(self, group):
+    def __init__(self, group, history):
         self.group, self.is_dead = group, False
-        self.jobs = group.run(self._connect())
-        self._connection = self.jobs._router.first
-        self.state, io = self._connection.state, self._connection.runner._io
-        io.store, io.wait = _StoppingStore(io.store, self), partial(self._wait, io.wait)
-
-    async def _connect(self):
-        opener, settings = self.group.opener, {"ttl": LONG_TTL, "history": True}
-        if self.group.loop:
-            return await AsyncClient(await opener.connect_async(), **settings)
-        return opener.client(**settings)
+        self._expired = {}
+        """For each connection, the last session that `expire` has ended."""
+        self.jobs = group.run(group.connect(history=history))
+        for name in group.names:  # a shard that a call opens later would not stop
+            self._run(self.jobs._router.route, name)
+        self._connections = self.jobs._router.opened()
+        self._crashed = {each.state: self._run(each.state.new_signal) for each in self._connections}
+        """For each shard, a signal that ends the background sleeps, which would delay a crash."""
+        for connection in self._connections:
+            io = connection.runner._io
+            io.store = _StoppingStore(io.store, self)
+            io.wait = partial(self._wait, connection.state, io.wait)
 
     def _run(self, function, *arguments):
         async def call():
@@ -110,35 +139,62 @@ class Process:
         # The crash waits for the background loops, which may wait for a lock of the stopped call.
         with ThreadPoolExecutor(1) as pool:
             crashing = pool.submit(self._run, crash, self.jobs)
-            until(lambda: self.state.closing)
+            until(lambda: all(each.state.closing for each in self._connections))
+            for signal in self._crashed.values():
+                self._run(signal.set)
             unwind()
             crashing.result()
 
     def expire(self):
-        """End the session in the store, as after a long freeze. The client does not know yet."""
-        if session := self.state.session:
-            self._run(self._connection.store.close_session, session.id)
+        """End the sessions in the store, as after a long freeze. The client does not know yet."""
+        for connection in self._connections:
+            if session := connection.state.session:
+                self._run(connection.store.close_session, session.id)
+                self._expired[connection] = session
+
+    def has_expired_session(self):
+        """Return whether the client has yet to notice an `expire`, on any shard."""
+        return any(session.alive for session in self._expired.values())
+
+    def _notice_expiry_on_all_shards(self):
+        """Do what the next keep-alives would, once the client has noticed an `expire` on one shard.
+
+        Until then, the client keeps the permit of a lost job, for a time that is long in a test.
+        """
+        if all(session.alive for session in self._expired.values()):
+            return
+        for connection, session in self._expired.items():
+            if session.alive:
+                connection.state.lose_session(session, ENDED_BY_STORE)
+                connection.store.interrupt()
 
     def notice_time(self):
         """Wake the loop that enforces hold limits, after the clock has advanced."""
-        self._run(self.state.outbox.callback_wakeup.set)
+        for connection in self._connections:
+            self._run(connection.state.outbox.callback_wakeup.set)
 
     def finish_cleanup(self):
         """Wait until the client has done what a failed call has left to the background."""
         until(lambda: self.is_dead or not self._run(self._has_work))
 
     def _has_work(self):
-        state = self.state
-        with getattr(self._connection.runner, "lock", nullcontext()):
-            return bool(state.holdings.by_key or state.holdings.dropped or state.cleanup.pending)
+        # Work can pass from one shard to another, so all are inspected at the same moment.
+        with ExitStack() as locks:
+            for connection in self._connections:
+                locks.enter_context(getattr(connection.runner, "lock", nullcontext()))
+            self._notice_expiry_on_all_shards()
+            return any(
+                state.holdings.by_key or state.holdings.dropped or state.cleanup.pending
+                for state in (connection.state for connection in self._connections)
+            )
 
     def in_call(self, coroutine):
         """Return what the client's driver expects of an effect: an awaitable, or the result."""
         return coroutine if self.group.loop else run_sync(coroutine)
 
-    def _wait(self, wait, signal, seconds):
-        if (call := _current.get()) is None or signal is self.state.sessions.ready:
-            return wait(signal, seconds)
+    def _wait(self, state, wait, signal, seconds):
+        if (call := _current.get()) is None or signal is state.sessions.ready:
+            return wait(self._crashed[state] if signal is None else signal, seconds)
         return self.in_call(call.sleep(seconds, partial(_is_set, signal)))
 
 

@@ -9,11 +9,14 @@ it in these parts, whose names are those of the `InvariantViolation`:
     one attempt     a step waits while another attempt has the job
     step order      no step is granted, or passes the guard, after a later one
     late end        an end does not free the VM after a later step has begun
-    next job        an end never affects another job
+    true end        an end does not succeed after a later step has begun, even if the job is gone
+    next job        a step or an end never affects another job
     stays over      after the end or the removal, no message reserves the VM again
     true reason     the reason of a refusal is true
     healthy retry   when all messages are delivered again in order, the operation finishes,
                     and the VM and its permits are free
+
+The invariant is the same with and without the setting ``history``, and on a store with shards.
 
 A seed fixes the `Schedule`. The background loops of the clients run in real time, so two runs of a
 schedule can differ by a few requests. A violation therefore shows the log of the run too.
@@ -23,6 +26,7 @@ from __future__ import annotations
 
 import random
 import secrets
+from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -40,6 +44,7 @@ from distjob.errors import (
 from distjob.protocol.state import MARGIN
 from distjob.reservations import check_operation
 from distjob.rules.ownerless import reservation_of
+from distjob.rules.shards import shard_of
 from distjob.rules.vm import VM
 from distjob.testing.engine.errors import InvariantViolation
 from support.lockstep import SLEEP, Call, Processes, block, do
@@ -54,6 +59,8 @@ EXITS = ("return", "return", "raise", "exit", "cancel", "end")
 """How a step leaves its block. One step of a run may also "hang" for longer than its ``hold``."""
 POINTS = {"reserve": 14, "step": 10, "end": 16, "discard": 6, "evict": 4, "modify": 8}
 """About how many points an uncontended call passes without permits."""
+HISTORY = {"history": (True,), "default": (False,), "mixed": (False, True)}
+"""For each fleet, the values of the setting ``history`` that its clients get in turn."""
 
 
 class Fault(NamedTuple):
@@ -88,10 +95,12 @@ class Schedule(NamedTuple):
     eager_rival: bool = True
     """The rival asks after each commit. It then is the first to notice each dead session."""
     seed: object = None
+    fleet: str = "history"
+    """A key of `HISTORY`."""
 
 
 def generate(seed):
-    """Return the schedule of ``seed``."""
+    """Return a schedule in which any message can be early, late, repeated or disturbed."""
     rng = random.Random(seed)
     last, limit = rng.randint(1, 2), rng.choice((0, 0, 0, 1, 2))
     messages = _messages("a", last)
@@ -117,6 +126,61 @@ def generate(seed):
         index = rng.choice([i for i, message in enumerate(deliveries) if message.verb == "step"])
         hang = Fault("hanging", "pause", rng.randint(1, 6))
         deliveries[index] = deliveries[index]._replace(exit="hang", faults=(hang,))
+    return Schedule(deliveries, limit, rng.random() < 0.5, seed)
+
+
+def generate_succession(seed):
+    """Return a schedule in which calls of one operation are delayed into the VM's next one."""
+    rng = random.Random(seed)
+    last, limit = rng.randint(0, 1), rng.choice((0, 0, 0, 1, 2))
+    first, second = _messages("a", last), _messages("b", rng.randint(0, 1))
+    slow = Counter(rng.choices(first, k=rng.randint(2, 4)))
+    # The next operation can also ask for the VM while the first one has it.
+    early = Counter(rng.choices(second, k=rng.randint(0, 2)))
+    reserved_at = len(first) + slow.total() + early.total()
+    deliveries = []
+
+    def delay(message):
+        """Pause the call until the next operation has reserved the VM, or a few turns more."""
+        resume_at = reserved_at + rng.choice((0, 0, 1, 2, len(second)))
+        at = rng.choice((rng.randrange(POINTS[message.verb]), "after read", "before commit"))
+        return message._replace(faults=(Fault(at, "pause", resume_at - len(deliveries)),))
+
+    for message in first:
+        if message is first[-1]:
+            for other in early.elements():
+                deliveries.append(delay(other))  # noqa: PERF401  delay counts the deliveries
+        for _ in range(slow[message]):
+            deliveries.append(delay(message))  # noqa: PERF401
+        deliveries.append(message)
+    for message in second:
+        deliveries.append(message)
+        if rng.random() < 0.4:
+            deliveries.append(_disturb(rng, rng.choice(first + second), limit))
+    return Schedule(deliveries, limit, rng.random() < 0.5, seed)
+
+
+def generate_rollback(seed):
+    """Return a schedule in which an end is cut short, a rollback follows, and the end repeats."""
+    rng = random.Random(seed)
+    last, limit = rng.randint(0, 1), rng.choice((0, 0, 0, 1, 2))
+    *deliveries, end = _messages("a", last)
+    if rng.random() < 0.3:  # the engine gives up on the reserve, while a copy of it succeeds
+        delay = Fault(rng.randrange(POINTS["end"]), "pause", rng.randint(1, 8))
+        deliveries.insert(0, Message("end", "a", 0, faults=(delay,)))
+    ends = [end]
+    for number in range(last + 1, last + rng.randint(2, 3)):  # a rollback can be rolled back too
+        # With the last value, the end has written its entry and still has the job.
+        at = rng.choice((rng.randrange(POINTS["end"]), "before commit_range", "after commit_range"))
+        what = rng.choice(("kill", "kill", "cancel", "expire"))
+        fault = Fault(at, what, rng.choice((1, 2, 4, 8)) if what == "expire" else 0)
+        deliveries += [ends[-1]._replace(faults=(fault,)), Message("step", "a", number)]
+        if rng.random() < 0.3:
+            deliveries.append(_disturb(rng, rng.choice(ends), limit))
+        ends.append(Message("end", "a", number))
+    is_removed = rng.random() < 0.2
+    deliveries.append(Message(rng.choice(("discard", "evict")), "a") if is_removed else ends[-1])
+    deliveries += [_disturb(rng, message, limit) for message in ends]
     return Schedule(deliveries, limit, rng.random() < 0.5, seed)
 
 
@@ -154,6 +218,8 @@ class Operation:
     reasons: set[str] = field(default_factory=set)
     """Which of "finished" and "removed" a call that starts now may be told."""
     highest_sent: int = -1
+    highest_begun: int = -1
+    """The highest number that a step has stored in the job, even if its call has then failed."""
     grants: list[tuple[int, int]] = field(default_factory=list)
     """The token and the number of each step that has got the job."""
 
@@ -170,29 +236,35 @@ class Delivery(Call):
         self.passed = self.resume_at = 0
         self.is_disturbed = message.exit == "hang"
         """The call may have lost its session, its job or a reply."""
+        self.had_expired_session = process.has_expired_session()
+        """An earlier call of the process has lost its session, and has not noticed."""
         self.is_working = False
         """The call is in the block of a step."""
 
 
 class Run:
-    """One schedule on a new VM."""
+    """One schedule on a new VM. If there are several shards, its resource is on another one."""
 
-    def __init__(self, schedule, opener, clock, guard):
-        self.schedule, self.opener, self.clock, self.guard = schedule, opener, clock, guard
-        self.vm, self.pool = (f"{name}-{secrets.token_hex(4)}" for name in ("vm", "pool"))
+    def __init__(self, schedule, openers, clock, guard):
+        self.schedule, self.openers, self.clock, self.guard = schedule, openers, clock, guard
+        # A client connects to the first shard anyway, so a call must find the VM on another one.
+        self.vm = _new_name("vm", len(openers) - 1, len(openers))
+        self.pool = _new_name("pool", 0, len(openers))
         self.operations = {name: Operation() for name in ("a", "b", "")}
         self.running, self.log, self.landed = [], [], []
         self.turn, self.is_healthy = 0, False
         self.async_job = None
         """The ticket of a rival's detached job."""
+        self.last_owner = None, None
+        """The operation that has the VM, and the ticket of its job's last owner."""
 
     def check(self):
         with ExitStack() as stack:
-            self.rival = self.opener.client(ttl=LONG_TTL)
-            stack.callback(self.rival.__exit__, None, None, None)
-            self.store = stack.enter_context(closing(self.opener()))
-            self.processes = Processes(self.opener, self.clock)
+            self.store = stack.enter_context(closing(self.openers[-1]()))
+            names, history = (self.vm, self.pool), HISTORY[self.schedule.fleet]
+            self.processes = Processes(self.openers, self.clock, names, history)
             stack.callback(self.processes.close)
+            self.rival = stack.enter_context(closing(self.processes.free_client()))
             stack.callback(lambda: [call.kill() for call in self.running])
             try:
                 for message in self.schedule.deliveries:
@@ -208,7 +280,7 @@ class Run:
     def describe(self):
         deliveries, *options = self.schedule
         lines = [f"{message}, {message.exit}, {list(message.faults)}" for message in deliveries]
-        title = "limit {}, eager rival {}, seed {!r}".format(*options)
+        title = "limit {}, eager rival {}, seed {!r}, fleet {}".format(*options)
         return "\n  ".join((f"schedule: {title}", *lines, "", "log:", *self.log))
 
     def require(self, condition, invariant, problem):
@@ -306,8 +378,10 @@ class Run:
                 last[message.operation] = max(message.number, last.get(message.operation, 0))
         for name in sorted(last, key=lambda name: not self.operations[name].is_reserved):
             messages = _messages(name, last[name])
-            # The second round arrives after the end.
-            for message in (*messages, messages[0], *messages[-2:]):
+            late = [messages[0], *messages[-2:]]  # these arrive after the end
+            if last[name]:
+                late.append(Message("end", name, last[name] - 1))
+            for message in (*messages, *late):
                 self.deliver(message)
                 while self.running:
                     self.next_turn()
@@ -414,6 +488,9 @@ class Run:
         if self.async_job:
             is_intact = job and job.ticket.id == self.async_job
             self.require(is_intact, "next job", f"{mover.message} has changed the rival's job")
+        previous, self.last_owner = self.last_owner, (holder, job and job.ticket.id)
+        if holder and holder == previous[0] and self.last_owner != previous:
+            self.note_adoption(holder, reservation.step, mover.message)
         for name, operation in self.operations.items():
             if name == holder:
                 self.require(not operation.is_over, "stays over", f"{name} has the VM again")
@@ -422,6 +499,13 @@ class Run:
                 self.note_release(name, mover)
         if ask:
             self.ask_for_vm()
+
+    def note_adoption(self, name, step, message):
+        problem = f"{message} has adopted the job of {name}"
+        self.require(message.operation == name, "next job", problem)
+        if message.verb == "step":
+            operation = self.operations[name]
+            operation.highest_begun = max(operation.highest_begun, step)
 
     def note_release(self, name, mover):
         operation, message = self.operations[name], mover.message
@@ -443,6 +527,7 @@ class Run:
         message, operation, error = call.message, call.operation, call.error
         problem = f"{message} has raised {error!r}"
         is_repeat = message.verb == "reserve" and call.was_reserved and operation.is_reserved
+        has_waited = self.clock.monotonic() >= call.started_at + WAIT - 0.001
         if error is None:
             self.judge_success(call)
         elif is_repeat and not call.is_disturbed:
@@ -451,8 +536,10 @@ class Run:
             self.require(error.reason in self.true_reasons(call), "true reason", problem)
         elif isinstance(error, JobTimeout):
             self.require(not self.is_healthy, "healthy retry", problem)
-            has_waited = self.clock.monotonic() >= call.started_at + WAIT - 0.001
             self.require(has_waited, "one attempt", f"{problem} before its timeout")
+        elif isinstance(error, BackendUnavailable) and call.had_expired_session:
+            # Other calls can advance the clock past the deadline before a new session is open.
+            self.require(has_waited or call.is_disturbed, "healthy retry", problem)
         elif isinstance(error, OutcomeUnknown) and message.verb == "reserve" and not call.was_over:
             # On Redis, a repeat cannot confirm a reservation that has ended during the call.
             self.require(operation.is_over or call.is_disturbed, "healthy retry", problem)
@@ -470,6 +557,8 @@ class Run:
             self.require(is_known, "keeps the VM", f"{message} has not reserved the VM")
         elif message.verb == "end":
             self.require(not operation.is_reserved, "stays over", f"{message} has left the job")
+            problem = f"{message} succeeds after step {operation.highest_begun} has begun"
+            self.require(operation.highest_begun <= message.number, "true end", problem)
             self.require("finished" in self.true_reasons(call), "true reason", f"{message} returns")
             operation.is_over = True
         elif operation.was_removed and call.result and not call.is_disturbed:
@@ -487,6 +576,14 @@ class Run:
         return reasons
 
 
-def check(opener, clock, guard, schedule):
-    """Run ``schedule``, and return its log. Raises `InvariantViolation`."""
-    return Run(schedule, opener, clock, guard).check()
+def _new_name(prefix, shard, shards):
+    """Return an unused name that belongs to the shard with the index ``shard``."""
+    while True:
+        name = f"{prefix}-{secrets.token_hex(4)}"
+        if shard_of(name, shards) == shard:
+            return name
+
+
+def check(openers, clock, guard, schedule):
+    """Run ``schedule`` on the shards ``openers``. Return its log, or raise `InvariantViolation`."""
+    return Run(schedule, openers, clock, guard).check()

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 
 from distjob import reservations
 from distjob.errors import DistjobError, StepRefused
+from distjob.history import protocol as history
+from distjob.history import rules as history_rules
 from distjob.lease import AsyncJobLease, _StepLease
 from distjob.protocol import async_job, lease
 from distjob.rules.async_job import adopt_for_step
@@ -90,6 +92,13 @@ def numbers_checked_only_before_the_commit(patch: Mutation) -> None:
     patch.replace(adopt_for_step, adopt)
 
 
+def operation_checked_only_before_the_commit(patch: Mutation) -> None:
+    """A step that is delayed after its first read adopts the job of the VM's next operation."""
+    patch.replace(
+        adopt_for_step, lambda record, ticket, _, n: adopt_for_step(record, ticket, "", n)
+    )
+
+
 def end_ignores_the_operation(patch: Mutation) -> None:
     original = reservations.end
 
@@ -97,7 +106,7 @@ def end_ignores_the_operation(patch: Mutation) -> None:
         job = (yield from reservations._read_record(state, operation.key)).async_
         if reservation := job and reservation_of(job.more):
             operation = operation._replace(id=reservation.operation)
-        yield from original(state, operation, last_step, wait)
+        return (yield from original(state, operation, last_step, wait))
 
     patch.replace(original, end)
 
@@ -123,6 +132,22 @@ def end_written_after_the_job_is_gone(patch: Mutation) -> None:
 
     patch.replace(report_end, report_later)
     patch.replace(end, end_and_report)
+
+
+def first_end_counts(patch: Mutation) -> None:
+    """The entry of an end that was killed hides the end of the rollback."""
+    patch.setattr(history_rules, "last_step_of", lambda entry: -1)
+
+
+def operations_remembered_only_with_the_history(patch: Mutation) -> None:
+    original = history.write_now
+
+    def write_now(state, session, vm, entries):
+        if history.buffer_of(state) is None:
+            return False
+        return (yield from original(state, session, vm, entries))
+
+    patch.replace(original, write_now)
 
 
 def history_not_read_again_after_the_grant(patch: Mutation) -> None:
