@@ -47,7 +47,10 @@ def test_recorded_reservations_are_read_whole(recorded, client, store):
     # etcd and ZooKeeper give a loaded record a new version, which is the token of its last grant.
     ignored = CHANGING | ({"token"} if store in ("etcd", "zookeeper") else set())
     assert_same(recorded["vms"], client.list(), ignored)
-    assert_same(recorded["resources"], client.resources(), ignored)
+    # A recorded permit has no reservation, because 0.9.0 did not show the one of its job.
+    assert_same(recorded["resources"], client.resources(), ignored | {"reservation"})
+    [permit] = client.resource("host-a/resizes").holders
+    assert permit.reservation == client.status("between").long.reservation
     for vm, history in recorded["histories"].items():
         assert_same(history, client.history(vm), frozenset({"enabled", "until"}))
 
