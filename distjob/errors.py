@@ -28,6 +28,7 @@ Exceptions carry their details as attributes, and can be pickled. Some engines, 
 ``args`` as JSON instead and call ``cls(*args)``, so details that differ from the defaults follow
 the message in ``args``, as a second string. In an error that was rebuilt in this way, an attribute
 that held objects (``blockers``, ``holders``, ``delays`` or ``by``) is None, for "not known".
+Your own subclass is rebuilt from its message alone if it overrides ``__init__``.
 """
 
 from __future__ import annotations

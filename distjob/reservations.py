@@ -15,7 +15,7 @@ It answers the calls that arrive after the job is gone. Three rules keep that an
 - `reserve` reads the entry *after* it has got the VM, and `end` reads the VM's record *after* it
   has written the entry. If the two calls overlap, at least one of them sees the other.
 - Of several ends, the one with the highest ``last_step`` counts. An `end` can die after it has
-  written the entry, and a rollback can follow it.
+  written the entry, and a rollback can follow it. A removal by an operator outranks all ends.
 
 Like `distjob.protocol`, this module does no I/O.
 """
@@ -50,7 +50,14 @@ from distjob.errors import (
     WrongJob,
 )
 from distjob.history import protocol as history
-from distjob.history.rules import END_AFTER, HistoryEntry, Outcome, accepted_entry, last_step_of
+from distjob.history.rules import (
+    END_AFTER,
+    END_NOTE,
+    HistoryEntry,
+    Outcome,
+    accepted_entry,
+    last_step_of,
+)
 from distjob.limits import protocol as limits
 from distjob.protocol import async_job, lease
 from distjob.protocol.begin_many import Item, Plan, R
@@ -427,7 +434,7 @@ def _try_end(
         if refusal.reason != "unknown":
             raise
     else:
-        job.end_note = "the end of the reservation"
+        job.end_note = END_NOTE
         yield from _report_end(state, operation, job.ticket, request.title)
         yield from lease.end(state, job)
         return True

@@ -46,11 +46,11 @@ def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list
     if last.ended is None:  # the job is still in the VM's record
         reason = "waiting for a step" if last.left else None
         operation = replace(operation, outcome=Outcome.RUNNING, ended=None, reason=reason)
-    elif operation.outcome is Outcome.DETACHED:  # only the owner has the end, as after `adopt`
+    elif operation.outcome is Outcome.DETACHED:  # after an `adopt` of 0.9.0, only it has the end
         operation = replace(
             operation, outcome=last.outcome, ended=last.ended, by=last.by, reason=last.reason
         )
-    else:  # only `end_reservation` and a late `reserve` end the job, and they are no steps
+    else:  # no step ends the job; an end, a late `reserve` or an operator does
         steps = [owner for owner in owners if owner.outcome is not Outcome.ENDED]
     if first.left is Left.DETACHED and not _STEP.search(first.api):  # `reserve` is no step either
         steps = [owner for owner in steps if owner is not first]
@@ -69,6 +69,8 @@ def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list
 
 def _step(owner: HistoryEntry) -> HistoryEntry:
     """Return the part of an entry that describes the owner's own time with the job."""
+    if owner.outcome is Outcome.DETACHED and owner.reason:  # such as the time limit
+        return replace(owner, ended=owner.left_at, left=None, left_at=None)
     if owner.left:
         outcome = Outcome.ENDED if owner.left is Left.DETACHED else Outcome.ORPHANED
         ended = owner.left_at or owner.ended

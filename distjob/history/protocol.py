@@ -23,6 +23,7 @@ from distjob.history import codec as history_codec
 from distjob.history.buffer import MAX_PENDING, HistoryBuffer
 from distjob.history.codec import ALL_VMS, Stamp, StoredHistory
 from distjob.history.rules import (
+    END_NOTE,
     MAX_WRITE_DELAY,
     History,
     HistoryEntry,
@@ -98,6 +99,11 @@ class HistoryExtension(Extension):
         if _has_history(key) and how != "expired":
             yield from self.report(key.name, jobs, Outcome(how), reason)
             yield from _report_accepted(self.state, key.name, jobs, Outcome(how), reason)
+
+    def async_job_ended(self, held: HeldJob) -> Op[None]:
+        if (reservation := reservation_of(held.more)) and held.end_note != END_NOTE:
+            with suppress(RecordError, ConfigError, *_STORE_ERRORS):  # the job has ended anyway
+                yield from _report_adopted(self.state, held, reservation.ticket)
 
     def report(self, vm: str, jobs: Sequence[Holder], outcome: Outcome, reason: str) -> Op[None]:
         """Record that this client has evicted or discarded ``jobs``."""
@@ -369,6 +375,19 @@ def _report_accepted(
             )
             with suppress(RecordError, ConfigError, *_STORE_ERRORS):
                 yield from write_now(state, state.session, vm, [entry])
+
+
+def _report_adopted(state: ClientState, held: HeldJob, ticket: str) -> Op[None]:
+    """Write that an operator has adopted the job of the reservation ``ticket``, and ended it."""
+    vm, wall = held.key.name, round(state.clock.wall(), 3)
+    state.set_deadline(state.clock.monotonic() + GRACE)
+    entry = yield from read_entry(state, vm, ticket)
+    if entry is None:
+        entry = accepted_entry(held.ticket, ticket, wall, Outcome.DETACHED, more=held.more)
+    entry = msgspec.structs.replace(
+        entry, outcome=Outcome.ADOPTED, ended=wall, by=state.owner, reason="that owner ended it"
+    )
+    yield from write_now(state, held.session, vm, [entry])
 
 
 def _report_removal(

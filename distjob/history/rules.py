@@ -28,6 +28,8 @@ MAX_WRITE_DELAY = 5.0
 MAX_KEEP = 5000
 END_AFTER = "the end after step "
 """Precedes ``last_step`` in the ``reason`` of a reservation that has ended. Stored data has it."""
+END_NOTE = "the end of the reservation"
+"""The ``reason`` in the entry of the owner that is a call of ``end_reservation``."""
 
 
 class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

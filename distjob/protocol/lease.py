@@ -16,6 +16,7 @@ from distjob.protocol.effects import KeepAlive, Op, perform
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, SessionEnded, lose_session
 from distjob.protocol.state import MARGIN, ClientState, HeldJob
 from distjob.protocol.update import Edit, UpdateResult, read_record, update_record
+from distjob.rules.jobs import Job
 from distjob.rules.queue import Record
 
 
@@ -184,6 +185,9 @@ def release(state: ClientState, held: HeldJob, edit: Edit[bool], *, detaches: bo
             raise
     if held.dependency is not None:
         yield from held.dependency.release(held, ended=not detaches)
+    if ticket.job is Job.ASYNC and not detaches:
+        for extension in state.extensions:
+            yield from extension.async_job_ended(held)
 
 
 def _report_release(state: ClientState, held: HeldJob, ended_at: float) -> None:

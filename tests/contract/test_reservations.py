@@ -186,7 +186,9 @@ def test_reservation_does_not_turn_on_the_history_of_other_jobs(jobs, other):
     assert ([entry.ticket for entry in history.entries], history.enabled) == ([ticket], False)
 
 
-def test_end_that_was_interrupted_is_late_after_a_rollback(jobs, other, monkeypatch):
+@pytest.fixture
+def rolled_back(jobs, other, monkeypatch):
+    """Interrupt the end after step 3, and run step 4."""
     reserve(jobs)
     step(jobs, 3).end()
     with monkeypatch.context() as patch:  # the call has written the end, but not ended the job
@@ -194,9 +196,20 @@ def test_end_that_was_interrupted_is_late_after_a_rollback(jobs, other, monkeypa
         with pytest.raises(BackendUnavailable, match="interrupted"):
             end(jobs, 3)
     step(other, 4, wait=EVENT_TIMEOUT).end()
+
+
+@pytest.mark.usefixtures("rolled_back")
+def test_interrupted_end_is_late_after_a_rollback(jobs, other):
     end(other, 4)
     assert refusal(end, jobs, 3) == "late"
     end(jobs, 4)
+
+
+@pytest.mark.usefixtures("rolled_back")
+def test_interrupted_end_is_refused_if_an_operator_ends_the_rollback(jobs, other):
+    other.adopt("vm", "maintenance").end()
+    with pytest.raises(StepRefused, match=r"which other \(.*\) has removed"):
+        end(jobs, 3)
 
 
 def test_end_of_an_unknown_operation_warns_and_names_the_one_that_has_the_vm(jobs, caplog):
@@ -235,7 +248,7 @@ def test_reserve_that_waits_during_the_end_does_not_keep_the_vm(jobs, other, poo
         waiting = pool.submit(reserve, jobs, wait=EVENT_TIMEOUT)
         until(lambda: other.status("vm").waiters)
         end(other, 0)
-    assert refusal(waiting.result) == "finished"
+    assert [refusal(waiting.result), refusal(reserve, other)] == ["finished", "finished"]
     assert other.status("vm").idle
 
 

@@ -36,6 +36,10 @@ class Extension:
         After an interruption, this can be called twice for one job.
         """
 
+    def async_job_ended(self, held: HeldJob, /) -> Op[None]:
+        """Act on an async job that its owner's call has just ended in the store."""
+        yield from ()
+
     def job_lost(self, held: HeldJob, reason: str, cause: How) -> None:
         """Note that this client has lost a job."""
 

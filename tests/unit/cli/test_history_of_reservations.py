@@ -12,6 +12,7 @@ from distjob.cli.history import COLUMNS
 from distjob.testing import crash
 from support.cli import invoke
 from support.leases import keep
+from support.wait import until
 
 OPERATION = {"operation": "resize-17"}
 STEP_1 = ("resize, step 1", "ended")
@@ -82,7 +83,13 @@ class TestAfterOneStep:
     def test_end_by_an_operators_adoption_ends_the_operation(self, connect):
         with connect() as client:
             client.adopt("vm", "maintenance").end()
-        assert outcomes()[:2] == [("resize", "ended"), STEP_1]
+        assert outcomes() == [("resize", "adopted"), STEP_1]
+
+    def test_step_that_has_reached_its_time_limit_says_so(self, connect):
+        with connect() as client:
+            keep(client.begin_step("vm", step=2, hold=0.1, **OPERATION))
+            until(lambda: client.status("vm").long.left)
+        assert rows()[-1]["summary"].startswith("detached: the job reached its hold limit")
 
     def test_killed_step_is_orphaned_and_the_operation_continues(self, connect):
         with connect() as client:
