@@ -30,7 +30,7 @@ from support.reserved_steps import (
 SEEDS = {"memory": 15, "sqlite": 5, "redis": 5, "etcd": 3, "zookeeper": 3}
 """The number of schedules for each store and API. Each variant gets different ones."""
 VARIANTS = (*SEEDS, *(f"{store}+asyncio" for store in SEEDS))
-SHARDED = tuple(f"{store}-shards{api}" for store in SEEDS for api in ("", "+asyncio"))
+SHARDED = tuple(f"{variant}+shards" for variant in VARIANTS)
 """Two namespaces of a store, or two memory servers, which a client uses as its shards."""
 CLUSTERS = ("redis-cluster", "redis-cluster+asyncio")
 GENERATORS = (generate, generate_succession, generate_rollback)
@@ -50,7 +50,7 @@ def check(kind, request, manual_clock, quick_folder, fresh_namespace):
 def openers_of(kind, request, folder, namespace):
     """Return the `Opener` of each shard."""
     if kind in SHARDED:
-        variant = kind.replace("-shards", "")
+        variant = kind.removesuffix("+shards")
         return [opener_of(variant, request, folder, f"{namespace}-{shard}") for shard in (0, 1)]
     if kind in CLUSTERS:
         settings = load(settings_of("redis-cluster", request, folder, namespace))
@@ -97,7 +97,7 @@ def test_repeat_of_an_interrupted_end_is_late_after_a_rollback(check, kind):
         check(generate_rollback(seed)._replace(fleet=fleet))
 
 
-@pytest.mark.parametrize("kind", ["memory-shards+asyncio", "redis-shards"])
+@pytest.mark.parametrize("kind", ["memory+asyncio+shards", "redis+shards"])
 @pytest.mark.parametrize("generator", GENERATORS)
 def test_disturbed_operation_keeps_its_vm_and_its_permit_on_two_shards(check, kind, generator):
     for seed, fleet in zip(seeds(kind, 0.1), cycle(FLEETS)):

@@ -15,7 +15,7 @@ import inspect
 import queue
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from itertools import cycle
@@ -23,7 +23,6 @@ from itertools import cycle
 from distjob.aio import AsyncClient
 from distjob.backend.runtime import run_sync
 from distjob.drivers.aio import AsyncEvent
-from distjob.protocol.retry import ENDED_BY_STORE
 from distjob.testing import crash
 from distjob.testing.replay import EVENT_TIMEOUT
 from distjob.testing.sync_adapter import BlockingWrapper, LoopThread
@@ -118,8 +117,8 @@ class Process:
         for name in group.names:  # a shard that a call opens later would not stop
             self._run(self.jobs._router.route, name)
         self._connections = self.jobs._router.opened()
-        self._crashed = {each.state: self._run(each.state.new_signal) for each in self._connections}
-        """For each shard, a signal that ends the background sleeps, which would delay a crash."""
+        self._alarms = {each.state: self._run(each.state.new_signal) for each in self._connections}
+        """For each shard, a signal that ends the background sleeps; see `_skip_sleeps`."""
         for connection in self._connections:
             io = connection.runner._io
             io.store = _StoppingStore(io.store, self)
@@ -140,10 +139,23 @@ class Process:
         with ThreadPoolExecutor(1) as pool:
             crashing = pool.submit(self._run, crash, self.jobs)
             until(lambda: all(each.state.closing for each in self._connections))
-            for signal in self._crashed.values():
-                self._run(signal.set)
-            unwind()
-            crashing.result()
+            with self._skip_sleeps():
+                unwind()
+                crashing.result()
+
+    @contextmanager
+    def _skip_sleeps(self):
+        """End the sleeps of the background work, which take real time.
+
+        A client that has lost a job keeps its permit on another shard for about one TTL.
+        """
+        for alarm in self._alarms.values():
+            self._run(alarm.set)
+        try:
+            yield
+        finally:
+            for alarm in self._alarms.values():
+                self._run(alarm.clear)
 
     def expire(self):
         """End the sessions in the store, as after a long freeze. The client does not know yet."""
@@ -156,18 +168,6 @@ class Process:
         """Return whether the client has yet to notice an `expire`, on any shard."""
         return any(session.alive for session in self._expired.values())
 
-    def _notice_expiry_on_all_shards(self):
-        """Do what the next keep-alives would, once the client has noticed an `expire` on one shard.
-
-        Until then, the client keeps the permit of a lost job, for a time that is long in a test.
-        """
-        if all(session.alive for session in self._expired.values()):
-            return
-        for connection, session in self._expired.items():
-            if session.alive:
-                connection.state.lose_session(session, ENDED_BY_STORE)
-                connection.store.interrupt()
-
     def notice_time(self):
         """Wake the loop that enforces hold limits, after the clock has advanced."""
         for connection in self._connections:
@@ -175,14 +175,15 @@ class Process:
 
     def finish_cleanup(self):
         """Wait until the client has done what a failed call has left to the background."""
-        until(lambda: self.is_dead or not self._run(self._has_work))
+        if not self.is_dead:
+            with self._skip_sleeps():
+                until(lambda: not self._run(self._has_work))
 
     def _has_work(self):
         # Work can pass from one shard to another, so all are inspected at the same moment.
         with ExitStack() as locks:
             for connection in self._connections:
                 locks.enter_context(getattr(connection.runner, "lock", nullcontext()))
-            self._notice_expiry_on_all_shards()
             return any(
                 state.holdings.by_key or state.holdings.dropped or state.cleanup.pending
                 for state in (connection.state for connection in self._connections)
@@ -194,7 +195,7 @@ class Process:
 
     def _wait(self, state, wait, signal, seconds):
         if (call := _current.get()) is None or signal is state.sessions.ready:
-            return wait(self._crashed[state] if signal is None else signal, seconds)
+            return wait(self._alarms[state] if signal is None else signal, seconds)
         return self.in_call(call.sleep(seconds, partial(_is_set, signal)))
 
 
