@@ -23,6 +23,7 @@ from itertools import cycle
 from distjob.aio import AsyncClient
 from distjob.backend.runtime import run_sync
 from distjob.drivers.aio import AsyncEvent
+from distjob.protocol.state import MARGIN
 from distjob.testing import crash
 from distjob.testing.replay import EVENT_TIMEOUT
 from distjob.testing.sync_adapter import BlockingWrapper, LoopThread
@@ -177,7 +178,24 @@ class Process:
         """Wait until the client has done what a failed call has left to the background."""
         if not self.is_dead:
             with self._skip_sleeps():
-                until(lambda: not self._run(self._has_work))
+                until(self._is_clean)
+
+    def _is_clean(self):
+        if not self._run(self._has_work):
+            return True
+        # A job that has lost its permit gets a hold limit, and stays for a margin after it.
+        clock, margin = self.group.clock, MARGIN * LONG_TTL
+        if any(0 <= clock.monotonic() - limit < margin for limit in self._run(self._hold_limits)):
+            clock.advance(margin + 1)
+            self.notice_time()
+        return False
+
+    def _hold_limits(self):
+        limits = []
+        for connection in self._connections:
+            with getattr(connection.runner, "lock", nullcontext()):
+                limits += [job.hold_until for job in connection.state.holdings.jobs()]
+        return limits
 
     def _has_work(self):
         # Work can pass from one shard to another, so all are inspected at the same moment.
