@@ -14,6 +14,7 @@ from distjob.protocol.effects import (
     KeepAlive,
     OpenSession,
     Read,
+    ReadMany,
     Remaining,
     Scan,
     Settle,
@@ -52,6 +53,8 @@ class SimServer(MemoryServer):
                 return self.append(key.stored, entry, author)
             case Read(key):
                 return self.read(key.stored)
+            case ReadMany():  # a store may decline, and the client then reads each record
+                return None
             case Scan():
                 return self.scan()
             case Remaining(sessions):
