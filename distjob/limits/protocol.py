@@ -134,6 +134,8 @@ class _PermitAdoption(Request, frozen=True, gc=False):
 
     bound_to: tuple[str, str] = ("", "")
     """The VM and the id of that job."""
+    may_replace: Callable[[str], bool] = bool
+    """Returns whether to take the permit from the owner that has this ticket id."""
 
     def edit(
         self,
@@ -143,10 +145,14 @@ class _PermitAdoption(Request, frozen=True, gc=False):
         *,
         wait: bool,  # noqa: ARG002
     ) -> tuple[Verdict, Record]:
+        if record.owned(ticket.id):  # an earlier attempt has succeeded
+            return Verdict.GRANTED, record
         # Another client can adopt the job only after this one has lost it. That client's adoption
         # of the permit then follows this commit, or makes it stale.
-        is_valid = self.for_job is not None and self.for_job.is_valid(state.clock.monotonic())
-        if not (is_valid or record.owned(ticket.id)):
+        if self.for_job is None or not self.for_job.is_valid(state.clock.monotonic()):
+            return Verdict.WRONG_JOB, record
+        permit = record.bound_to(self.bound_to)
+        if permit and not permit.owner_gone and not self.may_replace(permit.ticket.id):
             return Verdict.WRONG_JOB, record
         return adopt_permit(record, ticket, self.bound_to)
 
@@ -511,12 +517,14 @@ class _AddCall(_Call[R]):
     def add(self, runner: R, job: HeldJob) -> Plan[R, None]:
         permit_set = cast("PermitSet", self.permit_set)
         job_id = binding.job if (binding := binding_of(job.more)) else job.ticket.id
+
+        def on_adopted(_shard: ClientState, permit: HeldJob) -> None:
+            self.on_granted(self.wanted[permit.key.name][0], permit)
+
         while True:
             # An attempt that lost its session may have left a permit that is bound to the job.
             for name in sorted(set(self.order).intersection(permit_set.resources)):
-                shard = self.wanted[name][0]
-                on_granted = partial(self.on_granted, shard)
-                yield shard, _adopt_permit(shard.state, name, job, job_id, on_granted)
+                yield runner, _adopt_permit(runner.state, name, job, job_id, on_adopted)
             if not (yield from self.take_permits()):
                 continue
             self.check_job(runner.state, Key(RESOURCE, self.order[-1]))
@@ -780,14 +788,10 @@ def adopt(state: ClientState, vm: str, request: AdoptRequest) -> Op[HeldJob]:
     if (binding := binding_of(job.more)) is None:
         return job
     permit_set = PermitSet(state, binding.resources, bound=True)
-
-    def adopt_in(shard: ClientState, name: str) -> Op[None]:
-        return _adopt_permit(shard, name, job, binding.job, partial(permit_set.add_permit, shard))
-
     try:
         permit_set.add_job(state, job)
         for name in () if binding.joint else binding.resources:
-            yield from on_shard(state, name, partial(adopt_in, name=name))
+            yield from _adopt_permit(state, name, job, binding.job, permit_set.add_permit)
         lease.require_held(state, job)
     except BaseException:
         lease.end_later(state, job)
@@ -799,11 +803,41 @@ def adopt(state: ClientState, vm: str, request: AdoptRequest) -> Op[HeldJob]:
 
 
 def _adopt_permit(
-    state: ClientState, name: str, job: HeldJob, job_id: str, on_granted: Callable[[HeldJob], None]
+    state: ClientState,
+    name: str,
+    job: HeldJob,
+    job_id: str,
+    on_granted: Callable[[ClientState, HeldJob], None],
 ) -> Op[None]:
-    """Become the owner of the permit in the resource ``name`` that is bound to ``job``, if any."""
+    """Become the owner of the permit in the resource ``name`` that is bound to ``job``, if any.
+
+    The permit may still have an owner. That is usually the job's previous owner. But it can be the
+    next one, if the store of ``job`` has ended this client's session before its deadline. So an
+    owner is replaced only if that store has confirmed the job after the owner was seen.
+    """
+    seen: set[str] = set()
+    outdated: set[str] = set()
+
+    def may_replace(owner: str) -> bool:
+        seen.add(owner)
+        return owner in outdated
+
     # The permit keeps its terms. Those given here only name the request in messages.
     terms, bound_to = encode_terms(Terms(shared=True), {}), (job.key.name, job_id)
-    adoption = _PermitAdoption(job.ticket.api, terms, for_job=job, bound_to=bound_to)
-    with suppress(WrongJob):
-        yield from begin.begin(state, name, adoption.with_on_granted(on_granted), None)
+    adoption = _PermitAdoption(
+        job.ticket.api, terms, for_job=job, bound_to=bound_to, may_replace=may_replace
+    )
+
+    def attempt(shard: ClientState) -> Op[HeldJob]:
+        request = adoption.with_on_granted(partial(on_granted, shard))
+        return begin.begin(shard, name, request, None)
+
+    while True:
+        with suppress(WrongJob):
+            yield from on_shard(state, name, attempt)
+            return
+        if seen <= outdated:  # the job has no permit in this resource, or is lost
+            return
+        yield from lease.refresh(state, job)
+        lease.require_held(state, job)
+        outdated |= seen

@@ -137,6 +137,14 @@ def test_end_that_overlaps_the_reserve_and_a_killed_end_frees_the_vm(check):
     assert log[log.index("the healthy retry") - 1] == "end a 0: -> None"
 
 
+@pytest.mark.parametrize("kind", ["memory+shards", "redis+shards", "redis+asyncio+shards"])
+def test_step_whose_session_was_ended_early_leaves_the_permit_to_the_next_step(check):
+    outdated = Message("step", "a", 1, faults=(Fault("after commit", "expire", 1),))
+    working = Message("step", "a", 2, faults=(Fault("working", "pause", LATER),))
+    log = check(Schedule([Message("reserve", "a"), outdated, working], limit=1))
+    assert "step a 2: -> None" in log[: log.index("the healthy retry")]
+
+
 @pytest.mark.parametrize("kind", ["redis"])
 def test_end_succeeds_while_a_late_reserve_has_the_vm_for_a_moment(check):
     late = (Fault("after read_range", "pause", 2), Fault("after commit", "pause", LATER))
