@@ -28,6 +28,7 @@ NOT_STORED = (
     "distjob.cli.demo.",
     "distjob.cli.output.json_format",
     "distjob.config.",
+    "distjob.errors",
     "distjob.libvirt.calls",
     "distjob.libvirt.finalizers",
     "distjob.serve.actions",
