@@ -55,6 +55,8 @@ class Link:
 
     def check_next_command(self):
         """Send a command before the late reply arrives, and check that it gets its own."""
+        # The proxy records only the start of what it reads at once, which could hide the command.
+        until(lambda: self.has_sent(b"BLPOP"))
         with ThreadPoolExecutor(1) as pool:
             replies = pool.submit(self.send, [("ECHO", "next")])
             try:
