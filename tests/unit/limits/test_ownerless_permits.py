@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from threading import current_thread
 from unittest.mock import patch
 
 import pytest
@@ -38,13 +40,21 @@ def test_permit_needs_an_owner_only_if_its_job_does(count):
 
 def test_only_permits_without_an_owner_cost_a_read_and_share_it(tmp_path):
     def reads():
-        store, cls = client._store, type(client._store)
-        with (
-            patch.object(store, "read", wraps=store.read) as single,
-            patch.object(cls, "_read_many", autospec=True, side_effect=cls._read_many) as batch,
-        ):
+        """Count this thread's reads. The housekeeping thread may read the resource meanwhile."""
+        cls, calls = type(client._store), Counter()
+
+        def counted(name):
+            method = getattr(cls, name)
+
+            def call(*args):
+                calls[name, current_thread()] += 1
+                return method(*args)
+
+            return patch.object(cls, name, call)
+
+        with counted("read"), counted("_read_many"):
             client.resource("pool")
-        return single.call_count, batch.call_count
+        return calls["read", current_thread()], calls["_read_many", current_thread()]
 
     with (
         connect(f"sqlite://{tmp_path}/jobs.db") as client,
