@@ -21,7 +21,6 @@ import json
 import pkgutil
 import re
 import runpy
-import socket
 import subprocess
 import sys
 import tempfile
@@ -334,26 +333,40 @@ def store_verbs() -> Iterator[str]:
             yield f"verb {verb}"
 
 
+def metrics_with_a_job(server: subprocess.Popen[str]) -> str:
+    """Return the metrics once the server has read the store. Raise if it does not."""
+    line = server.stderr.readline()
+    url = re.search(r"serving (http://\S+/)", line)
+    assert url, f"distjob serve did not start: {line}"
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    deadline = time.monotonic() + 60
+    while True:
+        with opener.open(f"{url[1]}metrics", timeout=60) as response:
+            text = response.read().decode()
+        if "{" in text:  # only the metrics of jobs have labels
+            return text
+        assert time.monotonic() < deadline, f"distjob serve does not show the job:\n{text}"
+        time.sleep(0.05)
+
+
 def server_metrics() -> Iterator[str]:
     """Start ``distjob serve`` on loopback, hold a job, and yield the metrics that it exports."""
     import distjob
 
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
     store = f"sqlite://{Path.cwd()}/jobs.db"
-    command = [sys.executable, "-m", "distjob", "serve", "--store", store, "--port", str(port)]
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    text = ""
+    command = [sys.executable, "-m", "distjob", "serve", "--store", store]
+    command += ["--host", "127.0.0.1", "--port", "0"]  # another test could take a port chosen here
     with (
         distjob.connect(store) as client,
         client.begin("vm", distjob.Job.MODIFY),
-        subprocess.Popen([*command, "--host", "127.0.0.1"], stdout=subprocess.DEVNULL) as server,
+        subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server,
     ):
-        deadline = time.monotonic() + 60
-        while "{" not in text and server.poll() is None and time.monotonic() < deadline:
-            time.sleep(0.05)
-            with contextlib.suppress(OSError), opener.open(f"http://127.0.0.1:{port}/metrics") as r:
-                text = r.read().decode()
+        try:
+            text = metrics_with_a_job(server)
+        except BaseException:
+            server.kill()
+            print(server.stderr.read(), file=sys.stderr)
+            raise
         server.kill()
     for name, kind in re.findall(r"^# TYPE (\w+) (\w+)", text, re.MULTILINE):
         yield f"metric {name} {kind}"

@@ -6,7 +6,6 @@ import json
 import os
 import pty
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -23,6 +22,7 @@ from distjob.store import ABSENT
 from support.cli import invoke
 from support.leases import keep
 from support.plugins.processes import started
+from support.servers import free_port
 
 
 def test_empty_list_prints_a_note_on_stderr(config: Path) -> None:
@@ -40,8 +40,7 @@ def test_invalid_watch_interval_is_a_usage_error(config: Path, seconds: str) -> 
 
 @pytest.mark.second_tier
 def test_watch_retries_if_the_store_is_unreachable_at_startup(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    port = free_port()
     script = "from distjob.cli import main; main()"
     args = [sys.executable, "-c", script, "ls", "--watch", "0.1"]
     args += ["--store", f"redis://127.0.0.1:{port}"]
