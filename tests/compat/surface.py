@@ -335,9 +335,11 @@ def store_verbs() -> Iterator[str]:
 
 def metrics_with_a_job(server: subprocess.Popen[str]) -> str:
     """Return the metrics once the server has read the store. Raise if it does not."""
-    line = server.stderr.readline()
-    url = re.search(r"serving (http://\S+/)", line)
-    assert url, f"distjob serve did not start: {line}"
+    output = ""
+    while not (url := re.search(r"serving (http://\S+/)", output)):
+        line = server.stderr.readline()
+        assert line, f"distjob serve did not start:\n{output}"
+        output += line
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     deadline = time.monotonic() + 60
     while True:
