@@ -36,7 +36,7 @@ from distjob._util.sqlitefile import permissions
 from distjob._util.sqlitefile.faults import FileFault
 from distjob._util.sqlitefile.file import SqliteFile
 from distjob._util.sqlitefile.filesystems import IN_MEMORY, NETWORK, filesystems, find_alias
-from distjob._validation import check_vm, check_wait, parse_enum
+from distjob._util.validation import check_vm, check_wait, parse_enum
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,

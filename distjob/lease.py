@@ -1,6 +1,7 @@
 """The leases of the blocking API. A lease represents a job for as long as you hold it.
 
-The attributes and checks that need no request to the store are inherited from `distjob._base`.
+The attributes and checks that need no request to the store are inherited from
+`distjob._clients.base`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self, cast
 
-from distjob._base import (
+from distjob._clients.base import (
     BaseAsyncJobLease,
     BaseLease,
     BaseLeases,
@@ -19,7 +20,7 @@ from distjob._base import (
     OpenBlocks,
 )
 from distjob._util import clock
-from distjob._validation import Limits, Seconds, check_label, check_wait
+from distjob._util.validation import Limits, Seconds, check_label, check_wait
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Cancellation, Runner, run_plan
 from distjob.errors import DistjobError

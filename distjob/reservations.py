@@ -29,7 +29,7 @@ from typing import Literal, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from distjob._validation import (
+from distjob._util.validation import (
     MAX_LABEL,
     Seconds,
     check_hold,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from distjob._util import clock, deadline
 from distjob._util.locks import signal_safe
-from distjob._validation import Seconds, check_vm, check_wait
+from distjob._util.validation import Seconds, check_vm, check_wait
 from distjob.drivers.blocking import Cancellation, Connection, Runner
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from distjob._compat import warn_deprecated
-from distjob._validation import Seconds, check_wait
+from distjob._util.validation import Seconds, check_wait
 from distjob.errors import JobTimeout
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from distjob import lease as blocking
-from distjob._base import (
+from distjob._clients.base import (
     BaseAsyncJobLease,
     BaseLease,
     BaseLeases,
@@ -18,7 +18,7 @@ from distjob._base import (
     OpenBlocks,
 )
 from distjob._util import clock
-from distjob._validation import Limits, Seconds, check_label, check_wait
+from distjob._util.validation import Limits, Seconds, check_label, check_wait
 from distjob.aio.opening import copy_doc, returns_opening
 from distjob.drivers import arguments
 from distjob.drivers.aio import AsyncRunner, current_caller, run_plan

@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from distjob._util import clock, deadline
-from distjob._validation import Seconds, check_vm, check_wait
+from distjob._util.validation import Seconds, check_vm, check_wait
 from distjob.drivers.aio import NOT_OPEN, AsyncConnection, current_caller
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed

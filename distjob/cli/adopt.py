@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import click
 
-from distjob._internal import adopt_orphaning
+from distjob._clients.internal import adopt_orphaning
 from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import (
     EnumChoice,

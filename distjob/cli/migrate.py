@@ -10,8 +10,8 @@ from shlex import quote
 
 import click
 
-from distjob import _migration
-from distjob._internal import connections
+from distjob._clients import migration
+from distjob._clients.internal import connections
 from distjob._util import clock
 from distjob.backend.identity import Identity
 from distjob.cli.options import Source, store_options
@@ -61,7 +61,7 @@ def migrate(source: Source, dry_run: bool) -> None:
         else:
             with connect(settings) as client:
                 _inspect([shard.store for shard in connections(client)])
-                values = _migration.migrate(client, _Progress())
+                values = migration.migrate(client, _Progress())
     action = "would migrate" if dry_run else "migrated"
     results = []
     if records is not None:
@@ -85,7 +85,7 @@ def _pending_values(settings: Settings) -> int | None:
 
 def _inspect(stores: Sequence[Store]) -> int | None:
     """Return the number of values to move, if a migration is due. Warn if any is a placement."""
-    if (keys := _migration.pending_keys(stores)) is None:
+    if (keys := migration.pending_keys(stores)) is None:
         return None
     if any(key.kind is PLACEMENT for key in keys):
         print_note(

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 
 import click
 
-from distjob._internal import read_by_shard
+from distjob._clients.internal import read_by_shard
 from distjob.cli.options import LITERAL
 from distjob.cli.output import known_names, print_message
 from distjob.client import Client

@@ -22,7 +22,7 @@ from click.shell_completion import CompletionItem
 from distjob._util.keys import HISTORIES, RESOURCES, is_reserved
 from distjob._util.text import path_without_line_end, suggestion, without_line_end
 from distjob._util.url import split_url
-from distjob._validation import check_not_months, parse_duration
+from distjob._util.validation import check_not_months, parse_duration
 from distjob.cli.output import log_to_stderr
 from distjob.errors import DistjobError
 

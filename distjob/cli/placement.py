@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
-from distjob._internal import run_with_vms_of_shard
+from distjob._clients.internal import run_with_vms_of_shard
 from distjob.cli.advice import AdvisingGroup
 from distjob.cli.names import resolve
 from distjob.cli.options import Line, Source, group_options, location_suffix, store_options

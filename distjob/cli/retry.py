@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.cli.names import advising_uuid, resolve
 from distjob.cli.options import Source, store_options, ticket_option, vm_argument
 from distjob.cli.output import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from distjob._internal import connections
+from distjob._clients.internal import connections
 from distjob.cli.names import note_names
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import (

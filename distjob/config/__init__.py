@@ -27,7 +27,7 @@ from distjob._util.text import (
     path_without_line_end,
 )
 from distjob._util.url import split_url
-from distjob._validation import (
+from distjob._util.validation import (
     MAX_LABEL,
     MAX_TTL,
     MAX_WAIT,

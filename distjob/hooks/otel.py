@@ -24,7 +24,7 @@ except ModuleNotFoundError as error:
     ) from None
 
 from distjob._util.locks import signal_safe
-from distjob._validation import MAX_LABEL
+from distjob._util.validation import MAX_LABEL
 from distjob.hooks import (
     Begun,
     Blocker,

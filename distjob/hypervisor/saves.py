@@ -21,7 +21,7 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from distjob._internal import connections
+from distjob._clients.internal import connections
 from distjob.errors import WrongHost
 from distjob.hypervisor.daemons import SYSTEM
 from distjob.placement import saves

@@ -30,7 +30,7 @@ from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
 from distjob._util import timeouts
-from distjob._validation import Limits, Seconds
+from distjob._util.validation import Limits, Seconds
 from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.opening import copy_doc

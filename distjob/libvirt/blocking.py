@@ -28,7 +28,7 @@ from contextlib import (
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
-from distjob._validation import Limits, Seconds
+from distjob._util.validation import Limits, Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client

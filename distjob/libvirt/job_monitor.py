@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import libvirt
 
-from distjob._owner import Owner
+from distjob._clients.owner import Owner
 from distjob.errors import DistjobError, JobCancelled
 from distjob.libvirt import effects, polls
 from distjob.libvirt.evidence import State

@@ -24,7 +24,7 @@ from weakref import WeakSet
 
 import libvirt
 
-from distjob._base import BaseLease
+from distjob._clients.base import BaseLease
 from distjob._util.libvirt_keepalive import KeepAlive
 from distjob.errors import BadRequest
 from distjob.libvirt import green, native, periodic

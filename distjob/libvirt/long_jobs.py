@@ -22,7 +22,7 @@ from typing import Any
 
 import libvirt
 
-from distjob._base import is_interruption
+from distjob._clients.base import is_interruption
 from distjob.errors import (
     BackendUnavailable,
     DistjobError,

@@ -18,8 +18,8 @@ from uuid import UUID
 
 import libvirt
 
-from distjob._base import merge_statuses
-from distjob._internal import run_with_vms_of_shard
+from distjob._clients.base import merge_statuses
+from distjob._clients.internal import run_with_vms_of_shard
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
 from distjob.errors import (

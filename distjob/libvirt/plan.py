@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
 from distjob._util.text import suggestion
-from distjob._validation import parse_enum, stored_spelling
+from distjob._util.validation import parse_enum, stored_spelling
 from distjob.drivers.arguments import parse_mask
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs

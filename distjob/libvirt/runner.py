@@ -21,8 +21,8 @@ from typing import Any, cast
 
 import libvirt
 
-from distjob._base import BaseAsyncJobLease
-from distjob._validation import Limits, Seconds, check_wait
+from distjob._clients.base import BaseAsyncJobLease
+from distjob._util.validation import Limits, Seconds, check_wait
 from distjob.drivers.arguments import parse_labels
 from distjob.errors import BadRequest, DistjobError, JobTimeout, LeaseLost, QueueFull
 from distjob.libvirt import blocks, definitions, polls, proxy, signals, tracking

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import libvirt
 
-from distjob._base import is_interruption
+from distjob._clients.base import is_interruption
 from distjob.errors import DistjobError, WrongHost
 from distjob.libvirt import effects
 from distjob.libvirt.evidence import State, is_migration, unfinished

@@ -9,7 +9,7 @@ from functools import lru_cache
 from operator import attrgetter
 from typing import cast
 
-from distjob._validation import Seconds, check_hold, check_label, check_vm, check_wait
+from distjob._util.validation import Seconds, check_hold, check_label, check_vm, check_wait
 from distjob.drivers.arguments import check_tickets, parse_labels
 from distjob.errors import BadRequest
 from distjob.limits.kind import RESOURCE, PermitStatus

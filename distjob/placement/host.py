@@ -13,7 +13,7 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from distjob._internal import run_on_shard_of, run_with_vms_of_shard
+from distjob._clients.internal import run_on_shard_of, run_with_vms_of_shard
 from distjob._util import clock
 from distjob.client import Client
 from distjob.errors import WrongHost

@@ -15,8 +15,8 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import cast
 
-from distjob._internal import begin_items, run_on_each_shard
-from distjob._validation import Limits, check_vm
+from distjob._clients.internal import begin_items, run_on_each_shard
+from distjob._util.validation import Limits, check_vm
 from distjob.client import Client
 from distjob.drivers import arguments
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError, RecordError

@@ -13,7 +13,7 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse, Response
 
-from distjob._internal import run_on_shard_of_async
+from distjob._clients.internal import run_on_shard_of_async
 from distjob._util import clock
 from distjob._util.redact import Secret
 from distjob.aio import AsyncClient

@@ -23,9 +23,9 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from distjob._internal import run_on_shard_of_async
+from distjob._clients.internal import run_on_shard_of_async
 from distjob._util import clock
-from distjob._validation import check_vm
+from distjob._util.validation import check_vm
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from distjob._internal import read_by_shard_async, run_on_all_shards_async
+from distjob._clients.internal import read_by_shard_async, run_on_all_shards_async
 from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.errors import BadRequest

@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 
-from distjob._internal import overview_async
+from distjob._clients.internal import overview_async
 from distjob._util import clock, timeouts
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings

@@ -14,12 +14,12 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from distjob._status_json import resource_data, vm_data
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus, with_ownerless_jobs
 from distjob.placement.conflicts import Conflict
 from distjob.placement.names import name_in_labels
 from distjob.rules.status import JobStatus, VMStatus
+from distjob.serve.status_json import resource_data, vm_data
 
 HISTORY_SECONDS = 300.0
 """Seconds of history that are kept for each VM, and returned as its ``strip``."""

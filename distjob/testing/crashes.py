@@ -7,7 +7,7 @@ import asyncio
 from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, overload
 
-from distjob._base import BaseClient
+from distjob._clients.base import BaseClient
 from distjob.errors import BackendUnavailable, BadRequest
 
 if TYPE_CHECKING:

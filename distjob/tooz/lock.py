@@ -20,7 +20,7 @@ from tooz import coordination, locking, utils
 
 from distjob._util import clock
 from distjob._util.locks import signal_safe
-from distjob._validation import MAX_WAIT, check_wait
+from distjob._util.validation import MAX_WAIT, check_wait
 from distjob.client import Client
 from distjob.errors import (
     BackendUnavailable,

@@ -10,7 +10,7 @@ from urllib.parse import SplitResult
 import msgspec
 
 from distjob._util.redact import printable_key
-from distjob._validation import MAX_LABEL, MAX_VM_BYTES, is_label, parse_duration
+from distjob._util.validation import MAX_LABEL, MAX_VM_BYTES, is_label, parse_duration
 from distjob.config import Settings, has_key, load
 from distjob.errors import ConfigError
 from distjob.tooz.stores import SCHEMES, TUNING, last, own_url

@@ -12,8 +12,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar, TypeVarTuple, overload
 
-from distjob._owner import Owner
-from distjob._validation import Limits, Seconds, check_wait
+from distjob._clients.owner import Owner
+from distjob._util.validation import Limits, Seconds, check_wait
 from distjob.aio import AsyncClient, AsyncJobLease
 from distjob.aio.opening import copy_doc
 from distjob.drivers.aio import AsyncRunner, run_plan

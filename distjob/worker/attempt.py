@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
-from distjob._base import BaseLease, is_interruption
+from distjob._clients.base import BaseLease, is_interruption
 from distjob.errors import ClientClosed, ConfigError, DistjobError, LeaseLost, RecordError
 from distjob.history.rules import Outcome, error_fields
 from distjob.limits.binding import binding_of

@@ -12,9 +12,9 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar, TypeVarTuple, cast
 
-from distjob._owner import Owner
+from distjob._clients.owner import Owner
 from distjob._util import clock
-from distjob._validation import Limits, Seconds, check_wait
+from distjob._util.validation import Limits, Seconds, check_wait
 from distjob.backend.interrupts import ThreadEvent, join_until, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client

@@ -18,7 +18,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from distjob._validation import parse_enum, plain_text
+from distjob._util.validation import parse_enum, plain_text
 from distjob.errors import (
     BadRequest,
     ConfigError,

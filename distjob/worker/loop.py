@@ -20,7 +20,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
-from distjob._validation import Seconds, check_hold, parse_enum
+from distjob._util.validation import Seconds, check_hold, parse_enum
 from distjob.drivers import arguments
 from distjob.errors import BadRequest, ClientClosed, DistjobError, LeaseLost, NotOwner, WrongJob
 from distjob.history.protocol import buffer_of

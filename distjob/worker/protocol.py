@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from distjob._validation import Seconds, check_vm, check_wait
+from distjob._util.validation import Seconds, check_vm, check_wait
 from distjob.drivers import arguments
 from distjob.errors import (
     BackendUnavailable,

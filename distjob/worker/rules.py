@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from distjob._validation import stored_spelling
+from distjob._util.validation import stored_spelling
 from distjob.errors import BadRequest, JobCancelled, JobEvicted, JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
 from distjob.rules.jobs import AsyncJob, Slot

@@ -15,7 +15,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
-from distjob._owner import LongCall, Owner
+from distjob._clients.owner import LongCall, Owner
 from distjob.rules.labels import has_call
 from distjob.worker import rules
 from distjob.worker.parts import Call

@@ -16,7 +16,7 @@ from compat.data.stores import STORES
 from compat.data.support import HISTORY, OldController, load_recording
 from compat.releases import WITH_FEATURES
 from compat.test_stored_data import CHANGING, assert_same
-from distjob._internal import connections
+from distjob._clients.internal import connections
 from distjob.placement.host import Host
 from distjob.placement.rules import key_of
 from distjob.placement.twins import resolve
@@ -27,7 +27,7 @@ from support.fleet import GUESTS_PER_HOST, add_guests, vm_of_guest
 GUESTS = int(os.environ.get("DISTJOB_TEST_GUESTS", "200"))
 KILLED_HALF_WAY = """if True:
     import json, os, signal, sys, distjob
-    from distjob._migration import migrate
+    from distjob._clients.migration import migrate
     from distjob.protocol import ranges
 
     def commit_value(*args, commit=ranges.commit_value, commits=iter(range(int(sys.argv[2])))):

@@ -23,7 +23,7 @@ from compat.releases import (
     WITH_WORKERS,
 )
 from distjob import worker
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.config import load, open_backend_async
 from distjob.fencing import Fence, Guard
 from distjob.testing.sync_adapter import ProxyClient

@@ -9,7 +9,7 @@ import pytest
 
 import distjob
 from distjob import aio
-from distjob._internal import run_with_vms_of_shard
+from distjob._clients.internal import run_with_vms_of_shard
 from distjob.placement import listings
 from distjob.placement.host import Host
 from distjob.protocol import rewrite

@@ -12,7 +12,7 @@ import pytest
 
 import distjob
 from distjob import Client
-from distjob._internal import overview, run_on_shard_of
+from distjob._clients.internal import overview, run_on_shard_of
 from distjob.config import load, open_backend
 from distjob.history import protocol as history_ops
 from distjob.placement.host import Host

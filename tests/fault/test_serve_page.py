@@ -20,7 +20,7 @@ from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
 
 from distjob import AsyncJob, Client, Job, aio, connect, worker
-from distjob._internal import run_with_vms_of_shard
+from distjob._clients.internal import run_with_vms_of_shard
 from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.placement.conflicts import publish

@@ -11,7 +11,7 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from distjob._base import extensions
+from distjob._clients.base import extensions
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.limits.announcements import ANNOUNCEMENT
 from distjob.limits.arguments import permit_items, permit_request

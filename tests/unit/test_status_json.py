@@ -2,11 +2,11 @@
 
 import pytest
 
-from distjob._status_json import JobData, PermitData, ResourceData, VMData
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import JobStatus, VMStatus
+from distjob.serve.status_json import JobData, PermitData, ResourceData, VMData
 
 
 @pytest.mark.parametrize(

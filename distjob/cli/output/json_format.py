@@ -13,7 +13,6 @@ from typing import Annotated, Any
 
 import msgspec
 
-from distjob._status_json import ResourceData, VMData, resource_data, vm_data
 from distjob.backend.findings import Finding
 from distjob.cli.output import stdout_encoding
 from distjob.cli.output.rows import domain_name, name_of
@@ -22,6 +21,7 @@ from distjob.history.rules import History
 from distjob.limits.status import ResourceStatus
 from distjob.placement.conflicts import Conflict
 from distjob.rules.status import VMStatus
+from distjob.serve.status_json import ResourceData, VMData, resource_data, vm_data
 
 VERSION = "1.0"
 _Version = Annotated[str, msgspec.Meta(pattern=r"^1\.[0-9]+$", description="Format version.")]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import click
 
-from distjob._validation import check_vm
+from distjob._util.validation import check_vm
 from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import (
     EnumChoice,

@@ -20,7 +20,7 @@ from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.cli.output import EX_LOST, EX_OSERR, EX_TEMPFAIL, closing_client, fail, print_message
 from distjob.cli.run.enclosing import enclosing_advice
 from distjob.cli.run.supervise import RENEWAL_INTERVAL, Outcome, supervise

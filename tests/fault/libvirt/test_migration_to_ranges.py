@@ -10,7 +10,7 @@ import pytest
 
 import distjob
 from compat.releases import WITH_FEATURES
-from distjob._migration import migrate
+from distjob._clients.migration import migrate
 from support.cli import invoke
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of

@@ -17,7 +17,7 @@ import pytest
 from redis.crc import key_slot
 
 from distjob import AsyncJob, Client, Job, OnOwnerLoss
-from distjob._migration import migrate
+from distjob._clients.migration import migrate
 from distjob._util import clock
 from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
 from distjob.placement.host import Host

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from starlette.requests import Request
 
-from distjob._internal import run_on_shard_of, run_with_vms_of_shard
+from distjob._clients.internal import run_on_shard_of, run_with_vms_of_shard
 from distjob.config import load
 from distjob.placement import listings
 from distjob.placement.conflicts import _listed, publish

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from distjob import BackendUnavailable, Client, connect, worker
-from distjob._internal import read_by_shard, read_by_shard_async, run_with_vms_of_shard
+from distjob._clients.internal import read_by_shard, read_by_shard_async, run_with_vms_of_shard
 from distjob.bench.fleet import guest
 from distjob.cli import names
 from distjob.config import backends

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from distjob import Client
 from distjob._util.text import check_path
-from distjob._validation import (
+from distjob._util.validation import (
     MAX_SPELLING_WARNINGS,
     MAX_TTL,
     MAX_WAIT,
@@ -29,7 +29,7 @@ UUID = "6f1c2a9e-03bd-4e57-a1c8-5d2f7b90e4aa"
 
 @pytest.fixture(autouse=True)
 def _no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distjob._validation._warned", {})
+    monkeypatch.setattr("distjob._util.validation._warned", {})
 
 
 @given(st.text() | st.text("a🦉\x00/\n", min_size=50, max_size=260))

@@ -26,7 +26,7 @@ from distjob import (
     Owner,
     RecordError,
 )
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob._util import clock
 from distjob._util.keys import SWEEPER_NAME
 from distjob.config import HistorySettings, load

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from distjob import BadRequest, LeaseLost
-from distjob._base import BaseLease
+from distjob._clients.base import BaseLease
 from support.libvirt_guest import owning
 from support.libvirt_install import installed
 from support.wait import until

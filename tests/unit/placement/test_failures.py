@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from distjob import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.placement.conflicts import find_conflicts
 from distjob.placement.host import Host
 from distjob.placement.names import find_named

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from distjob import WrongHost
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.placement import index, protocol
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity, differ

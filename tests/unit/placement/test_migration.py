@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from distjob import BackendUnavailable, Client, ConfigError, WrongHost
-from distjob._internal import run_on_shard_of
-from distjob._migration import migrate
+from distjob._clients.internal import run_on_shard_of
+from distjob._clients.migration import migrate
 from distjob.placement.host import Host
 from distjob.placement.names import find_named
 from distjob.ranges import Stage
@@ -104,7 +104,7 @@ def test_migration_killed_after_any_write_hides_nothing_and_can_be_finished() ->
 
 def test_moves_that_the_store_forgets_during_the_migration_are_repeated(monkeypatch) -> None:
     """Redis without ``appendfsync always`` loses its latest writes in a restart."""
-    monkeypatch.setattr("distjob._migration._BATCH", 2)
+    monkeypatch.setattr("distjob._clients.migration._BATCH", 2)
     server = unmigrated()
     snapshots = [dict(server._values)]
 

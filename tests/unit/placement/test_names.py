@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distjob import AsyncJob, RecordError
-from distjob._migration import migrate
+from distjob._clients.migration import migrate
 from distjob.placement import twins
 from distjob.placement.host import Host
 from distjob.ranges import Stage

@@ -14,7 +14,7 @@ from queue import SimpleQueue
 import pytest
 
 from distjob import JobFailed, worker
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.worker import attempt, delegation, loop, protocol
 from distjob.worker.retry import retry
 from support.store_requests import raises

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from distjob import BackendUnavailable, BadRequest, JobCancelled, JobFailed, RecordError, worker
-from distjob._internal import run_on_shard_of
+from distjob._clients.internal import run_on_shard_of
 from distjob.worker import aio, loop, results, stop
 from distjob.worker.retry import retry
 from support.store_requests import raises

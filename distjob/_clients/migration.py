@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from distjob._internal import connections
+from distjob._clients.internal import connections
 from distjob.backend.migration import describe_owners
 from distjob.client import Client
 from distjob.errors import BackendUnavailable

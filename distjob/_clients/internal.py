@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 import msgspec
 
-from distjob._base import merge_statuses
-from distjob._validation import Limits, check_vm
+from distjob._clients.base import merge_statuses
+from distjob._util.validation import Limits, check_vm
 from distjob.client import Client
 from distjob.drivers.arguments import adopt_request
 from distjob.errors import BackendUnavailable

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Generic, NoReturn, Protocol, Self, TypeVar
 
-from distjob._owner import PROGRAM, Owner
+from distjob._clients.owner import PROGRAM, Owner
 from distjob._util.locks import signal_safe
 from distjob.drivers.arguments import check_callback
 from distjob.errors import BadRequest, JobCancelled, LeaseLost
