@@ -108,7 +108,7 @@ if TYPE_CHECKING:
     from distjob.rules.delays import Delay
     from distjob.rules.fence import Fence
     from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
-    from distjob.rules.ownerless import Acceptance, Reservation
+    from distjob.rules.optional_formats.operations import Acceptance, Reservation
     from distjob.rules.status import JobStatus, VMStatus
     from distjob.rules.ticket import AbortRequest, Holder, Left, Owner, Progress, Ticket
 
@@ -130,8 +130,8 @@ _LAZY_NAMES = {
     "PermitWaiter": "distjob.limits.announcements",
     "ResourceStatus": "distjob.limits.status",
     "VMStatus": "distjob.rules.status",
-    "Acceptance": "distjob.rules.ownerless",
-    "Reservation": "distjob.rules.ownerless",
+    "Acceptance": "distjob.rules.optional_formats.operations",
+    "Reservation": "distjob.rules.optional_formats.operations",
     "Delay": "distjob.rules.delays",
     "Fence": "distjob.rules.fence",
     "History": "distjob.history.rules",

@@ -70,21 +70,20 @@ from distjob.protocol.state import ClientState, HeldJob, Session, Waiter
 from distjob.protocol.status import holder_statuses
 from distjob.protocol.update import read_record
 from distjob.protocol.wait import Supervisor
-from distjob.rules.async_job import adopt_for_step
+from distjob.rules.async_job import adopt
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
 from distjob.rules.keys import Key
 from distjob.rules.messages import describe_holder, job_name, owner_name, shown
-from distjob.rules.ownerless import (
+from distjob.rules.optional_formats.operations import (
     RESERVATION_PREFIX,
     Reservation,
     find_reservation,
     is_late,
     reservation_of,
-    with_fields,
 )
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AsyncHolder, Ticket, Verdict
+from distjob.rules.ticket import AsyncHolder, Ticket, Verdict, with_fields
 from distjob.rules.vm import VM
 
 FIRST_INTERVAL, MAX_INTERVAL = 0.05, 0.5
@@ -256,6 +255,24 @@ def _report_start(
 
 
 # -- steps -------------------------------------------------------------------------------------
+
+
+def adopt_for_step(
+    record: JobRecord, ticket: Ticket, reserved_as: str, step: int
+) -> tuple[Verdict, JobRecord]:
+    """`adopt` the job whose reservation has the ticket ``reserved_as``, and store ``step``.
+
+    The verdict is also WRONG_JOB if a later step has begun. The same step can be repeated.
+    """
+    job = record.async_
+    reservation = find_reservation(job, reserved_as)
+    if job is None or reservation is None or is_late(step, reservation):
+        return Verdict.WRONG_JOB, record
+    verdict, new = adopt(record, ticket)
+    if new is record or new.async_ is None:
+        return verdict, record
+    more = with_fields(new.async_.more, reserved=replace(reservation, step=step))
+    return verdict, new.with_async_holder(new.async_, replace(new.async_, more=more))
 
 
 class _StepRequest(AdoptRequest, frozen=True, gc=False):

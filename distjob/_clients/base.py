@@ -31,7 +31,7 @@ from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Slot
 from distjob.rules.labels import decode_labels
-from distjob.rules.ownerless import Acceptance, acceptance_of
+from distjob.rules.optional_formats.operations import Acceptance, acceptance_of
 from distjob.rules.status import VMStatus
 from distjob.rules.ticket import AbortRequest, Progress
 from distjob.store import Guarantees

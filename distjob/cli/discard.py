@@ -16,7 +16,7 @@ from distjob.cli.output import (
 from distjob.cli.output.rows import describe_job
 from distjob.client import connect
 from distjob.placement.twins import discard_twin
-from distjob.rules.labels import TWIN
+from distjob.rules.optional_formats.work_labels import TWIN
 from distjob.rules.status import JobStatus
 
 

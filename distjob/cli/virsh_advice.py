@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from distjob.cli.output import print_message
-from distjob.rules.labels import CALL, SOURCE, own_labels
+from distjob.rules.optional_formats.work_labels import CALL, SOURCE, own_labels
 
 
 def advise_domjobabort(vm: str, labels: Mapping[str, str], command: Sequence[str] = ()) -> None:

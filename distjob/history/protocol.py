@@ -67,7 +67,8 @@ from distjob.rules import codec
 from distjob.rules.eviction import eviction_of
 from distjob.rules.jobs import Slot
 from distjob.rules.keys import Key, RangeKey, RangeKind
-from distjob.rules.ownerless import acceptance_of, lasting_ticket, reservation_of
+from distjob.rules.optional_formats.operations import acceptance_of, reservation_of
+from distjob.rules.ownerless import lasting_ticket
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AsyncHolder, Holder, Left, Ticket, becomes_orphan
 from distjob.rules.vm import SWEEPER, VM

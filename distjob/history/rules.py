@@ -19,8 +19,8 @@ import msgspec
 
 from distjob.errors import BadRequest
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.messages import job_name, owner_name, shown
-from distjob.rules.ownerless import RESERVATION_PREFIX, accepted_name, reservation_of
+from distjob.rules.messages import accepted_name, job_name, owner_name, shown
+from distjob.rules.optional_formats.operations import RESERVATION_PREFIX, reservation_of
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, Left, Owner, Ticket
 
 MAX_WRITE_DELAY = 5.0

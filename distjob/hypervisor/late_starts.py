@@ -17,7 +17,7 @@ from distjob.hypervisor.incoming import state_folder
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
-from distjob.rules.ownerless import has_own_work
+from distjob.rules.optional_formats.work_labels import has_own_work
 from distjob.rules.status import JobStatus
 
 _NO_AGENT = "the agent does not answer"
@@ -117,7 +117,7 @@ def _may_change_guest(job: JobStatus) -> bool:
         return job.job not in ("query", "agent query", "query + agent query")
     # A job without an owner may be from before the power cut. It keeps the guest off only if it is
     # a hold or half done. The phase of a job that is released with its owner does not count.
-    return job.on_hold or has_own_work(job.job, job.labels, job.phase if job.left else "")
+    return job.on_hold or has_own_work(job.kind, job.labels, job.phase if job.left else "")
 
 
 def _start(state: Path, domain: Any, start: pending.Start, refusal: pending.Refusal) -> Result:

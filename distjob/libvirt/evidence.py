@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from enum import StrEnum
 
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import (
+from distjob.rules.optional_formats.work_labels import (
     ARRIVING,
     PLACED,
     SOURCE,

@@ -27,7 +27,7 @@ from distjob.libvirt.plan import LongHeld, abort_of
 from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
 from distjob.libvirt.runtime import Event, Step, result_of
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import CALL, evidence_in, own_labels
+from distjob.rules.optional_formats.work_labels import CALL, evidence_in, own_labels
 
 log = logging.getLogger("distjob")
 

@@ -40,7 +40,7 @@ from distjob.libvirt.native import Direct
 from distjob.libvirt.plan import Held, LongHeld, LongLease, abort_of
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
-from distjob.rules.labels import CALL, evidence_in, has_call, own_labels
+from distjob.rules.optional_formats.work_labels import CALL, evidence_in, has_call, own_labels
 
 _CAPTURES = ("virDomainSnapshotCreate", "virDomainBackupBegin")
 """The calls that capture a guest's disks at one point in time."""

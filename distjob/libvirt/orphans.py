@@ -40,7 +40,8 @@ from distjob.libvirt.plan import Held
 from distjob.libvirt.runtime import result_of
 from distjob.libvirt.tracking import kind_of, placed_hosts, record
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import (
+from distjob.rules.labels import as_label
+from distjob.rules.optional_formats.work_labels import (
     CALL,
     CONTINUED,
     EXCLUSIVE,
@@ -48,12 +49,11 @@ from distjob.rules.labels import (
     SOURCE_ID,
     SOURCE_STATE,
     TARGET_ID,
-    as_label,
     has_call,
+    has_own_work,
     is_tracked,
     own_labels,
 )
-from distjob.rules.ownerless import has_own_work
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 
@@ -100,7 +100,7 @@ async def reconcile_vm(
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return True if job is None else None
-        if has_own_work(job.job, job.labels, job.phase) and not job.abort:
+        if has_own_work(job.kind, job.labels, job.phase) and not job.abort:
             return None  # there is nothing to end or to forward, so libvirt is not asked
         by_identity = await _by_identity(settings, conns)
         if await settings.runtime.call(_uses_monitor, by_identity.values(), vm):
@@ -229,7 +229,7 @@ async def _reconcile_one(
     if not reason:
         # A status reads the job before its owner's session, so ``job`` can lack the last phase.
         latest = (await result_of(settings.jobs.status(vm))).long or job
-        if has_own_work(latest.job, latest.labels, latest.phase):
+        if has_own_work(latest.kind, latest.labels, latest.phase):
             return Orphan(vm, job, ended=False, reason=_HALF_DONE)
         # The ticket makes this fail if the job has had another owner since it was listed.
         await result_of(settings.jobs.discard(vm, ticket=job.ticket))

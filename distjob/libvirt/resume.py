@@ -30,7 +30,7 @@ from distjob.libvirt.left_calls import LeftCall
 from distjob.libvirt.long_jobs import LongJob
 from distjob.libvirt.plan import LongHeld, LongLease, abort_of
 from distjob.libvirt.proxy import PlannedCall
-from distjob.rules.labels import (
+from distjob.rules.optional_formats.work_labels import (
     CALL,
     CALL_ID,
     CONTINUED,

@@ -23,7 +23,8 @@ from distjob.libvirt.plan import AnyClient, Held, LongHeld, LongLease
 from distjob.libvirt.proxy import DomainSettings, PlannedCall, is_connection
 from distjob.libvirt.runtime import Runtime, result_of
 from distjob.rules.jobs import AsyncJob
-from distjob.rules.labels import (
+from distjob.rules.labels import as_label
+from distjob.rules.optional_formats.work_labels import (
     ARRIVING,
     CALL,
     CALL_ID,
@@ -37,12 +38,11 @@ from distjob.rules.labels import (
     SOURCE_STATE,
     TARGET,
     TARGET_ID,
-    as_label,
     has_call,
+    has_own_work,
     own_labels,
     with_own_labels,
 )
-from distjob.rules.ownerless import has_own_work
 from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
@@ -283,7 +283,7 @@ async def detach_if_unfinished(held: LongHeld) -> None:
         own.setdefault(CONTINUED, "yes")
     if CONTINUED in own:
         ender = "Its next owner"
-    elif has_own_work(lease.job, lease.labels, lease.phase):
+    elif has_own_work(lease.kind, lease.labels, lease.phase):
         ender = "Its block may be half done, so only its next owner or 'distjob discard'"
     elif SOURCE_ID in own:
         ender = "'distjob libvirt sync' or Domains.reconcile"

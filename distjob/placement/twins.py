@@ -24,7 +24,8 @@ from distjob.lease import AsyncJobLease
 from distjob.placement.names import find_named, is_uuid
 from distjob.protocol.begin_many import Item
 from distjob.rules.jobs import AsyncJob, Job, OnOwnerLoss
-from distjob.rules.labels import TWIN, as_label
+from distjob.rules.labels import as_label
+from distjob.rules.optional_formats.work_labels import TWIN
 from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")

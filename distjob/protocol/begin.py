@@ -49,8 +49,7 @@ from distjob.protocol.withdraw import abandon_later, abandon_now, withdraw_ticke
 from distjob.rules import async_job
 from distjob.rules.eviction import eviction_of
 from distjob.rules.keys import Key
-from distjob.rules.messages import delays_text, job_title, owner_name, shown
-from distjob.rules.ownerless import accepted_name
+from distjob.rules.messages import accepted_name, delays_text, job_title, owner_name, shown
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Verdict

@@ -16,23 +16,11 @@ from typing import Any
 import msgspec
 
 from distjob.rules.jobs import Job, Mask
-from distjob.rules.labels import (
-    CALLERS_PHASE,
-    callers_phase,
-    copy_labels,
-    decode_labels,
-    with_callers_phase,
-)
-from distjob.rules.ownerless import (
-    find_reservation,
-    is_late,
-    is_manual_hold,
-    tickets_of,
-    was_manual_hold,
-    with_fields,
-)
+from distjob.rules.labels import copy_labels
+from distjob.rules.optional_formats.work_labels import amend_phase
+from distjob.rules.ownerless import is_manual_hold, tickets_of, was_manual_hold
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict
+from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict, with_fields
 
 MAX_EARLIER_TICKETS = 64
 """A job remembers this many tickets of its earlier owners: the first, and the most recent ones."""
@@ -57,12 +45,7 @@ def amend(
     running = record.owned(ticket_id)
     if running is None:
         return None
-    if phase is not None:
-        more = with_callers_phase(running.ticket.more if more is None else more, phase)
-    elif more is not None:
-        more = with_callers_phase(more, decode_labels(running.ticket.more).get(CALLERS_PHASE, ""))
-    if call is not None and not callers_phase(decode_labels(running.ticket.more), running.phase):
-        phase = call
+    more, phase = amend_phase(running, more, phase, call)
     ticket = None if more is None else msgspec.structs.replace(running.ticket, more=more)
     values = {"mask": mask, "phase": phase, "progress": progress, "ticket": ticket}
     new: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
@@ -143,24 +126,6 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.
     adopted = _replace_async(record, running, ticket=new_owner, token=0, owner_gone=None, more=more)
     return Verdict.GRANTED, confirm(adopted, new_owner.id)
-
-
-def adopt_for_step(
-    record: JobRecord, ticket: Ticket, reserved_as: str, step: int
-) -> tuple[Verdict, JobRecord]:
-    """`adopt` the job whose reservation has the ticket ``reserved_as``, and store ``step``.
-
-    The verdict is also WRONG_JOB if a later step has begun. The same step can be repeated.
-    """
-    job = record.async_
-    reservation = find_reservation(job, reserved_as)
-    if job is None or reservation is None or is_late(step, reservation):
-        return Verdict.WRONG_JOB, record
-    verdict, new = adopt(record, ticket)
-    if new is record or new.async_ is None:
-        return verdict, record
-    more = with_fields(new.async_.more, reserved=msgspec.structs.replace(reservation, step=step))
-    return verdict, _replace_async(new, new.async_, more=more)
 
 
 def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> JobRecord:

@@ -7,7 +7,7 @@ fail any check are refused, because a job must never be granted on a guess.
 **Two consecutive releases can share a record.** New data therefore goes under a new top-level key
 of a ``more`` field, which older releases ignore:
 
-- A holder's ``more`` stays until the job ends, also through adoptions; see `ownerless.with_fields`.
+- A holder's ``more`` stays until the job ends, also through adoptions; see `ticket.with_fields`.
 - A ticket's ``more`` belongs to one request. An adoption or ``set_labels`` drops the key.
 - The record's ``more`` stays until the VM is idle.
 

@@ -6,25 +6,22 @@ the same line. These functions are pure: the caller passes the wall-clock time a
 
 from __future__ import annotations
 
-from shlex import quote
 from typing import TYPE_CHECKING
 
 from distjob.rules.jobs import Job, Slot
-from distjob.rules.ownerless import (
-    Reservation,
+from distjob.rules.optional_formats.operations import (
     acceptance_of,
-    accepted_name,
-    accepted_state,
-    is_manual_hold,
-    reservation_of,
-    tickets_of,
 )
+from distjob.rules.optional_formats.texts import operation_text
+from distjob.rules.ownerless import is_manual_hold, tickets_of
 from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import AsyncHolder, Holder, JobFields, Owner, Ticket
+from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, JobFields, Owner, Ticket
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    import msgspec
 
     from distjob.rules.delays import Delay
     from distjob.rules.status import JobStatus
@@ -62,6 +59,14 @@ def job_title(job: str, name: str | None = None) -> str:
 def status_title(job: JobStatus) -> str:
     """Return the `job_title` of a holder or a waiter."""
     return job_title(job.job, job.accepted.name if job.accepted else "")
+
+
+def accepted_name(ticket: JobFields, holder_more: msgspec.Raw = NO_EXTENSION) -> str:
+    """Return the name that ``accept`` has given to a request or to its job, or ""."""
+    if ticket.kind is None:  # spare the frequent sync jobs the decoding
+        return ""
+    accepted = acceptance_of(holder_more) or acceptance_of(ticket.more)
+    return accepted.name if accepted else ""
 
 
 def _request_title(ticket: Ticket) -> str:
@@ -108,31 +113,11 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
             text += f", phase {shown(holder.phase)}"
         if holder.abort:
             text += f", asked to abort by {owner_name(holder.abort.by)}"
-        accepted = acceptance_of(holder.more)
-        state = accepted and accepted_state(holder.owner_gone, accepted)
-        if reservation := reservation_of(holder.more):
-            text += f", {reservation_text(reservation, wall, has_owner=not holder.owner_gone)}"
-        elif accepted and state == "waiting":
-            text += ", waiting for permits" if accepted.waits_for else ", waiting for a worker"
-        elif state == "given up":
-            text += f", given up: {given_up_remedy()}"
+        if operation := operation_text(holder, wall):
+            text += f", {operation}"
         elif holder.owner_gone:
             text += f", {holder.owner_gone}: adopt or discard it"
     return text
-
-
-def reservation_text(reservation: Reservation, wall: float, *, has_owner: bool) -> str:
-    """Describe a reservation: ``reserved for operation 'resize-17', in step 2``."""
-    text, step = f"reserved for operation {reservation.operation!r}", reservation.step
-    if has_owner:
-        return text if step is None else f"{text}, in step {step}"
-    position = "before its first step" if step is None else f"after step {step}"
-    return f"{text}, {position}, without an owner for {max(0.0, wall - reservation.left_at):.1f} s"
-
-
-def given_up_remedy(vm: str = "VM") -> str:
-    """Return what an operator does about a job that was given up."""
-    return f"check the guest, then run distjob retry {quote(vm)} or distjob discard {quote(vm)}"
 
 
 def owner_name(owner: Owner) -> str:

@@ -250,10 +250,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if holder.owner_gone:
             return self
         nested = self._new_nested(ticket_id)
-        detached = self.with_async_holder(holder, replace(holder, owner_gone=Left.DETACHED))
+        detached = self.without_owner(holder, Left.DETACHED, wall)
         return detached.without(
             lambda ticket: ticket.id in nested, lambda ticket: ticket.parent == ticket_id
         ).promote(wall)
+
+    def without_owner(self, holder: AsyncHolder, left: Left, wall: float) -> Self:  # noqa: ARG002
+        """Mark ``holder`` as detached or orphaned. It keeps its slot."""
+        return self.with_async_holder(holder, replace(holder, owner_gone=left))
 
     def abandon(self, ticket_id: str, *, wall: float, stopped: bool = False) -> Self | None:  # noqa: ARG002
         """Like `detach`, if the owner has not asked for it. ``stopped``: it has left its block."""
@@ -288,7 +292,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             if holder.ticket.session not in ended:
                 continue
             if becomes_orphan(holder):
-                rest = rest.with_async_holder(holder, replace(holder, owner_gone=Left.ORPHANED))
+                rest = rest.without_owner(holder, Left.ORPHANED, wall)
             else:
                 freed.add(holder.ticket.id)
         return rest.without(

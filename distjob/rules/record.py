@@ -14,7 +14,7 @@ Source: libvirt 9.0.0 ``virDomainObjBeginJobInternal``, ``virDomainNestedJobAllo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import filterfalse
 from typing import Self
 
@@ -22,10 +22,9 @@ from msgspec.structs import asdict, replace
 
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.ownerless import (
-    complete_acceptance,
     is_manual_hold,
-    leave_reservation,
-    reservation_of,
+    lose_owner,
+    replicates_each_adoption,
     was_manual_hold,
 )
 from distjob.rules.queue import Record, TicketFilter
@@ -116,15 +115,12 @@ class JobRecord(
         return () if promoted is self else [h.ticket for h in promoted.owners() if not h.token]
 
     def to_replicate(self, new: Self) -> AsyncHolder | None:
-        """Return the async job if it starts to outlive its owner, is detached, or allows less.
-
-        The begin of a step must reach the replicas too, or an earlier step could follow it.
-        """
+        """Return the async job if it starts to outlive its owner, is detached, or allows less."""
         before, after = self.async_, new.async_
         if before is None or after is None:
             return None
-        if before.ticket.id != after.ticket.id:
-            return after if reservation_of(after.more) else None
+        if before.ticket.id != after.ticket.id:  # another owner, or another job
+            return after if replicates_each_adoption(after) else None
         is_needed = (
             (after.outlives and not before.outlives)
             or (after.owner_gone is Left.DETACHED and not before.owner_gone)
@@ -182,18 +178,8 @@ class JobRecord(
                 rest.remove(async_request)
         return replace(record, queue=tuple(rest))
 
-    def detach(self, ticket_id: str, *, wall: float) -> Self | None:
-        new = super().detach(ticket_id, wall=wall)
-        if new is None or new is self or new.async_ is None:
-            return new
-        return replace(new, async_=leave_reservation(complete_acceptance(new.async_), wall))
-
-    def evict(self, ended: Collection[str], *, wall: float) -> Self:
-        new = super().evict(ended, wall=wall)
-        before, after = self.async_, new.async_
-        if before and after and after.owner_gone and not before.owner_gone:
-            return replace(new, async_=leave_reservation(after, wall))
-        return new
+    def without_owner(self, holder: AsyncHolder, left: Left, wall: float) -> Self:
+        return replace(self, async_=lose_owner(holder, left, wall))
 
     def abandon(self, ticket_id: str, *, wall: float, stopped: bool = False) -> Self | None:
         """Detach the job, but orphan it if it would otherwise become a manual hold.

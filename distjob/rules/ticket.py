@@ -29,6 +29,15 @@ NO_EXTENSION = msgspec.Raw()
 """The default of the ``more`` fields: no extension data."""
 
 
+def with_fields(more: msgspec.Raw, **new: object) -> msgspec.Raw:
+    """Return the extension data ``more`` with the fields ``new``."""
+    try:
+        fields = msgspec.json.decode(more, type=dict[str, msgspec.Raw]) if more else {}
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return more  # Data of another shape belongs to a newer release, and must be preserved.
+    return msgspec.Raw(msgspec.json.encode(fields | new))
+
+
 class JobFields(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):

@@ -8,7 +8,7 @@ from distjob._util.keys import SWEEPER_NAME, VMS
 from distjob.rules import codec, messages
 from distjob.rules.async_job import progress_time, was_adopted
 from distjob.rules.keys import Key, RecordKind
-from distjob.rules.ownerless import acceptance_of, reservation_of
+from distjob.rules.optional_formats.operations import acceptance_of, reservation_of
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.tail import log_entry_for

@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 from distjob._util import clock
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.status import ResourceStatus
-from distjob.rules.ownerless import accepted_state
+from distjob.rules.optional_formats.operations import accepted_state
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.serve.poller import Poller
 from distjob.serve.snapshot import Entry

@@ -16,7 +16,7 @@ from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
-from distjob.rules.ownerless import Acceptance, Reservation
+from distjob.rules.optional_formats.operations import Acceptance, Reservation
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AbortRequest, Left, Progress
 

@@ -28,8 +28,8 @@ from distjob.protocol.aborts import cancelled
 from distjob.protocol.effects import Op
 from distjob.protocol.retry import GRACE
 from distjob.protocol.state import ClientState, HeldJob
-from distjob.rules.labels import callers_phase, has_call
-from distjob.rules.ownerless import Acceptance
+from distjob.rules.optional_formats.operations import Acceptance
+from distjob.rules.optional_formats.work_labels import callers_phase, has_call
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import AbortRequest
 from distjob.worker import protocol, rules

@@ -41,8 +41,9 @@ from distjob.protocol.update import read_record
 from distjob.protocol.wait import Supervisor
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.keys import Key
-from distjob.rules.labels import callers_phase, decode_labels
-from distjob.rules.ownerless import Acceptance, acceptance_of
+from distjob.rules.labels import decode_labels
+from distjob.rules.optional_formats.operations import Acceptance, acceptance_of
+from distjob.rules.optional_formats.work_labels import callers_phase
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Progress

@@ -48,8 +48,13 @@ from distjob.protocol.wait import NO_SUPERVISOR, Supervisor
 from distjob.rules.async_job import find_async_job
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.keys import Key
-from distjob.rules.labels import without_last_call
-from distjob.rules.ownerless import RESERVATION_PREFIX, Acceptance, acceptance_of, with_acceptance
+from distjob.rules.optional_formats.operations import (
+    RESERVATION_PREFIX,
+    Acceptance,
+    acceptance_of,
+    with_acceptance,
+)
+from distjob.rules.optional_formats.work_labels import without_last_call
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.vm import VM

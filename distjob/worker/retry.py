@@ -13,7 +13,7 @@ from distjob.protocol.update import update_with_any_session
 from distjob.rules.async_job import find_async_job
 from distjob.rules.keys import Key
 from distjob.rules.messages import status_title
-from distjob.rules.ownerless import Acceptance, acceptance_of, with_acceptance
+from distjob.rules.optional_formats.operations import Acceptance, acceptance_of, with_acceptance
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.vm import VM

@@ -14,7 +14,7 @@ from distjob._util.validation import stored_spelling
 from distjob.errors import BadRequest, JobCancelled, JobEvicted, JobFailed, OutcomeUnknown
 from distjob.history.rules import HistoryEntry, Outcome, error_fields
 from distjob.rules.jobs import AsyncJob, Slot
-from distjob.rules.ownerless import Acceptance, accepted_state
+from distjob.rules.optional_formats.operations import Acceptance, accepted_state
 from distjob.rules.status import JobStatus
 from distjob.rules.ticket import Owner
 

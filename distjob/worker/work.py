@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from distjob._clients.owner import LongCall, Owner
-from distjob.rules.labels import has_call
+from distjob.rules.optional_formats.work_labels import has_call
 from distjob.worker import rules
 from distjob.worker.parts import Call
 from distjob.worker.stop import follows_timeout, is_cancellation

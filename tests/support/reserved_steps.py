@@ -43,7 +43,7 @@ from distjob.errors import (
 )
 from distjob.protocol.state import MARGIN
 from distjob.reservations import check_operation
-from distjob.rules.ownerless import reservation_of
+from distjob.rules.optional_formats.operations import reservation_of
 from distjob.rules.shards import shard_of
 from distjob.rules.vm import VM
 from distjob.testing.engine.errors import InvariantViolation

@@ -23,7 +23,8 @@ from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
 from distjob.limits.status import ResourceStatus
 from distjob.placement.names import name_in_labels
 from distjob.rules.jobs import Slot
-from distjob.rules.messages import owner_name, reservation_text, status_title
+from distjob.rules.messages import owner_name, status_title
+from distjob.rules.optional_formats.texts import reservation_text
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Progress
 

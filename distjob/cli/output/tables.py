@@ -23,7 +23,7 @@ from distjob._util import clock
 from distjob.cli.output.rows import GIVEN_UP, ON_HOLD, Row, format_duration, row_color, sections
 from distjob.history.rules import Outcome
 from distjob.rules.jobs import OnOwnerLoss
-from distjob.rules.messages import given_up_remedy
+from distjob.rules.optional_formats.texts import given_up_remedy
 
 _GAP = 2
 _RIGHT_ALIGNED = ("token", "seconds", "pid", "waited", "held")

@@ -53,7 +53,14 @@ from distjob.rules.jobs import (
     Job,
     OnOwnerLoss,
 )
-from distjob.rules.labels import CALL, PLACED, SOURCE, SOURCE_ID, as_label, with_own_labels
+from distjob.rules.labels import as_label
+from distjob.rules.optional_formats.work_labels import (
+    CALL,
+    PLACED,
+    SOURCE,
+    SOURCE_ID,
+    with_own_labels,
+)
 
 
 @click.command(cls=WrapperCommand)

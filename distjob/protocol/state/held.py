@@ -12,8 +12,7 @@ from distjob.protocol.state.session import Session
 from distjob.rules.fence import Fence, fence_of
 from distjob.rules.jobs import Job
 from distjob.rules.keys import Key
-from distjob.rules.messages import job_title
-from distjob.rules.ownerless import accepted_name
+from distjob.rules.messages import accepted_name, job_title
 from distjob.rules.queue import Record
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Holder, Progress
 

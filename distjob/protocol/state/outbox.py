@@ -13,7 +13,7 @@ from distjob.hooks import Event, Evicted, Fate, SessionEvent, StoreFailed
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.extension import Extension
 from distjob.rules.keys import Key
-from distjob.rules.ownerless import accepted_name
+from distjob.rules.messages import accepted_name
 from distjob.rules.ticket import Holder
 from distjob.rules.vm import SWEEPER
 

@@ -12,9 +12,9 @@ from distjob.history import protocol as history
 from distjob.history import rules as history_rules
 from distjob.lease import AsyncJobLease, _StepLease
 from distjob.protocol import async_job, lease
-from distjob.rules.async_job import adopt_for_step
-from distjob.rules.ownerless import is_late, reservation_of, with_fields
-from distjob.rules.ticket import Left
+from distjob.reservations import adopt_for_step
+from distjob.rules.optional_formats.operations import is_late, reservation_of
+from distjob.rules.ticket import Left, with_fields
 from support.mutants.async_jobs import with_async_job
 from support.mutants.mutation import Mutation
 

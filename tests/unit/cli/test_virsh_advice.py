@@ -3,7 +3,7 @@
 import pytest
 
 from distjob.cli.virsh_advice import advise_domjobabort
-from distjob.rules.labels import with_own_labels
+from distjob.rules.optional_formats.work_labels import with_own_labels
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from distjob.hypervisor import boot, daemons, hook, kept_off, pending, saves
 from distjob.hypervisor.files import DATA
 from distjob.hypervisor.incoming import Caller, GuestState
 from distjob.placement.host import Host
-from distjob.rules.labels import EXCLUSIVE
+from distjob.rules.optional_formats.work_labels import EXCLUSIVE
 from distjob.testing import crash
 from support.placement import corrupt
 from support.store_requests import fail_once, raises

@@ -9,7 +9,12 @@ import threading
 import pytest
 
 import distjob
-from distjob.rules.labels import callers_phase, has_call, own_labels, with_own_labels
+from distjob.rules.optional_formats.work_labels import (
+    callers_phase,
+    has_call,
+    own_labels,
+    with_own_labels,
+)
 from distjob.testing.memory import MemoryStore
 
 MINE = {"name": "n", "source": "s", "target": "t", "call": "c", "owner": "o"}

@@ -12,7 +12,7 @@ import pytest
 
 import distjob
 from distjob import JobFailed, worker
-from distjob.rules.labels import has_call
+from distjob.rules.optional_formats.work_labels import has_call
 from distjob.worker import aio, loop, stop
 from support.wait import until
 from support.workers import (

@@ -18,7 +18,7 @@ from distjob import (
     NotOwner,
     OutcomeUnknown,
 )
-from distjob.rules.labels import has_call
+from distjob.rules.optional_formats.work_labels import has_call
 from support.libvirt_guest import (
     STRANDED,
     TARGET_URI,

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import pytest
 
 from distjob import WrongHost
-from distjob.rules.labels import ARRIVING, PLACED, TARGET_ID
+from distjob.rules.optional_formats.work_labels import ARRIVING, PLACED, TARGET_ID
 from support.libvirt_guest import MIGRATED, RUNNING, STOPPED, TARGET_URI, owning, place
 
 

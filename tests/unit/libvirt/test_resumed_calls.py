@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from distjob import BadRequest, JobEvicted, JobTimeout, LeaseLost, OutcomeUnknown, WrongHost
-from distjob.rules.labels import CALL_ID, own_labels, with_own_labels
+from distjob.rules.optional_formats.work_labels import CALL_ID, own_labels, with_own_labels
 from support.libvirt_guest import (
     GONE,
     MIGRATED,

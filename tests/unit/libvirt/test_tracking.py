@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from distjob import Client, LeaseLost, WrongHost
-from distjob.rules.labels import has_call, with_own_labels
+from distjob.rules.optional_formats.work_labels import has_call, with_own_labels
 from support.libvirt_guest import (
     MIGRATED,
     RUNNING,

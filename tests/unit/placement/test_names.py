@@ -12,7 +12,7 @@ from distjob._clients.migration import migrate
 from distjob.placement import twins
 from distjob.placement.host import Host
 from distjob.ranges import Stage
-from distjob.rules.labels import TWIN
+from distjob.rules.optional_formats.work_labels import TWIN
 from distjob.testing import crash
 from support.store_requests import before_request, failing
 from support.wait import until

@@ -40,7 +40,7 @@ ADVICE = f"""\
 The stored structures differ from {LISTING.name}. Earlier releases read and write the same data.
 
 - A new field of a job goes under a new top-level key of its holder's `more`; write it with
-  ownerless.with_fields. The docstring of distjob/rules/codec.py compares the `more` fields.
+  ticket.with_fields. The docstring of distjob/rules/codec.py compares the `more` fields.
 - Add no field to a structure that "refuses unknown fields", even with an omitted default, and no
   item to a tuple, an enum or a literal. Earlier releases would refuse the VM's whole record.
 - A structure that "drops unknown fields" can get a last field with a default, if it may be lost

@@ -26,7 +26,7 @@ from distjob.backend.runtime import run_sync
 from distjob.history.rules import Outcome
 from distjob.protocol.async_job import update_job
 from distjob.protocol.retry import SessionEnded
-from distjob.rules.labels import CALL, SOURCE_ID, with_own_labels
+from distjob.rules.optional_formats.work_labels import CALL, SOURCE_ID, with_own_labels
 from distjob.worker import attempt, protocol, rules
 from distjob.worker.pool import Pool
 from support.store_requests import before_request, fail_once, failing, raises

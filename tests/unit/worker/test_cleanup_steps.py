@@ -12,7 +12,7 @@ import pytest
 
 import distjob
 from distjob import JobFailed, worker
-from distjob.rules.labels import CALL, with_own_labels
+from distjob.rules.optional_formats.work_labels import CALL, with_own_labels
 from distjob.worker import aio, attempt, loop, protocol, stop
 from distjob.worker.delegation import Delegation
 from distjob.worker.replay import Caller

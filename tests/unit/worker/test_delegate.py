@@ -22,7 +22,7 @@ from distjob import (
     worker,
 )
 from distjob.protocol import admin, async_job, begin
-from distjob.rules.ownerless import Acceptance
+from distjob.rules.optional_formats.operations import Acceptance
 from distjob.worker import protocol
 from distjob.worker.rules import have_same_key
 from distjob.worker.scan import Scan

@@ -12,7 +12,7 @@ from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown
 from distjob.history.rules import Outcome
 from distjob.protocol import admin
 from distjob.protocol.effects import Commit, CommitRange, Read
-from distjob.rules.ownerless import acceptance_of
+from distjob.rules.optional_formats.operations import acceptance_of
 from distjob.worker import protocol, rules
 from distjob.worker.retry import retry
 from support.failure_pairs import Case, check_failure_pairs

@@ -11,7 +11,7 @@ import distjob
 from distjob import worker
 from distjob.placement import given_up
 from distjob.placement.host import Host
-from distjob.rules.labels import PLACED, with_own_labels
+from distjob.rules.optional_formats.work_labels import PLACED, with_own_labels
 from support.accepted import store_job
 
 GIVEN_UP = {"given_up": True, "error": "OSError: no route", "limits": {"b/in": 1}}

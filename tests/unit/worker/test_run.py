@@ -11,7 +11,7 @@ import pytest
 
 import distjob
 from distjob import Acceptance, JobFailed, WrongJob, worker
-from distjob.rules.labels import CALL, SOURCE_ID, with_own_labels
+from distjob.rules.optional_formats.work_labels import CALL, SOURCE_ID, with_own_labels
 from distjob.testing import outage
 from distjob.worker import attempt, loop, rules
 from support.wait import until

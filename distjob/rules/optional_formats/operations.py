@@ -1,0 +1,168 @@
+"""The state of the async jobs that have no owner for a part of their life, on purpose.
+
+An *accepted* job waits for a worker (`distjob.worker`). Its request carries an `Acceptance`, which
+moves into the holder's extension data when the job is first detached. So a job is accepted by one
+commit, and stays accepted through new labels and through adoptions by earlier releases.
+
+A *reserved* job waits for the next step of a workflow engine (`distjob.reservations`). Its
+`Reservation` moves from the request into the holder in the same way.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from distjob.rules.jobs import OnOwnerLoss
+from distjob.rules.ticket import AsyncHolder, Holder, Left, with_fields
+
+RESERVATION_PREFIX = "op-"
+"""Starts the ticket of a reservation, and no other ticket."""
+
+
+class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The state of a job that `distjob.worker.accept` has accepted."""
+
+    ticket: str
+    """The ticket that ``accept`` returned. It stays the same when workers adopt the job."""
+    attempts: int = 0
+    """How often a handler was started, without the attempts that a stop or a lost lease ended."""
+    interrupted: bool = False
+    """Whether a stop or a lost lease has ended the last attempt."""
+    error: str = ""
+    """The exception that ended the last attempt, with its text. It can name hosts."""
+    given_up: bool = False
+    """Whether the attempts are used up, and the job is kept because its work may continue."""
+    name: str = ""
+    """The name that selects the handler. If it is empty, the job's type does."""
+    parent: tuple[str, str] | None = None
+    """The VM and the ticket of the job that has delegated this one."""
+    waits_for: tuple[str, ...] = ()
+    """The resources for whose permits the job waits, with or without an owner."""
+    retry_at: float = 0.0
+    """When a failed attempt's backoff ends, in seconds since the epoch, or 0. For display only."""
+    last_error: str = ""
+    """The `error` of an earlier attempt."""
+    failed_parts: int = 0
+    """How many of the delegated jobs that the progress counts have ended without success."""
+
+
+class Reservation(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The state of a job that `Client.reserve` has begun."""
+
+    operation: str
+    """The id that was passed to ``reserve``."""
+    ticket: str
+    """The ticket that ``reserve`` returned. It stays the same during all steps."""
+    step: int | None = None
+    """The number of the latest step that has begun; None before the first step."""
+    left_at: float = 0.0
+    """When the job last lost its owner, in seconds since the epoch. For display and alerts."""
+
+
+class _Extension(msgspec.Struct):
+    accepted: Acceptance | None = None
+    named: Acceptance | None = None
+    """In place of `accepted` for a job with a name; see `_key_beside_0_5_0`."""
+    reserved: Reservation | None = None
+
+
+def _decode(more: msgspec.Raw) -> _Extension:
+    try:
+        return msgspec.json.decode(more, type=_Extension) if more else _Extension()
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _Extension()  # Data of another shape belongs to a newer release.
+
+
+def acceptance_of(more: msgspec.Raw) -> Acceptance | None:
+    """Return the acceptance in the extension data of a holder or a ticket, if it has one."""
+    extension = _decode(more)
+    if extension.reserved:  # its `named` is only for earlier releases; see `_hide_from_0_8_0`
+        return None
+    return extension.named or extension.accepted
+
+
+def reservation_of(more: msgspec.Raw) -> Reservation | None:
+    """Return the reservation in the extension data of a holder or a ticket, if it has one."""
+    return _decode(more).reserved
+
+
+def find_reservation(job: Holder | None, ticket: str = "") -> Reservation | None:
+    """Return the reservation that ``job`` has or requests, if it has this ticket ("" means any)."""
+    reservation = job and (reservation_of(job.more) or reservation_of(job.ticket.more))
+    return reservation if reservation and ticket in ("", reservation.ticket) else None
+
+
+def operation_of(more: msgspec.Raw) -> Acceptance | Reservation | None:
+    """Return the reservation or the acceptance in the extension data, if it has one."""
+    return reservation_of(more) or acceptance_of(more)
+
+
+def is_late(step: int, reservation: Reservation) -> bool:
+    """Return whether a step with a higher number than ``step`` has begun."""
+    return reservation.step is not None and reservation.step > step
+
+
+def accepted_state(
+    left: Left | None, accepted: Acceptance
+) -> Literal["running", "waiting", "given up"]:
+    """Return whether an accepted job has an owner, waits for a worker, or needs an operator."""
+    if left is None:
+        return "running"
+    return "given up" if accepted.given_up else "waiting"
+
+
+def with_acceptance(more: msgspec.Raw, accepted: Acceptance, **new: object) -> msgspec.Raw:
+    """Return the extension data ``more`` with ``accepted``, and with the fields ``new``."""
+    return with_fields(more, **{_key_beside_0_5_0(accepted): accepted}, **new)
+
+
+def note_loss_of_owner(job: AsyncHolder, wall: float) -> AsyncHolder:
+    """Return a job that has just lost its owner, with its acceptance or its reservation updated.
+
+    Any other job is returned as it is.
+    """
+    if job.owner_gone is Left.DETACHED:
+        job = _complete_acceptance(job)
+    return _leave_reservation(job, wall)
+
+
+def _complete_acceptance(job: AsyncHolder) -> AsyncHolder:
+    """Return a job that was just detached as an accepted one, if its request asks for that."""
+    if (accepted := acceptance_of(job.ticket.more)) is None:
+        return job
+    more = _let_0_4_0_abort(with_acceptance(job.more, accepted), accepted)
+    return msgspec.structs.replace(job, more=more, outlives=True)
+
+
+def _leave_reservation(job: AsyncHolder, wall: float) -> AsyncHolder:
+    """Return a job that has just lost its owner, with that time in its reservation, if it has one.
+
+    The first call, at the end of ``reserve``, also makes the job outlive all later owners.
+    """
+    if (reservation := find_reservation(job)) is None:
+        return job
+    left = msgspec.structs.replace(reservation, left_at=round(wall, 3))
+    more = _hide_from_0_8_0(with_fields(job.more, reserved=left), reservation)
+    ticket = msgspec.structs.replace(job.ticket, on_owner_loss=OnOwnerLoss.ORPHAN)
+    return msgspec.structs.replace(job, ticket=ticket, more=more, outlives=True)
+
+
+def _let_0_4_0_abort(more: msgspec.Raw, accepted: Acceptance) -> msgspec.Raw:
+    """List the ticket of ``accept`` among the earlier ones, the only place where 0.4.0 finds it."""
+    return with_fields(more, tickets=[accepted.ticket])
+
+
+def _key_beside_0_5_0(accepted: Acceptance) -> str:
+    """Return the key of ``accepted``. A worker of 0.5.0 ignores names, so it must not find one."""
+    return "named" if accepted.name else "accepted"
+
+
+def _hide_from_0_8_0(more: msgspec.Raw, reservation: Reservation) -> msgspec.Raw:
+    """Make releases up to 0.8.0 take a reserved job for an accepted one that no worker runs.
+
+    They would otherwise show a manual hold or an orphan, which an operator or a program could
+    remove.
+    """
+    return with_fields(more, named=Acceptance(reservation.ticket, name="reserved for an engine"))
