@@ -40,7 +40,8 @@ def amend(
     """Set the mask, phase or progress (those not None), and grant waiters that the mask allows.
 
     ``more`` replaces the extension data of the owner's ticket, which contains the labels.
-    ``call``, the name of a libvirt call, becomes the phase unless an owner has set one.
+    ``call``, the name of a libvirt call, becomes the phase unless an owner has set one. No grant
+    depends on the labels, the phase or the progress.
     """
     running = record.owned(ticket_id)
     if running is None:
@@ -151,11 +152,7 @@ def _earlier_tickets(holder: AsyncHolder) -> tuple[str, ...]:
 
 
 class _Extension(msgspec.Struct):
-    """The time of the last change of an async job's progress, and `Progress.done` at that time.
-
-    An earlier release can take over the job and change the progress but not this extension data, so
-    the time is valid only while the second value equals `Progress.done`.
-    """
+    """The time of the last change of an async job's progress, and `Progress.done` at that time."""
 
     progress: tuple[float, float]
 
@@ -173,4 +170,9 @@ def progress_time(holder: AsyncHolder) -> float | None:
         wall, done = msgspec.json.decode(holder.more, type=_Extension).progress
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    return wall if done == holder.progress.done else None
+    return None if _was_changed_by_old_release(holder.progress, done) else wall
+
+
+def _was_changed_by_old_release(progress: Progress, done: float) -> bool:
+    """Return whether an earlier release has changed the progress, but not its stored time."""
+    return progress.done != done

@@ -23,9 +23,6 @@ that do not know the kind therefore neither list nor change it.
 
 The commit that grants a job stores the token 0, because its version is not known yet; decoding
 fills the token in (``minted``).
-
-**Format 1**, which 0.1.0 wrote, is still read. Its queue is a plain list of tickets, and an async
-job has no field ``outlives``: that followed from its ticket's ``on_owner_loss``.
 """
 
 from __future__ import annotations
@@ -172,6 +169,11 @@ def parse(  # noqa: PLR0917
 
 
 def _decode_format_1(body: bytes, version: int) -> JobRecord:
+    """Decode a record that 0.1.0 has written.
+
+    Its queue is a plain list of tickets, and an async job has no field ``outlives``: that followed
+    from its ticket's ``on_owner_loss``.
+    """
     record = _decoder_1.decode(body).at(version)
     if (running := record.async_) and running.ticket.stays:
         return record.with_async_holder(running, msgspec.structs.replace(running, outlives=True))

@@ -20,8 +20,7 @@ in any record, the floors exclude only jobs that have already been lost.
 
 The fence of a resource looks like that of a sync job on an idle VM, but their tokens are unrelated.
 So a fence of this shape also says which of the two it is. The string of a resource's fence has a
-leading zero on its last number, because guards of earlier releases accept no other addition. The
-string of a VM's fence is unmarked, because scripts parse it.
+mark (`_mark_for_old_guards`). The string of a VM's fence is unmarked, because scripts parse it.
 """
 
 from __future__ import annotations
@@ -136,8 +135,8 @@ class Fence(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"
 
     def __str__(self) -> str:
         digits = {slot: str(floor) for slot, floor in self.floors.items()}
-        if self._origin == "resource" and len(str(self.async_)) < len(str(MAX_TOKEN)):
-            digits[Slot.ASYNC] = f"0{self.async_}"
+        if self._origin == "resource":
+            digits[Slot.ASYNC] = _mark_for_old_guards(digits[Slot.ASYNC])
         floors = ",".join(f"{slot.value}={number}" for slot, number in digits.items())
         return f"{'+'.join(slot.value for slot in self.own)}:{floors}"
 
@@ -159,6 +158,11 @@ def origin_of(fence: Fence) -> Origin | None:
     """Return what ``fence`` was granted on; None if it does not show that."""
     is_ambiguous = fence.own == (Slot.SYNC,) and fence.sync == fence.agent == fence.async_
     return fence._origin if is_ambiguous else "vm"  # noqa: SLF001  this module owns the class
+
+
+def _mark_for_old_guards(digits: str) -> str:
+    """Mark a resource's fence by a leading zero, the only addition that earlier guards accept."""
+    return f"0{digits}" if len(digits) < len(str(MAX_TOKEN)) else digits
 
 
 @cache

@@ -4,9 +4,10 @@ A VM has three slots (sync, agent, async), each empty or holding one job. A tick
 or async job (``ticket.job``), an agent job (``ticket.agent``), or a sync and an agent job together.
 The queue, and the changes that all records share, are in queue.py.
 
-An async job can lose its owner: it is detached, or orphaned when the owner's session ends. It then
-keeps its slot and its mask until it is adopted or discarded. The changes that only an owner may
-make are in async_job.py.
+When a session ends, `Record.evict` removes its jobs and grants the next waiters. Only an async job
+can stay without an owner: it is detached, or orphaned if its owner has asked for that. It then
+keeps its slot and its mask until it is adopted or discarded. Adoption, and the changes that only an
+owner may make, are in async_job.py.
 
 Source: libvirt 9.0.0 ``virDomainObjBeginJobInternal``, ``virDomainNestedJobAllowed``,
 ``virDomainObjCanSetJob``, ``virDomainObjEndJob``; differences are in docs/reference/semantics.md.

@@ -1,7 +1,7 @@
 """The data in a VM's record: tickets (requests for a job) and holders (granted requests).
 
 These types are written to the store and read by other versions of distjob. Read the rules in
-codec.py before you add a field. The functions that change a record are in record.py.
+codec.py before you add a field. Records are changed in queue.py and record.py.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Verdict(Enum):
     """The job cannot start now, and the caller does not want to wait."""
     FULL = auto()
     """The VM has reached the client's limit of holders plus waiters (``max_queued``), or the hard
-    limit of waiters (`record.MAX_QUEUE_LENGTH`), which also applies to exempt tickets.
+    limit of waiters (`queue.MAX_QUEUE_LENGTH`), which also applies to exempt tickets.
     """
     NOT_OWNER = auto()
     """The caller does not own the parent of a nested job, or the job to adopt has an owner."""

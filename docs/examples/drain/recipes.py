@@ -15,7 +15,7 @@ from xml.sax.saxutils import quoteattr
 import libvirt
 from handlers import HOSTS, check_target, drain, find, guests_of
 
-from distjob import JobFailed
+from distjob import AsyncJob, JobFailed
 from distjob.aio import AsyncClient, AsyncJobLease
 from distjob.libvirt.aio import AsyncDomain, AsyncDomains
 from distjob.worker import aio as worker
@@ -131,7 +131,7 @@ async def drain_in_time(jobs: AsyncClient, job: AsyncJobLease) -> None:
 async def discard_given_up_migration(jobs: AsyncClient, vm: str) -> None:
     """Free a guest of a dead host. If a copy has survived, its claim prevents a second start."""
     job = (await jobs.status(vm)).long
-    if job and job.job == "async migration out" and job.accepted and job.accepted.given_up:
+    if job and job.kind is AsyncJob.MIGRATION_OUT and job.accepted and job.accepted.given_up:
         await jobs.discard(vm, ticket=job.ticket)
 
 
