@@ -30,8 +30,9 @@ from distjob._util.libvirt_keepalive import parse_keepalive
 from distjob._util.locks import signal_safe
 from distjob._util.url import split_url
 from distjob.backend.runtime import run_sync
-from distjob.client import Client, _redirections, connect
+from distjob.client import Client, connect
 from distjob.config import Settings, load_and_check
+from distjob.config._selection import overrides
 from distjob.drivers.blocking import blocks_anyway
 from distjob.errors import (
     ConfigError,
@@ -152,7 +153,7 @@ class _Installation:
             return source
         if not source:
             raise ConfigError(_NO_STORE)
-        if _redirections:  # the pytest plugin names the store
+        if overrides:  # the override names the store
             return connect(source)
         settings, unnamed = load_and_check(source)
         if unnamed:

@@ -11,7 +11,7 @@ import os
 from multiprocessing import spawn
 from typing import Any
 
-from distjob.client import _redirections
+from distjob.config._selection import overrides
 from distjob.testing._pytest.clients import Redirection, redirect_until_exit
 
 _standard_data = spawn.get_preparation_data
@@ -26,7 +26,7 @@ class _CurrentStore:
     """Calls `_use_store` in the process that unpickles it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        redirection = _redirections[-1] if _redirections else None
+        redirection = overrides[-1] if overrides else None
         return _use_store, (os.environ.get("DISTJOB_CONFIG"), redirection)
 
 

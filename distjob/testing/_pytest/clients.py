@@ -22,8 +22,9 @@ from weakref import WeakSet
 
 from msgspec.structs import asdict, replace
 
-from distjob.client import Client, _connected, _redirections, connect
+from distjob.client import Client, _connected, connect
 from distjob.config import Settings, _read, backends, load, load_and_check
+from distjob.config._selection import overrides
 from distjob.config.tree import Node
 from distjob.drivers.common import _open_clients
 from distjob.errors import ConfigError
@@ -52,7 +53,7 @@ def store_keys() -> set[str]:
 
 
 class Redirection:
-    """Replaces the store and ``own_keys`` in a program's settings with those of one test.
+    """An `Override` that replaces the store and ``own_keys`` with those of one test.
 
     ``is_shared`` says whether the test's server can have the namespaces of other programs.
     """
@@ -118,7 +119,7 @@ def _is_external(key: str, node: Node) -> bool:
 
 def redirect_until_exit(redirection: Redirection) -> None:
     """Make all clients of a new child use the test's store."""
-    _redirections.append(redirection)
+    overrides.append(redirection)
     for client in _open_blocking_clients():  # from the modules that the fork server has preloaded
         substitute = redirection.connect_substitute(client)
         _replaced.append((client._routers, substitute))
@@ -140,8 +141,8 @@ def redirected_clients(redirection: Redirection) -> Iterator[None]:
             ' store; open and close it in a fixture with scope="function"'
         )
     with ExitStack() as stack:
-        _redirections.append(redirection)
-        stack.callback(_redirections.remove, redirection)
+        overrides.append(redirection)
+        stack.callback(overrides.remove, redirection)
         for client in {*_open_blocking_clients(), *_left_open}:
             stack.enter_context(_redirected(client, redirection))
         older = _open_blocking_clients()
