@@ -5,16 +5,13 @@ The mask lists the job types that may begin while the async job runs.
 
 from __future__ import annotations
 
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 
 from distjob._compat import warn_deprecated
 from distjob._util.validation import Seconds, check_wait
 from distjob.errors import JobTimeout
-
-if TYPE_CHECKING:
-    from distjob import Client, JobStatus
-    from distjob.aio import AsyncClient
+from distjob.rules.status import JobStatus
 
 
 def warn_abort_arguments() -> None:
@@ -26,25 +23,29 @@ def warn_abort_arguments() -> None:
 
 
 def abort_waiting(
-    client: Client, vm: str, *, ticket: str | None, reason: str, api: str, wait: Seconds | None
+    abort: Callable[[], JobStatus],
+    begin: Callable[[], AbstractContextManager[object]],
+    wait: Seconds | None,
 ) -> JobStatus:
-    """Request an abort. If the mask forbids it, wait for an abort job and request it again."""
+    """Call ``abort``. If the mask forbids that, ``begin`` an abort job and call it again."""
     if wait is not None:
         check_wait(wait)
     # JobTimeout means here that the mask does not allow an abort now.
     with suppress(JobTimeout):
-        return client.abort(vm, ticket=ticket, reason=reason)
-    with client.begin(vm, "abort", api=api, wait=wait):
-        return client.abort(vm, ticket=ticket, reason=reason)
+        return abort()
+    with begin():
+        return abort()
 
 
 async def abort_waiting_async(
-    client: AsyncClient, vm: str, *, ticket: str | None, reason: str, api: str, wait: Seconds | None
+    abort: Callable[[], Awaitable[JobStatus]],
+    begin: Callable[[], AbstractAsyncContextManager[object]],
+    wait: Seconds | None,
 ) -> JobStatus:
     """Do the same as `abort_waiting`, on asyncio."""
     if wait is not None:
         check_wait(wait)
     with suppress(JobTimeout):
-        return await client.abort(vm, ticket=ticket, reason=reason)
-    async with client.begin(vm, "abort", api=api, wait=wait):
-        return await client.abort(vm, ticket=ticket, reason=reason)
+        return await abort()
+    async with begin():
+        return await abort()
