@@ -15,11 +15,11 @@ from typing import Any
 import grpc
 import pytest
 
-from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from support.backends.etcd import open_async_etcd, open_etcd
+from support.closing import closing_all
 from support.servers import EtcdCluster, EtcdNode
 from support.servers.proxies import haproxy, nginx
 
@@ -46,15 +46,7 @@ class EtcdContract(StoreContract):
 
     @pytest.fixture
     def connect(self, section: EtcdSettings, fresh_namespace: str) -> Iterator[Connect]:
-        stores: list[Store] = []
-
-        def connect() -> Store:
-            stores.append(open_etcd(section, fresh_namespace))
-            return stores[-1]
-
-        yield connect
-        for store in stores:
-            store.close()
+        yield from closing_all(lambda: open_etcd(section, fresh_namespace))
 
     @pytest.fixture
     def settings(self, endpoints: list[str], fresh_namespace: str) -> Mapping[str, Any]:
@@ -135,15 +127,9 @@ class OnAsyncio(EtcdContract):
     def connect(
         self, loop: LoopThread, section: EtcdSettings, fresh_namespace: str
     ) -> Iterator[Connect]:
-        stores: list[Store] = []
-
-        def connect() -> Store:
-            stores.append(OnLoop(partial(open_async_etcd, section, fresh_namespace), loop))
-            return stores[-1]
-
-        yield connect
-        for store in stores:
-            store.close()
+        yield from closing_all(
+            lambda: OnLoop(partial(open_async_etcd, section, fresh_namespace), loop)
+        )
 
 
 @pytest.mark.second_tier

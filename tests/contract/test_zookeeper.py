@@ -20,6 +20,7 @@ from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import OnLoop
 from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.layout import Layout
+from support.closing import closing_all
 from support.servers import ZookeeperCluster, ZookeeperNode
 
 TTL = 10.0
@@ -51,15 +52,7 @@ class TestZookeeper(StoreContract):
     @pytest.fixture
     def connect(self, hosts: str, fresh_namespace: str) -> Iterator[Connect]:
         settings = ZookeeperSettings(hosts=hosts, timeout=10.0)
-        stores: list[Store] = []
-
-        def connect() -> Store:
-            stores.append(self.open(settings, fresh_namespace))
-            return stores[-1]
-
-        yield connect
-        for store in stores:
-            store.close()
+        yield from closing_all(lambda: self.open(settings, fresh_namespace))
 
     @pytest.fixture
     def settings(self, hosts: str, fresh_namespace: str) -> Mapping[str, Any]:

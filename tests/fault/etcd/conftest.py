@@ -6,7 +6,6 @@ each call runs as a task.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -17,6 +16,7 @@ from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdSettings
 from support.backends.etcd import TTL, open_async_etcd, open_etcd
+from support.closing import closing_all
 from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
@@ -44,21 +44,18 @@ def open_store(request: pytest.FixtureRequest) -> Iterator[Open]:
 @pytest.fixture
 def connect(open_store: Open, etcd_server: EtcdNode, fresh_namespace: str) -> Iterator[Connect]:
     """Yield a function that opens a store on the shared etcd server, or on the given addresses."""
-    with contextlib.ExitStack() as closing:
 
-        def connect(
-            *addresses: str,
-            ttl: float = TTL,
-            timeout: float = 5.0,
-            namespace: str = fresh_namespace,
-        ) -> Store:
-            endpoints = addresses or (etcd_server.address,)
-            section = EtcdSettings(endpoints=endpoints, timeout=timeout)
-            store = open_store(section, namespace, ttl)
-            closing.callback(store.close)
-            return store
+    def connect(
+        *addresses: str,
+        ttl: float = TTL,
+        timeout: float = 5.0,
+        namespace: str = fresh_namespace,
+    ) -> Store:
+        endpoints = addresses or (etcd_server.address,)
+        section = EtcdSettings(endpoints=endpoints, timeout=timeout)
+        return open_store(section, namespace, ttl)
 
-        yield connect
+    yield from closing_all(connect)
 
 
 @pytest.fixture

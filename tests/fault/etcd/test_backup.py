@@ -6,7 +6,6 @@ in the namespace.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -17,6 +16,7 @@ from distjob.testing.contract import committed, try_until
 from distjob_etcd import EtcdSettings
 from support.backends.data_loss import open_after_data_loss
 from support.backends.etcd import open_etcd, received
+from support.closing import closing_all
 from support.servers import EtcdNode
 
 Connect = Callable[[EtcdNode], Store]
@@ -26,14 +26,11 @@ TTL = 60.0
 @pytest.fixture
 def connect(fresh_namespace: str) -> Iterator[Connect]:
     """Open blocking stores only: the asyncio store checks responses with the same code."""
-    with contextlib.ExitStack() as closing:
 
-        def connect(node: EtcdNode) -> Store:
-            store = open_etcd(EtcdSettings(endpoints=(node.address,)), fresh_namespace, TTL)
-            closing.callback(store.close)
-            return store
+    def connect(node: EtcdNode) -> Store:
+        return open_etcd(EtcdSettings(endpoints=(node.address,)), fresh_namespace, TTL)
 
-        yield connect
+    yield from closing_all(connect)
 
 
 def test_restore_from_backup_ends_existing_sessions(

@@ -24,6 +24,7 @@ from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client.members import KEEP_ALIVE
 from distjob_etcd.layout import lease_of
 from support.backends.etcd import connection_of, open_etcd, received
+from support.closing import closing_all
 from support.servers import EtcdCluster, EtcdNode, wait_for
 
 TTL = 30.0
@@ -39,17 +40,12 @@ def _fixed_member_order(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def connect(etcd_cluster: EtcdCluster, fresh_namespace: str) -> Iterator[Connect]:
-    with contextlib.ExitStack() as closing:
 
-        def connect(
-            nodes: Sequence[EtcdNode] = etcd_cluster.nodes, timeout: float = TIMEOUT
-        ) -> Store:
-            section = EtcdSettings(endpoints=tuple(node.address for node in nodes), timeout=timeout)
-            store = retry(lambda: open_etcd(section, fresh_namespace, TTL))
-            closing.callback(store.close)
-            return store
+    def connect(nodes: Sequence[EtcdNode] = etcd_cluster.nodes, timeout: float = TIMEOUT) -> Store:
+        section = EtcdSettings(endpoints=tuple(node.address for node in nodes), timeout=timeout)
+        return retry(lambda: open_etcd(section, fresh_namespace, TTL))
 
-        yield connect
+    yield from closing_all(connect)
 
 
 def retry(call: Callable[[], Any]) -> Any:

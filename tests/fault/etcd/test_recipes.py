@@ -29,6 +29,7 @@ from distjob.testing.tcp_proxy import Proxy
 from distjob_etcd import EtcdRecipe, EtcdSettings
 from distjob_etcd.client.members import REVOKE
 from support.backends.etcd import TTL, check_ranges_and_stages, commit_waking, open_etcd, received
+from support.closing import closing_all
 from support.servers import EtcdNode
 
 Open = Callable[[EtcdSettings, str, float], Store]
@@ -154,14 +155,11 @@ def test_connect_succeeds_if_the_minimum_ttl_probe_lease_has_expired(
 @pytest.fixture
 def open_with_client(fresh_namespace: str) -> Iterator[Callable[[Any], Store]]:
     """Yield a function that opens a store on a channel that the test supplies."""
-    with contextlib.ExitStack() as closing:
 
-        def open_with_client(client: Any) -> Store:
-            store = open_etcd(EtcdRecipe(client=client, timeout=5.0), fresh_namespace)
-            closing.callback(store.close)
-            return store
+    def open_with_client(client: Any) -> Store:
+        return open_etcd(EtcdRecipe(client=client, timeout=5.0), fresh_namespace)
 
-        yield open_with_client
+    yield from closing_all(open_with_client)
 
 
 def test_supplied_channel_is_shared_and_not_closed(

@@ -19,6 +19,7 @@ from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import RedisSettings
 from support.backends.redis import APIS, SECRET, TTL, URL_SECRET, Connect, open_store, shipped_rules
 from support.backends.redis_tls import OwnServer
+from support.closing import closing_all
 from support.servers import RedisServer
 
 
@@ -46,21 +47,18 @@ def proxy(redis_server: RedisServer) -> Iterator[Proxy]:
 @pytest.fixture
 def connect(redis_server: RedisServer, fresh_namespace: str, api: str) -> Iterator[Connect]:
     """A function that opens a store, by default on the test server."""
-    with contextlib.ExitStack() as closing:
 
-        def connect(
-            url: str = redis_server.url,
-            ttl: float = TTL,
-            timeout: float = 5.0,
-            kind: type[RedisSettings] = RedisSettings,
-            **extra: Any,
-        ) -> Store:
-            section = kind(url=url, timeout=timeout, **extra)
-            store = open_store(api, section, fresh_namespace, ttl)
-            closing.callback(store.close)
-            return store
+    def connect(
+        url: str = redis_server.url,
+        ttl: float = TTL,
+        timeout: float = 5.0,
+        kind: type[RedisSettings] = RedisSettings,
+        **extra: Any,
+    ) -> Store:
+        section = kind(url=url, timeout=timeout, **extra)
+        return open_store(api, section, fresh_namespace, ttl)
 
-        yield connect
+    yield from closing_all(connect)
 
 
 @pytest.fixture

@@ -21,6 +21,7 @@ from distjob.testing.tcp_proxy import Proxy
 from support.aio import EVENT_TIMEOUT
 from support.backends.redis import Connect, commit_and_wake, open_store, run_command
 from support.backends.redis_tls import OwnServer
+from support.closing import closing_all
 from support.servers import RedisSentinel, RedisServer, free_port, wait_for
 
 LONG_TTL = 300.0
@@ -32,15 +33,12 @@ pytestmark = pytest.mark.third_tier
 @pytest.fixture
 def open_with(api: str, fresh_namespace: str) -> Iterator[Open]:
     """A function that opens a store from the keys of a ``redis`` section."""
-    with contextlib.ExitStack() as closing:
 
-        def open_with(**section: Any) -> Store:
-            loaded = load({"redis": {"timeout": 10, **section}, "session": {"ttl": LONG_TTL}})
-            store = open_store(api, loaded.section, fresh_namespace, LONG_TTL)
-            closing.callback(store.close)
-            return store
+    def open_with(**section: Any) -> Store:
+        loaded = load({"redis": {"timeout": 10, **section}, "session": {"ttl": LONG_TTL}})
+        return open_store(api, loaded.section, fresh_namespace, LONG_TTL)
 
-        yield open_with
+    yield from closing_all(open_with)
 
 
 class Nat:

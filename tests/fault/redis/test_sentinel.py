@@ -33,6 +33,7 @@ from support.backends.redis import (
     shipped_rules,
     wait_for_replication,
 )
+from support.closing import closing_all
 from support.servers import RedisSentinel, RedisServer, wait_for
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -43,16 +44,13 @@ WAIT_TIMEOUT = 30.0
 @pytest.fixture
 def connect(redis_sentinel: RedisSentinel, fresh_namespace: str, api: str) -> Iterator[Connect]:
     hosts = tuple(f"{host}:{port}" for host, port in redis_sentinel.sentinels)
-    with contextlib.ExitStack() as closing:
 
-        def connect(ttl: float = TTL, name: str = redis_sentinel.name) -> Store:
-            sentinel = SentinelSettings(hosts=hosts, name=name)
-            settings = RedisSettings(sentinel=sentinel, timeout=1.0)
-            store = open_store(api, settings, fresh_namespace, ttl)
-            closing.callback(store.close)
-            return store
+    def connect(ttl: float = TTL, name: str = redis_sentinel.name) -> Store:
+        sentinel = SentinelSettings(hosts=hosts, name=name)
+        settings = RedisSettings(sentinel=sentinel, timeout=1.0)
+        return open_store(api, settings, fresh_namespace, ttl)
 
-        yield connect
+    yield from closing_all(connect)
 
 
 def kill_primary(sentinel: RedisSentinel) -> RedisServer:

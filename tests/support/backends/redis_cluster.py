@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 from distjob.store import Store
@@ -11,6 +11,7 @@ from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.settings import SHARDS
 from support.backends.redis import TTL, Connect, connection_of, open_shard
+from support.closing import closing_all
 from support.servers import RedisCluster, RedisServer
 
 WAIT_TIMEOUT = 30.0
@@ -21,18 +22,13 @@ VMS = [f"vm-{number}" for number in range(40)]
 def shard_opener(cluster: RedisCluster, namespace: str, api: str) -> Iterator[Connect]:
     """Yield a function that opens one shard's store. All stores are closed on exit."""
     hosts = tuple(f"{host}:{port}" for host, port in cluster.startup)
-    with ExitStack() as closing:
 
-        def connect(
-            shard: int = 0, ttl: float = TTL, timeout: float = 1.0, **cluster: Any
-        ) -> Store:
-            section = ClusterSettings(hosts=hosts, **cluster)
-            settings = RedisSettings(cluster=section, timeout=timeout)
-            store = open_shard(api, settings, namespace, shard, ttl)
-            closing.callback(store.close)
-            return store
+    def connect(shard: int = 0, ttl: float = TTL, timeout: float = 1.0, **cluster: Any) -> Store:
+        section = ClusterSettings(hosts=hosts, **cluster)
+        settings = RedisSettings(cluster=section, timeout=timeout)
+        return open_shard(api, settings, namespace, shard, ttl)
 
-        yield connect
+    yield from closing_all(connect)
 
 
 def slot_of(store: Store) -> int:

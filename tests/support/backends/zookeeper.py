@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper import ZookeeperRecipe
 from distjob_zookeeper.layout import Layout
 from distjob_zookeeper.store_connection import ZookeeperStoreConnection
+from support.closing import closing_all
 from support.servers import ZookeeperNode, wait_for
 
 TTL = 10.0
@@ -50,20 +51,18 @@ def open_zookeeper(fresh_namespace: str) -> Iterator[Open]:
     All stores share the test's namespace and are closed after the test. ``recipe`` holds extra
     keyword arguments for `KazooClient`.
     """
-    with ExitStack() as closing:
 
-        def open_zookeeper(
-            hosts: str, ttl: float = TTL, recipe: dict[str, Any] | None = None, **settings: Any
-        ) -> Blocking:
-            make = None if recipe is None else partial(KazooClient, **recipe)
-            settings = {"timeout": min(2.0, ttl), **settings}
-            section = ZookeeperRecipe(hosts=hosts, make=make, **settings)
-            store = backends.connect("zookeeper", section, fresh_namespace, ttl)
-            assert isinstance(store, Blocking)
-            closing.callback(store.close)
-            return store
+    def open_zookeeper(
+        hosts: str, ttl: float = TTL, recipe: dict[str, Any] | None = None, **settings: Any
+    ) -> Blocking:
+        make = None if recipe is None else partial(KazooClient, **recipe)
+        settings = {"timeout": min(2.0, ttl), **settings}
+        section = ZookeeperRecipe(hosts=hosts, make=make, **settings)
+        store = backends.connect("zookeeper", section, fresh_namespace, ttl)
+        assert isinstance(store, Blocking)
+        return store
 
-        yield open_zookeeper
+    yield from closing_all(open_zookeeper)
 
 
 @pytest.fixture

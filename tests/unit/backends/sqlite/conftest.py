@@ -10,6 +10,7 @@ import pytest
 from distjob.config import backends
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings
+from support.closing import closing_all
 
 Connect = Callable[..., Store]
 
@@ -22,13 +23,9 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def connect(path: Path) -> Iterator[Connect]:
     """Yield a function that opens a store. All stores are closed after the test."""
-    stores: list[Store] = []
 
     def connect(busy_timeout: float = 5.0, ttl: float = 10.0, path: Path = path) -> Store:
         settings = SqliteSettings(path=str(path), busy_timeout=busy_timeout)
-        stores.append(backends.connect("sqlite", settings, "default", ttl))
-        return stores[-1]
+        return backends.connect("sqlite", settings, "default", ttl)
 
-    yield connect
-    for store in stores:
-        store.close()
+    yield from closing_all(connect)
