@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,12 @@ from distjob import AsyncJob, BackendUnavailable, Client, Job, LeaseLost, Outcom
 from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.protocol.state import HOUSEKEEPING
+from support import wait
 from support.fixtures.stores import REAL, settings_of
 
 TTL = 4.0
 WAIT_TIMEOUT = 60.0
+until = partial(wait.until, seconds=WAIT_TIMEOUT, interval=0.02)
 NETWORK_STORES = [kind for kind in REAL if kind != "sqlite"]
 SERVER_FIXTURES = {"redis": "redis_server", "etcd": "etcd_server", "zookeeper": "zookeeper_server"}
 
@@ -49,13 +52,6 @@ def make_client(settings: Any) -> Iterator[Callable[[str], Client]]:
     yield make_client
     for client in clients:
         client.close()
-
-
-def until(condition: Callable[[], object], seconds: float = WAIT_TIMEOUT) -> None:
-    deadline, pause = clock.monotonic() + seconds, threading.Event()
-    while not condition():
-        assert clock.monotonic() < deadline, "timed out waiting for the condition"
-        pause.wait(0.02)
 
 
 def restart(kind: str, request: pytest.FixtureRequest) -> None:

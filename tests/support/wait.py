@@ -9,10 +9,12 @@ from distjob._util import clock
 from distjob.testing.replay import EVENT_TIMEOUT
 
 
-def until(condition: Callable[[], object], seconds: float = EVENT_TIMEOUT) -> None:
-    """Call ``condition`` every 5 ms until it returns a true value; fail after ``seconds``."""
+def until(
+    condition: Callable[[], object], seconds: float = EVENT_TIMEOUT, interval: float = 0.005
+) -> None:
+    """Call ``condition`` every ``interval`` seconds until it is true; fail after ``seconds``."""
     deadline = clock.monotonic() + seconds
     pause = threading.Event()
     while not condition():
         assert clock.monotonic() < deadline, "timed out waiting for the condition"
-        pause.wait(0.005)
+        pause.wait(interval)

@@ -20,18 +20,20 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from distjob import Client, Fence, Slot, connect
-from distjob._util import clock
 from distjob.config import load
+from support import wait
 from support.leases import keep
 from support.plugins.processes import end, started
 
 TIMEOUT = 30.0
+until = partial(wait.until, seconds=TIMEOUT, interval=0.02)
 TTL = 20.0
 """Long enough that no session expires during a test."""
 COMMAND = str(Path(sys.executable).parent / "distjob")
@@ -156,14 +158,6 @@ def distjob(config: Path, *args: str, stdin: int = subprocess.DEVNULL) -> tuple[
 def rows(text: str) -> list[dict[str, str]]:
     names, *lines = [line.split("\t") for line in text.splitlines()]
     return [dict(zip(names, line, strict=True)) for line in lines]
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = clock.monotonic() + TIMEOUT
-    pause = threading.Event()
-    while not condition():
-        assert clock.monotonic() < deadline, "timed out waiting for the condition"
-        pause.wait(0.02)
 
 
 # -- ls -------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
+from functools import partial
 
 import pytest
 import redis
@@ -31,6 +32,7 @@ from distjob.fencing import Guard
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import Slot
 from distjob.testing.tcp_proxy import Proxy
+from support import wait
 from support.backends.redis import open_blocking_store
 from support.leases import keep
 from support.plugins.processes import started
@@ -39,6 +41,7 @@ TTL = 1.5
 HOLDER_TTL = 4.0
 """The TTL of the holder process, which may be slow to start."""
 WAIT_TIMEOUT = 20.0
+until = partial(wait.until, seconds=WAIT_TIMEOUT, interval=0.01)
 
 
 @pytest.fixture
@@ -71,13 +74,6 @@ def keys(redis_server, fresh_namespace):
             for kind in ("vm", "session")
             for key in server.scan_iter(f"distjob:{{{fresh_namespace}}}:{kind}:*", count=1000)
         ]
-
-
-def until(condition, seconds=WAIT_TIMEOUT):
-    deadline, pause = clock.monotonic() + seconds, threading.Event()
-    while not condition():
-        assert clock.monotonic() < deadline, "timed out waiting for the condition"
-        pause.wait(0.01)
 
 
 @pytest.mark.parametrize("drop_method", ["drop_next_reply", "drop_next_request"])

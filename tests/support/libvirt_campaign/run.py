@@ -63,6 +63,7 @@ from support.libvirt_campaign.operations import (
 )
 from support.plugins.processes import started
 from support.servers import require_libvirt
+from support.wait import until
 
 GUESTS = ("web-1", "web-2", "web-3")
 BALLAST = 30
@@ -469,7 +470,4 @@ def _pause(seconds: float) -> None:
 
 
 def _wait(condition: Any, interval: float = 0.1) -> None:
-    deadline = clock.monotonic() + TIMEOUT
-    while not condition():
-        assert clock.monotonic() < deadline, "timed out waiting for the condition"
-        _pause(interval)
+    until(condition, TIMEOUT, interval)

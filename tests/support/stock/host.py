@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import shlex
-import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from distjob._util import clock
+from support import wait
 from support.stock.images import FIRMWARE
 
 CONFIG = "/etc/distjob/distjob.yaml"
@@ -24,11 +23,8 @@ _GUEST = f"""<domain type='qemu'><name>{{}}</name><uuid>{{}}</uuid><memory unit=
 
 
 def until(condition: Callable[[], object], seconds: float = 300) -> None:
-    """Poll a condition that is too expensive for `support.wait.until`."""
-    deadline = clock.monotonic() + seconds
-    while not condition():
-        assert clock.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.5)
+    """Poll every 0.5 s for a condition that is expensive to check."""
+    wait.until(condition, seconds, interval=0.5)
 
 
 class Host(ABC):
