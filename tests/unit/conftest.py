@@ -1,10 +1,17 @@
-"""Unit tests start no server: requesting a server fixture here fails the test."""
+"""Unit tests use a server in memory. Requesting the fixture of a real server fails the test."""
 
 from __future__ import annotations
 
 import pytest
 
+from distjob.testing.memory import MemoryServer
+
 _MESSAGE = "a unit test must not start a server: move it to tests/contract or tests/fault"
+
+
+@pytest.fixture
+def server() -> MemoryServer:
+    return MemoryServer()
 
 
 def _refuse() -> None:

@@ -96,21 +96,22 @@ def fail_over(server, replica):
     return fail_over
 
 
+def run_before(monkeypatch, action, module, name):
+    """Run ``action`` before the next call of a module's function."""
+    real = getattr(module, name)
+
+    def call(*args):
+        monkeypatch.setattr(module, name, real)
+        action()
+        return real(*args)
+
+    monkeypatch.setattr(module, name, call)
+
+
 @pytest.fixture
 def fail_over_before(monkeypatch, fail_over):
     """A function that causes a fail-over before the next call of a module's function."""
-
-    def arrange(module, name):
-        real = getattr(module, name)
-
-        def call(*args):
-            monkeypatch.setattr(module, name, real)
-            fail_over()
-            return real(*args)
-
-        monkeypatch.setattr(module, name, call)
-
-    return arrange
+    return partial(run_before, monkeypatch, fail_over)
 
 
 def accept_unconfirmed(ctl):

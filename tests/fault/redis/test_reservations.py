@@ -38,18 +38,7 @@ def engine(request, stack, api, settings):
 @pytest.fixture
 def stall_replica_before(monkeypatch, stall_replica):
     """A function that stalls the replica before the next call of a module's function."""
-
-    def arrange(module, name):
-        real = getattr(module, name)
-
-        def call(*args):
-            monkeypatch.setattr(module, name, real)
-            stall_replica()
-            return real(*args)
-
-        monkeypatch.setattr(module, name, call)
-
-    return arrange
+    return partial(accepted.run_before, monkeypatch, stall_replica)
 
 
 def test_step_waits_through_the_pause_after_a_failover(stack, api, settings, fail_over):

@@ -103,11 +103,6 @@ def test_call_tables_cover_every_public_method() -> None:
     assert public_methods(*leases) == (LEASE_CALLS.keys() | LOCAL_LEASE_CALLS.keys()) - {"with"}
 
 
-@pytest.fixture
-def server() -> MemoryServer:
-    return MemoryServer()
-
-
 @pytest.fixture(params=APIS)
 def client(request: pytest.FixtureRequest, server: MemoryServer) -> Iterator[Any]:
     """Yield a client of each API. `ProxyClient` blocks on an `AsyncClient`, its ``_target``."""

@@ -27,11 +27,6 @@ RELEASE_TIMEOUT = 20.0
 
 
 @pytest.fixture
-def server() -> MemoryServer:
-    return MemoryServer()
-
-
-@pytest.fixture
 def jobs(server: MemoryServer) -> Iterator[Client]:
     """Yield a client with a long TTL, whose background threads are idle during the test."""
     with Client(MemoryStore(server), ttl=LONG_TTL) as client:

@@ -7,14 +7,9 @@ import gc
 import pytest
 
 import distjob
-from distjob.testing.memory import MemoryServer, MemoryStore
+from distjob.testing.memory import MemoryStore
 from support.wait import until
 from support.workers import InterruptedStore
-
-
-@pytest.fixture
-def server():
-    return MemoryServer()
 
 
 @pytest.fixture

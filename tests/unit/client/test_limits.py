@@ -38,11 +38,6 @@ TIMEOUT = 20.0
 
 
 @pytest.fixture
-def server() -> MemoryServer:
-    return MemoryServer()
-
-
-@pytest.fixture
 def manual_jobs(server: MemoryServer, manual_clock: ManualClock) -> Iterator[Client]:
     with Client(MemoryStore(server), controller="a") as client:
         yield client

@@ -10,7 +10,7 @@ import pytest
 
 from distjob import Client, LeaseLost
 from distjob.aio import AsyncClient
-from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from distjob.testing.memory import AsyncMemoryStore, MemoryStore
 
 
 class Stop(BaseException):
@@ -77,11 +77,6 @@ def in_tasks(server, begin, outer, inner, between):
 
 
 both_apis = pytest.mark.parametrize("overlap", [in_threads, in_tasks])
-
-
-@pytest.fixture
-def server():
-    return MemoryServer()
 
 
 @pytest.fixture

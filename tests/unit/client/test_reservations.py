@@ -11,17 +11,12 @@ from distjob import Client, JobCancelled, WrongJob, worker
 from distjob.limits.permit_set import PermitSet
 from distjob.protocol.state import HeldJob
 from distjob.testing import crash
-from distjob.testing.memory import MemoryServer, MemoryStore
+from distjob.testing.memory import MemoryStore
 from support.shards import Shards, sharded_client
 from support.store_requests import before_request, fail_once
 from support.wait import until
 
 OPERATION = {"operation": "resize-17"}
-
-
-@pytest.fixture
-def server():
-    return MemoryServer()
 
 
 @pytest.fixture

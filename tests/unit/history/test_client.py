@@ -58,11 +58,6 @@ NOON = 1_798_200_000.0
 
 
 @pytest.fixture
-def server() -> MemoryServer:
-    return MemoryServer()
-
-
-@pytest.fixture
 def now(monkeypatch) -> list[float]:
     """Replace the wall clock with ``now[0]``."""
     now = [NOON]

@@ -14,15 +14,10 @@ from distjob.config import HistorySettings
 from distjob.history import codec as history_codec
 from distjob.history.rules import merge
 from distjob.ranges import Stage
-from distjob.testing.memory import MemoryServer, MemoryStore
+from distjob.testing.memory import MemoryStore
 from support.wait import until
 
 DAY = 86_400.0
-
-
-@pytest.fixture
-def server():
-    return MemoryServer()
 
 
 def run_operation(jobs, operation="resize-17"):

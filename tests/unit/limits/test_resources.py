@@ -46,11 +46,6 @@ KEY = RESOURCES.key_of("pool")
 
 
 @pytest.fixture
-def server() -> MemoryServer:
-    return MemoryServer()
-
-
-@pytest.fixture
 def jobs(server: MemoryServer) -> Iterator[Client]:
     with Client(MemoryStore(server), controller="a", ttl=LONG, wait=LONG) as client:
         yield client

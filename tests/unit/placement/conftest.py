@@ -5,13 +5,8 @@ from __future__ import annotations
 import pytest
 
 from distjob import Client
-from distjob.testing.memory import MemoryServer, MemoryStore
+from distjob.testing.memory import MemoryStore
 from support.sessions import LONG_TTL
-
-
-@pytest.fixture
-def server():
-    return MemoryServer()
 
 
 @pytest.fixture

@@ -140,11 +140,6 @@ class Tracer:
 
 
 @pytest.fixture
-def server() -> MemoryServer:
-    return MemoryServer()
-
-
-@pytest.fixture
 def other(server: MemoryServer) -> Iterator[Client]:
     with Client(MemoryStore(server)) as client:
         yield client
