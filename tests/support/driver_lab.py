@@ -237,3 +237,15 @@ def started_lab(redis: RedisServer) -> Iterator[Lab]:
         client = stack.enter_context(distjob.connect(direct))
         fleet.use_store(store)
         yield Lab(fleet, link, store, client)
+
+
+@pytest.fixture(scope="module")
+def shared_lab(redis_server: RedisServer) -> Iterator[Lab]:
+    with started_lab(redis_server) as lab:
+        yield lab
+
+
+@pytest.fixture
+def lab(shared_lab: Lab) -> Iterator[Lab]:
+    with shared_lab.new_guest() as lab:
+        yield lab

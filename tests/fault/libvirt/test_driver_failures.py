@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from distjob._util import clock
+from support import driver_lab
 from support.driver_lab import (
     BALLAST,
     LOST_CALL,
@@ -70,10 +71,7 @@ def shared_lab(redises: list[RedisServer]) -> Iterator[Lab]:
         yield lab
 
 
-@pytest.fixture
-def lab(shared_lab: Lab) -> Iterator[Lab]:
-    with shared_lab.new_guest() as lab:
-        yield lab
+lab = driver_lab.lab
 
 
 @pytest.fixture(scope="module")

@@ -8,12 +8,14 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from compat.releases import WITH_WORKERS, Release
-from support.driver_lab import LOST_CALL, LOST_REPLY, OFF, PAUSED, RUNNING, WAIT, Lab, started_lab
+from support import driver_lab
+from support.driver_lab import LOST_CALL, LOST_REPLY, OFF, PAUSED, RUNNING, WAIT, Lab
 from support.fixtures.hosts import HookedHost
 from support.lock_driver import released
 from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
+shared_lab, lab = driver_lab.shared_lab, driver_lab.lab
 
 Ends = tuple[HookedHost, HookedHost]
 
@@ -21,18 +23,6 @@ Ends = tuple[HookedHost, HookedHost]
 @pytest.fixture(scope="module", params=[release.version for release in WITH_WORKERS])
 def release(request) -> Release:
     return released(request.param)
-
-
-@pytest.fixture(scope="module")
-def shared_lab(redis_server) -> Iterator[Lab]:
-    with started_lab(redis_server) as lab:
-        yield lab
-
-
-@pytest.fixture
-def lab(shared_lab: Lab) -> Iterator[Lab]:
-    with shared_lab.new_guest() as lab:
-        yield lab
 
 
 @pytest.fixture(scope="class", params=["old-host", "old-driver-with-new-agent"])

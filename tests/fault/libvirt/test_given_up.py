@@ -10,19 +10,15 @@ import pytest
 
 import distjob
 from distjob import worker
+from support import driver_lab
 from support.cli import process
-from support.driver_lab import BALLAST, RUNNING, WAIT, started_lab
+from support.driver_lab import BALLAST, RUNNING, WAIT
 from support.libvirt_campaign.migration import FULL_SPEED
 from support.wait import until
 from support.workers import Worker
 
 pytestmark = [pytest.mark.xdist_group("given_up"), pytest.mark.timeout(600)]
-
-
-@pytest.fixture(scope="module")
-def shared_lab(redis_server):
-    with started_lab(redis_server) as lab:
-        yield lab
+shared_lab = driver_lab.shared_lab
 
 
 @pytest.fixture

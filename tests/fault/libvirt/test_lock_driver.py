@@ -9,13 +9,13 @@ from __future__ import annotations
 import select
 import signal
 import socket
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from support import driver_lab
 from support.driver_lab import (
     BALLAST,
     LOST_CALL,
@@ -25,25 +25,13 @@ from support.driver_lab import (
     RUNNING,
     WAIT,
     Lab,
-    started_lab,
 )
 from support.libvirt_campaign.migration import Interruption
 from support.lock_driver import frozen, released
 from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
-
-
-@pytest.fixture(scope="module")
-def shared_lab(redis_server) -> Iterator[Lab]:
-    with started_lab(redis_server) as lab:
-        yield lab
-
-
-@pytest.fixture
-def lab(shared_lab: Lab) -> Iterator[Lab]:
-    with shared_lab.new_guest() as lab:
-        yield lab
+shared_lab, lab = driver_lab.shared_lab, driver_lab.lab
 
 
 @pytest.mark.second_tier
