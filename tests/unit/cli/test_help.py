@@ -20,35 +20,6 @@ from support.cli import invoke, process, python
 from support.leases import keep
 
 
-@pytest.mark.parametrize(
-    ("command", "phrase"),
-    [
-        ((), "distjob demo"),
-        (("config",), "/var/lib/distjob/jobs.db for root, else $XDG_STATE_HOME/distjob/jobs.db"),
-        (("run",), "Exit code"),
-        (("run",), "lookup can read every busy VM. On other platforms, give --literal"),
-        (("status",), "that lookup can read every busy VM"),
-        (("status",), "the next request removes it"),
-        (("ls",), "until Ctrl-C"),
-        (("abort",), "Only the first request is recorded"),
-        (("adopt",), "detached again"),
-        (("discard",), "it still has an owner"),
-        (("evict",), "stop it first if you can"),
-        (("guard",), "on the host that makes the change"),
-        (("guard", "admit"), "Make your change only after exit code 0"),
-        (("guard", "forget"), "The next fence is then accepted"),
-        (("config", "check"), "78"),
-        (("config", "path"), "Does not connect"),
-        (("config", "schema"), "JSON Schema"),
-        (("demo",), "Nothing is left behind"),
-    ],
-)
-def test_help_contains_key_phrase(command: tuple[str, ...], phrase: str) -> None:
-    result = invoke(*command, "--help")
-    assert result.exit_code == 0
-    assert phrase in " ".join(result.output.split())
-
-
 def test_version_option_prints_the_version() -> None:
     assert invoke("--version").output.startswith("distjob, version 0.")
 

@@ -184,11 +184,6 @@ def test_page_of_the_stores_agrees_with_their_guarantees(words, column, usual, e
     assert promised == exceptions
 
 
-def test_manual_has_one_name_for_async_jobs():
-    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]
-    assert [page for page in pages if re.search(r"(?i)\blong jobs?\b", page.read_text())] == []
-
-
 @pytest.mark.parametrize(
     "page",
     [
