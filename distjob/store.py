@@ -424,6 +424,6 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> object:
         if name.startswith("_") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from distjob._compat.toolkit import renamed
+        from distjob._compat.names import renamed
 
         return renamed(__name__, name)

@@ -5,7 +5,7 @@ program that uses none never loads it.
 
     abort.py        ``abort(api=, wait=)``
     backend.py      ``Backend(connect=, connect_async=)``
-    toolkit.py      the old names in ``distjob.backend``, with memory.py
+    names.py        the old names in ``distjob.backend``, with wrappers in toolkit.py and memory.py
     store.py        stores without ``append`` and ``settle``
     offloop.py      ``distjob.offloop.OffLoop``
     both.py         ``distjob.both``

@@ -6,24 +6,23 @@ store.py add them. ``examine`` is the backend's function for the checks of ``dis
 
 from __future__ import annotations
 
-from typing import Any
-
-from msgspec.structs import force_setattr
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from distjob._compat import warn_deprecated
 from distjob._compat.store import AsyncStoreAdapter, StoreAdapter
-from distjob.backend import Backend
 from distjob.errors import ConfigError
 from distjob.store import AsyncStore, Store
 
+T = TypeVar("T")
 
-def adapt_backend(backend: Backend) -> None:
-    """Warn, and make ``backend.examine`` receive the backend's own store, not the adapter."""
+
+def adapt_examine(examine: Callable[[Any], T] | None) -> Callable[[Any], T] | None:
+    """Warn, and return an ``examine`` that receives the backend's own store, not the adapter."""
     warn_deprecated(
         "Backend(connect=, connect_async=)", "pass source=, see distjob.backend.connection"
     )
-    if examine := backend.examine:
-        force_setattr(backend, "examine", lambda store: examine(_unwrap(store)))
+    return (lambda store: examine(_unwrap(store))) if examine else examine
 
 
 def _unwrap(store: Any) -> Any:
@@ -37,15 +36,19 @@ def complete_store(store: Any) -> Store:
 
 
 async def connect_async(
-    name: str, backend: Backend, section: Any, namespace: str, ttl: float
+    name: str,
+    connect: Callable[[Any, str, float], Any] | None,
+    section: Any,
+    namespace: str,
+    ttl: float,
 ) -> AsyncStore:
-    """Open the asyncio store of the backend called ``name``.
+    """Open the asyncio store of the backend ``name`` with ``connect``, its ``connect_async``.
 
     Raises:
         ConfigError: The backend has no ``connect_async``.
     """
-    if backend.connect_async is None:
+    if connect is None:
         raise ConfigError(f"backend {name!r} does not support asyncio: use distjob.connect")
-    store = await backend.connect_async(section, namespace, ttl)
+    store = await connect(section, namespace, ttl)
     complete: AsyncStore = store if hasattr(store, "settle") else AsyncStoreAdapter(store)
     return complete

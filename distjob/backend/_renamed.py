@@ -1,4 +1,4 @@
-"""Helpers for deprecated names. `distjob._compat.toolkit` lists the old names in modules.
+"""Helpers for deprecated names. `distjob._compat.names` lists the old names in modules.
 
 They are not in `distjob._compat`, because a program that uses no old name never imports that.
 """
@@ -82,7 +82,7 @@ def old_names(module: str) -> Callable[[str], Any]:
     def get_attribute(name: str) -> Any:
         if name.startswith("_") and name != "__all__":  # the import system asks for such names
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        from distjob._compat.toolkit import renamed
+        from distjob._compat.names import renamed
 
         return renamed(module, name)
 

@@ -91,8 +91,8 @@ class Backend(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.connect is not None:
-            from distjob._compat.backend import adapt_backend
+            from distjob._compat.backend import adapt_examine
 
-            adapt_backend(self)
+            msgspec.structs.force_setattr(self, "examine", adapt_examine(self.examine))
         elif self.source is _no_source:
             raise TypeError("Missing required argument 'source'")

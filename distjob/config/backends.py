@@ -243,7 +243,9 @@ async def connect_async(
         if backend.connect is not None:
             from distjob._compat import backend as deprecated
 
-            return await deprecated.connect_async(name, backend, section, namespace, ttl)
+            return await deprecated.connect_async(
+                name, backend.connect_async, section, namespace, ttl
+            )
         from distjob.backend.tasks import Tasks  # imported late: blocking programs skip asyncio
 
         runtime = Tasks()

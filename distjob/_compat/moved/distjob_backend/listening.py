@@ -1,5 +1,5 @@
 """Deprecated: use distjob.backend.subscriptions."""
 
-from distjob.backend._renamed import old_names
+from distjob._compat.toolkit import old_module
 
-__getattr__ = old_names(__name__)
+__getattr__ = old_module(__name__)
