@@ -22,6 +22,7 @@ from typing import Any
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
+STORE_GUIDE = Path("docs/development/writing-a-store.md")
 DOTTED_NAME = r"\bdistjob(?:_[a-z]+)?(?:\.[A-Za-z_]\w*)"
 CODE_BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 PRIVATE_NAME = re.compile(r"\._(?!_)|^distjob\.(protocol|rules|drive|drivers|files|sqlitefile)\b")
@@ -97,6 +98,8 @@ WITH_RESERVATIONS = RELEASES[8:]
 WITH_INTERNALS = RELEASES[:5]
 """The releases that also promise `hidden_members`, and the undocumented modules of the package
 `distjob.backend`. Its docstring supports their names if "an earlier release had" them."""
+WITH_CONTRIBUTOR_PAGES = RELEASES[:9]
+"""The releases up to 0.9.0, which also promise what their pages for contributors name."""
 ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())["difference"]
 
 
@@ -158,9 +161,16 @@ def read_surface(
     return set(output.splitlines())
 
 
-def documentation(root: Path) -> dict[str, str]:
-    """Return the text of the README and of each page and example in docs/, by relative path."""
+def is_for_contributors(page: Path) -> bool:
+    """Return whether a page may name internals. The guide to writing a store is for users."""
+    return page.is_relative_to("docs/development") and page != STORE_GUIDE
+
+
+def documentation(root: Path, *, contributor_pages: bool = False) -> dict[str, str]:
+    """Return the text of the README and of each page and example for users, by relative path."""
     files = [root / "README.md", *sorted((root / "docs").rglob("*"))]
+    if not contributor_pages:
+        files = [file for file in files if not is_for_contributors(file.relative_to(root))]
     return {
         str(file.relative_to(root)): file.read_text()
         for file in files
@@ -209,9 +219,9 @@ def documented_names(root: Path, text: str, *, internals: bool = False) -> set[s
     return {name for name in names if not PRIVATE_NAME.search(name)}
 
 
-def documented_surface(root: Path, *, internals: bool = False) -> str:
-    """Return the facts that the release in ``root`` documents, one on each line."""
-    text = "\n".join(documentation(root).values())
+def documented_surface(root: Path, files: dict[str, str], *, internals: bool = False) -> str:
+    """Return the facts that the release in ``root`` documents in ``files``, one on each line."""
+    text = "\n".join(files.values())
     names = documented_names(root, text, internals=internals)
     packages = {name.removesuffix(".__main__") for name in module_names(root, "**/__main__.py")}
     runnable = {*re.findall(rf"-m ({DOTTED_NAME}*)", text), *(names & packages)}
@@ -237,11 +247,10 @@ def documented_commands(page: str) -> Iterator[str]:
                 yield shlex.join(shlex.split(without_redirection, comments=True))
 
 
-def documented_examples(root: Path) -> str:
-    """Return the content of examples.toml for the release in ``root``."""
+def documented_examples(root: Path, files: dict[str, str]) -> str:
+    """Return the content of examples.toml for the release in ``root``, whose docs are ``files``."""
     tables: dict[str, dict[str, str]] = {"pages": {}, "programs": {}, "settings": {}}
     commands: set[str] = set()
-    files = documentation(root)
     services = [text for name, text in files.items() if re.match(r"docs/examples/.+/.+\.py", name)]
     for name, page in files.items():
         if re.fullmatch(r"docs/examples/\w+\.py", name):
@@ -273,9 +282,10 @@ def recordings(release: Release) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
         release.check_out(root)
-        surface = documented_surface(root, internals=release in WITH_INTERNALS)
+        files = documentation(root, contributor_pages=release in WITH_CONTRIBUTOR_PAGES)
+        surface = documented_surface(root, files, internals=release in WITH_INTERNALS)
         changes = format_changes(release.previous_surface(), set(surface.splitlines()))
-        return {"surface.diff": changes, "examples.toml": documented_examples(root)}
+        return {"surface.diff": changes, "examples.toml": documented_examples(root, files)}
 
 
 def main() -> None:

@@ -38,6 +38,34 @@ def test_name_in_a_page_or_an_example_is_recorded(names_of, file):
     assert names_of({file: "distjob.fencing.Guard"}) == {"distjob.fencing.Guard"}
 
 
+@pytest.mark.parametrize(
+    ("version", "page", "is_recorded"),
+    [
+        ("0.9.0", "docs/development/architecture.md", True),
+        ("0.10.0", "docs/development/architecture.md", False),
+        ("0.10.0", "docs/development/stores/writing-a-store.md", False),
+        ("0.10.0", "docs/development/writing-a-store.md", True),
+        ("0.10.0", "docs/howto/development.md", True),
+        ("0.10.0", "README.md", True),
+    ],
+)
+def test_page_for_contributors_is_recorded_only_up_to_0_9_0(
+    monkeypatch, version, page, is_recorded
+):
+    def check_out(_, root):
+        (root / "README.md").touch()
+        (root / page).parent.mkdir(parents=True, exist_ok=True)
+        (root / page).write_text("```python\ndistjob.worker.helper()\n```\n")
+
+    monkeypatch.setattr(releases.Release, "check_out", check_out)
+    monkeypatch.setattr(releases.Release, "previous_surface", lambda _: set())
+    monkeypatch.setattr(releases, "read_surface", lambda _, names, *__, **___: names)
+    known = {release.version: release for release in releases.RELEASES}
+    files = releases.recordings(known.get(version, releases.Release(version, "", 2, {})))
+    assert ("distjob.worker.helper" in files["surface.diff"]) == is_recorded
+    assert ("distjob.worker.helper" in files["examples.toml"]) == is_recorded
+
+
 @pytest.mark.parametrize("file", ["docs/conf.py", "docs/drawings.py", "docs/extensions/links.py"])
 def test_name_in_a_program_that_builds_the_site_is_not_recorded(names_of, file):
     assert names_of({file: "distjob.libvirt.plan"}) == set()
@@ -82,7 +110,8 @@ def test_member_that_an_api_page_excludes_is_not_recorded(tmp_path, monkeypatch)
     shown = {"attribute distjob.Held.lease", "attribute distjob.Orphan.watch"}
     hidden = {"attribute distjob.Held.watch", "def distjob.Held.plus(lease)"}
     monkeypatch.setattr(releases, "read_surface", lambda *_, **__: shown | hidden)
-    assert set(releases.documented_surface(tmp_path).splitlines()) == shown
+    surface = releases.documented_surface(tmp_path, releases.documentation(tmp_path))
+    assert set(surface.splitlines()) == shown
 
 
 def test_changes_list_new_facts_first_and_rebuild_the_surface():
