@@ -75,12 +75,12 @@ from distjob.rules.jobs import Job, OnOwnerLoss, Slot
 from distjob.rules.keys import Key
 from distjob.rules.messages import describe_holder, job_name, owner_name, shown
 from distjob.rules.optional_formats.operations import (
-    RESERVATION_PREFIX,
     Reservation,
     find_reservation,
     is_late,
     reservation_of,
 )
+from distjob.rules.optional_formats.ticket_ids import RESERVATION_PREFIX
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AsyncHolder, Ticket, Verdict, with_fields

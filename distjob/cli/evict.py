@@ -24,9 +24,9 @@ from distjob.cli.output import (
 )
 from distjob.cli.output.rows import Status, describe_job, describe_subject
 from distjob.client import Client, connect
-from distjob.rules.jobs import Slot
-from distjob.rules.messages import NESTED_PREFIX, status_title
-from distjob.rules.status import JobStatus, VMStatus
+from distjob.rules.jobs import Job, Slot
+from distjob.rules.messages import status_title
+from distjob.rules.status import JobStatus, VMStatus, parse_job
 
 
 @click.command()
@@ -164,7 +164,7 @@ def _lasting_ticket(job: JobStatus) -> str:
 
 
 def _is_nested_in(async_job: JobStatus, job: JobStatus) -> bool:
-    return job.session == async_job.session and job.job.startswith(NESTED_PREFIX)
+    return job.session == async_job.session and parse_job(job.job).job is Job.ASYNC_NESTED
 
 
 def _resource_hint(client: Client, name: str) -> str:

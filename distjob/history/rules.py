@@ -20,7 +20,8 @@ import msgspec
 from distjob.errors import BadRequest
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import accepted_name, job_name, owner_name, shown
-from distjob.rules.optional_formats.operations import RESERVATION_PREFIX, reservation_of
+from distjob.rules.optional_formats.operations import reservation_of
+from distjob.rules.optional_formats.ticket_ids import session_of, ticket_kind
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Holder, Left, Owner, Ticket
 
 MAX_WRITE_DELAY = 5.0
@@ -255,13 +256,13 @@ def accepted_entry(
 
 
 def is_accepted(entry: HistoryEntry) -> bool:
-    """Return whether ``entry`` is an `accepted_entry`. All other tickets have a dot."""
-    return "." not in entry.ticket and Slot.ASYNC in entry.slots
+    """Return whether ``entry`` is an `accepted_entry`, of an accepted or a reserved job."""
+    return ticket_kind(entry.ticket) != "request" and Slot.ASYNC in entry.slots
 
 
 def is_reservation(entry: HistoryEntry) -> bool:
     """Return whether ``entry`` is the `accepted_entry` of a reservation."""
-    return entry.ticket.startswith(RESERVATION_PREFIX)
+    return ticket_kind(entry.ticket) == "reserved"
 
 
 def records_jobs(entries: Iterable[HistoryEntry]) -> bool:
@@ -358,7 +359,7 @@ def crash_gaps(entries: Sequence[HistoryEntry], now: float) -> list[HistoryGap]:
     unreported: dict[str, list[HistoryEntry]] = {}
     for entry in entries:
         # The name, host and pid would not do: a restarted container has the same ones.
-        session = entry.ticket.rpartition(".")[0]
+        session = session_of(entry.ticket)
         if not entry.self_reported and (
             entry.outcome is Outcome.LOST or entry.left is Left.ORPHANED
         ):

@@ -52,7 +52,9 @@ from distjob.hooks import (
     TimedOut,
     Waiting,
 )
-from distjob.rules.jobs import AsyncJob
+from distjob.rules.jobs import AsyncJob, Job
+from distjob.rules.messages import job_name
+from distjob.rules.ticket import JobFields
 
 _WAIT_BUCKETS = (
     0.001,
@@ -180,7 +182,7 @@ class Metrics:
         )
         # A client can find an orphan of a kind that it has never begun itself.
         for kind in AsyncJob:
-            self._init_series(f"async {kind}")
+            self._init_series(job_name(JobFields("", Job.ASYNC, kind=kind)))
         self._pid = os.getpid()
         _INSTANCES.add(self)
 

@@ -57,19 +57,6 @@ _START_FAILED = "by a failure of its start; see the log of libvirt's daemon"
 _CLOSE_SECONDS = 1.0
 _BATCH_SECONDS = 10.0
 """How long one process takes guests from the queue. The launcher kills it if it runs too long."""
-# The jobs whose holder may start a guest, as `JobStatus.job` names them.
-_START_JOBS = frozenset(
-    (
-        "async start",
-        "async migration out",
-        "async migration in",
-        "async snapshot",  # libvirt starts QEMU to delete an external snapshot of a stopped guest
-        "async maintenance",
-        "modify",
-        "modify + agent query",
-        "modify + agent modify",
-    )
-)
 
 
 class _Request(NamedTuple):
@@ -395,9 +382,12 @@ def _allows_start(job: JobStatus) -> bool:
         state          the job                                            result
         on hold        is a manual hold                                   True
         no live owner  is detached or orphaned, or its session has ended  False
-        starting work  has a live owner, and a type in `_START_JOBS`      True
+        starting work  has a live owner, and a type that starts guests    True
         other work     has a live owner, and another type                 False
     """
+    from distjob.rules.jobs import AsyncJob, Job
+    from distjob.rules.status import parse_job
+
     # On hold: an operator has taken the VM, and may start it by hand. A hold is never alive, so
     # this case comes first. Other detached maintenance jobs are not holds.
     if job.on_hold:
@@ -410,7 +400,13 @@ def _allows_start(job: JobStatus) -> bool:
 
     # Starting work or other work: a job such as a query, a save or a backup starts no guest, so
     # the start comes from a caller that does not hold it.
-    return job.job in _START_JOBS
+    return parse_job(job.job).job is Job.MODIFY or job.kind in (
+        AsyncJob.START,
+        AsyncJob.MIGRATION_OUT,
+        AsyncJob.MIGRATION_IN,
+        AsyncJob.SNAPSHOT,  # libvirt starts QEMU to delete an external snapshot of a stopped guest
+        AsyncJob.MAINTENANCE,
+    )
 
 
 def _explain(error: Exception) -> str:

@@ -37,7 +37,7 @@ class State(StrEnum):
     """The domain is shut off for another reason, or does not exist."""
 
 
-def is_migration(kind: AsyncJob, labels: Mapping[str, str]) -> bool:
+def is_migration(kind: AsyncJob | None, labels: Mapping[str, str]) -> bool:
     """Return whether the work of a job with these labels may involve two hosts."""
     # The label may be the caller's, which only raises the evidence that is needed.
     has_target = TARGET in labels or TARGET in own_labels(labels)
@@ -61,7 +61,10 @@ def has_arrived(
 
 
 def unfinished(
-    kind: AsyncJob, labels: Mapping[str, str], seen: Mapping[str, State], placed: Collection[str]
+    kind: AsyncJob | None,
+    labels: Mapping[str, str],
+    seen: Mapping[str, State],
+    placed: Collection[str],
 ) -> str:
     """Return why libvirt's work may not be over, or "" if it certainly is.
 

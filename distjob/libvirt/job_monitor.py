@@ -48,7 +48,7 @@ _OPERATIONS: dict[AsyncJob, tuple[int, str | tuple[str, ...]]] = {
 """For each job type that libvirt can abort: its operation on the source, and its calls' prefix."""
 
 
-def operation_for(kind: AsyncJob, call: str) -> int | None:
+def operation_for(kind: AsyncJob | None, call: str) -> int | None:
     """Return the operation that ``call``, or else a job of type ``kind``, begins on its source.
 
     The result is None for work that libvirt cannot abort.

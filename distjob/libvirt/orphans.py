@@ -38,7 +38,7 @@ from distjob.libvirt.job_monitor import JobMonitor, operation_for
 from distjob.libvirt.orphan_index import statuses_for
 from distjob.libvirt.plan import Held
 from distjob.libvirt.runtime import result_of
-from distjob.libvirt.tracking import kind_of, placed_hosts, record
+from distjob.libvirt.tracking import placed_hosts, record
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import as_label
 from distjob.rules.optional_formats.work_labels import (
@@ -164,7 +164,7 @@ async def _reconcile_all(
 def _does_the_work(domain: native.Direct, job: JobStatus) -> bool:
     """Return whether the domain's libvirt job is of the type that ``job`` or its call began."""
     call = own_labels(job.labels).get(CALL) or job.labels.get(CALL, "")
-    expected = operation_for(kind_of(job), call)
+    expected = operation_for(job.kind, call)
     return expected is not None and operation_of(domain) == expected
 
 
@@ -187,9 +187,9 @@ def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
         return False
     if job.left is Left.DETACHED and not has_call(job.labels):
         return False
-    if kind_of(job) is AsyncJob.MAINTENANCE:
+    if job.kind is AsyncJob.MAINTENANCE:
         return EXCLUSIVE in job.labels
-    return SOURCE_ID in job.labels or is_migration(kind_of(job), job.labels)
+    return SOURCE_ID in job.labels or is_migration(job.kind, job.labels)
 
 
 async def _observe(
@@ -225,7 +225,7 @@ async def _reconcile_one(
         placed = await placed_hosts(settings.jobs, vm)
     except RecordError as error:
         return Orphan(vm, job, ended=False, reason=str(error))
-    reason = unfinished(kind_of(job), job.labels, seen, placed)
+    reason = unfinished(job.kind, job.labels, seen, placed)
     if not reason:
         # A status reads the job before its owner's session, so ``job`` can lack the last phase.
         latest = (await result_of(settings.jobs.status(vm))).long or job
@@ -254,7 +254,8 @@ async def _update(
     """Own the job briefly, to set its labels and progress and to forward an abort request."""
     if job.left is Left.ORPHANED or OWNER not in labels:
         labels[OWNER] = as_label(f"{job.controller} ({job.host}, pid {job.pid})")
-    lease = await result_of(settings.jobs.adopt(vm, kind_of(job), ticket=job.ticket, api=job.api))
+    kind = cast("AsyncJob", job.kind)
+    lease = await result_of(settings.jobs.adopt(vm, kind, ticket=job.ticket, api=job.api))
     try:
         await record(lease, labels)
         held = Held(lease=lease, long=lease, newest=lease)

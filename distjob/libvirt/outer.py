@@ -13,8 +13,8 @@ from typing import NamedTuple
 from distjob.errors import BadRequest
 from distjob.libvirt.calls import RequiredJobs
 from distjob.rules.fence import Fence
-from distjob.rules.jobs import AgentJob, AsyncJob, Job, Mask, Slot
-from distjob.rules.status import VMStatus
+from distjob.rules.jobs import AsyncJob, Job, Mask, Slot
+from distjob.rules.status import VMStatus, parse_job
 
 
 class Claim(NamedTuple):
@@ -56,17 +56,11 @@ class OuterJobs:
         }
         self.is_valid = len(found) == len(wanted)
         """Whether the store has shown all of the jobs as held."""
-        names = {slot: holder.job.split(" + ") for slot, holder in found.items()}
         self.job = " + ".join(dict.fromkeys(holder.job for holder in found.values()))
         self._mask: Mask = status.mask or ()
-        self._sync = self._agent = self._kind = None
-        if Slot.SYNC in names:
-            name = names[Slot.SYNC][0]
-            self._sync = Job.ASYNC_NESTED if name.startswith("nested ") else Job(name)
-        if Slot.AGENT in names:
-            self._agent = AgentJob(names[Slot.AGENT][-1].removeprefix("agent "))
-        if Slot.ASYNC in names:
-            self._kind = AsyncJob(names[Slot.ASYNC][0].removeprefix("async "))
+        self._sync = parse_job(found[Slot.SYNC].job).job if Slot.SYNC in found else None
+        self._agent = parse_job(found[Slot.AGENT].job).agent if Slot.AGENT in found else None
+        self._kind = found[Slot.ASYNC].kind if Slot.ASYNC in found else None
 
     @property
     def is_agent_only(self) -> bool:

@@ -189,7 +189,7 @@ class CallRunner:
         if block.long is not None:
             return False
         job = (await result_of(self._settings.jobs.status(self._vm))).long
-        return job is not None and is_migration(tracking.kind_of(job), job.labels)
+        return job is not None and is_migration(job.kind, job.labels)
 
     async def reconcile(self, call: PlannedCall) -> bool | None:
         """Run `reconcile_vm` over the connections of ``call``, and wait briefly for its result."""

@@ -43,7 +43,6 @@ from distjob.rules.optional_formats.work_labels import (
     own_labels,
     with_own_labels,
 )
-from distjob.rules.status import JobStatus
 
 log = logging.getLogger("distjob")
 
@@ -92,12 +91,7 @@ async def may_move(settings: DomainSettings, vm: str, domain: Direct, held: Held
     if list(state) != LEFT_BY_MIGRATION or held.long is not None:
         return bool(state[0] != libvirt.VIR_DOMAIN_SHUTOFF)
     job = (await result_of(settings.jobs.status(vm))).long
-    return job is not None and is_migration(kind_of(job), job.labels)
-
-
-def kind_of(job: JobStatus) -> AsyncJob:
-    """Return the type of an async job."""
-    return AsyncJob(job.job.removeprefix("async "))
+    return job is not None and is_migration(job.kind, job.labels)
 
 
 async def refuse_leftover(jobs: AnyClient, vm: str, call: PlannedCall, held: Held) -> None:

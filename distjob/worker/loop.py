@@ -259,7 +259,7 @@ class Worker:
             if not await result_of(runner.run(protocol.is_unchanged(state, vm, status.ticket))):
                 return
             lease = self._runtime.new_lease(runner)
-            request = arguments.adopt_request(vm, job.kind, status.ticket, status.api, "detach")
+            request = arguments.adopt_request(vm, status.kind, status.ticket, status.api, "detach")
             request = request.with_on_granted(lease._attach)  # noqa: SLF001
             await result_of(lease._acquire(limits_ops.adopt(state, vm, request)))  # noqa: SLF001
         except (NotOwner, WrongJob, LeaseLost):

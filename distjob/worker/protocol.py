@@ -49,11 +49,11 @@ from distjob.rules.async_job import find_async_job
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.keys import Key
 from distjob.rules.optional_formats.operations import (
-    RESERVATION_PREFIX,
     Acceptance,
     acceptance_of,
     with_acceptance,
 )
+from distjob.rules.optional_formats.ticket_ids import ticket_kind
 from distjob.rules.optional_formats.work_labels import without_last_call
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
@@ -484,8 +484,7 @@ def _read_outcome(state: ClientState, vm: str, ticket: str) -> Op[tuple[JobOutco
                 " not kept because the history is off; set 'history: true' for every controller"
             )
         entry = next((each for each in entries if each.ticket == ticket), None)
-        # Only the tickets of owners have a dot.
-        if entry is None or "." in ticket or ticket.startswith(RESERVATION_PREFIX):
+        if entry is None or ticket_kind(ticket) != "accepted":
             raise WrongJob(
                 f"VM {vm!r}: no accepted job has the ticket {ticket!r:.60}, or the history no"
                 " longer has it; pass the ticket that accept returned"

@@ -35,6 +35,7 @@ from distjob.client import Client, connect
 from distjob.config import SessionSettings, load
 from distjob.errors import DistjobError
 from distjob.rules.jobs import Job, Slot
+from distjob.rules.status import parse_job
 
 TTL = 2.5
 """The session TTL in seconds. It is short because two scenarios wait for an expiry."""
@@ -252,7 +253,7 @@ class _Demo:
             passed=len(set(tokens)) == len(tokens) and times == sorted(times),
         )
         ends = {e.token: e.at for e in group.events if e.name == "ends"}
-        sync = [e for e in begun if not e.data["job"].startswith("async")]
+        sync = [e for e in begun if parse_job(e.data["job"]).kind is None]
         self.check(
             "no sync job began before the previous holder had finished, died or frozen",
             # A holder without an "ends" event was killed or frozen; the default 0 lets it pass.

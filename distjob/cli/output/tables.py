@@ -24,6 +24,7 @@ from distjob.cli.output.rows import GIVEN_UP, ON_HOLD, Row, format_duration, row
 from distjob.history.rules import Outcome
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.optional_formats.texts import given_up_remedy
+from distjob.rules.status import parse_job
 
 _GAP = 2
 _RIGHT_ALIGNED = ("token", "seconds", "pid", "waited", "held")
@@ -314,11 +315,12 @@ def distinct_jobs(rows: Sequence[Row]) -> list[Row]:
 
 def _list_cells(row: Row, *, short: bool) -> Row:
     named = row["name"] != "-"
+    job = str(parse_job(row["job"]).kind or row["job"])
     return {
         **row,
         "vm": row["name"] if named else row["vm"],
         "id": row["vm"] if named else "",
-        "job": row["job"].removeprefix("async ") if row["job_name"] == "-" else row["job_name"],
+        "job": job if row["job_name"] == "-" else row["job_name"],
         "started": _format_start(row["started"], short=short),
         "host": _format_host(row["host"], short=short),
         "details": ", ".join(_details(row, short=short)),

@@ -6,6 +6,7 @@ client must maintain it, even one that uses none of these parts: the client that
 session, for example, must store when a reserved job has lost its owner.
 
     operations.py    the state of accepted and of reserved jobs
+    ticket_ids.py    how the ids of accepted and of reserved jobs differ from those of requests
     work_labels.py   the labels that describe the work of a libvirt call
     texts.py         how messages describe accepted and reserved jobs
 

@@ -17,9 +17,6 @@ import msgspec
 from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.ticket import AsyncHolder, Holder, Left, with_fields
 
-RESERVATION_PREFIX = "op-"
-"""Starts the ticket of a reservation, and no other ticket."""
-
 
 class Acceptance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The state of a job that `distjob.worker.accept` has accepted."""
