@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from weakref import WeakSet
 
 from distjob.errors import BackendUnavailable, ConfigError
 
@@ -23,9 +24,10 @@ NO_THREADS = (
 NO_FILES = (
     "too many open files: close some, or raise the limit (ulimit -n; with systemd: LimitNOFILE)"
 )
-_PREFIX = "cannot connect: too many "
 _FILES_TO_CONNECT = 8
 """More file descriptors than a connect needs. A failed attempt has closed its own again."""
+_explained: WeakSet[BaseException] = WeakSet()
+"""The errors that `naming_limits` has raised. An enclosing block passes them on unchanged."""
 
 
 @contextmanager
@@ -37,7 +39,13 @@ def naming_limits() -> Iterator[None]:
     except (BackendUnavailable, ConfigError, ImportError, OSError, RuntimeError) as error:
         if (message := _explain(error, unrelated)) is None:
             raise
-        raise BackendUnavailable(message, refused=True) from error
+        raise _limit_error(message) from error
+
+
+def _limit_error(message: str) -> BackendUnavailable:
+    error = BackendUnavailable(message, refused=True)
+    _explained.add(error)
+    return error
 
 
 def _lacks_files() -> bool:
@@ -53,7 +61,7 @@ def _lacks_files() -> bool:
 
 def _explain(error: BaseException, unrelated: BaseException | None) -> str | None:
     """Return a message that names the limit, or None if ``error`` needs no other message."""
-    if isinstance(error, BackendUnavailable) and str(error).startswith(_PREFIX):
+    if type(error) is BackendUnavailable and error in _explained:
         return None
     chain: list[BaseException] = []
     cause: BaseException | None = error

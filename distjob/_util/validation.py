@@ -32,6 +32,9 @@ MAX_WAIT = 31_536_000.0
 MIN_HOLD = 0.1
 MIN_TTL = 0.1
 MAX_TTL = 86_400.0
+SPELLING_WARNING = (
+    "%s name %s has %s, and each spelling is a separate %s: use %s on all controllers"
+)
 MAX_SPELLING_WARNINGS = 100
 """How many VM names a process warns about; a large fleet would otherwise flood the log."""
 
@@ -140,7 +143,7 @@ def _warn_about_spelling(vm: str, noun: str) -> None:
     # Escapes show the difference between two normal forms, which otherwise look the same.
     show = ascii if composed != stripped else repr
     log.warning(
-        "%s name %s has %s, and each spelling is a separate %s: use %s on all controllers",
+        SPELLING_WARNING,
         noun,
         show(vm),
         " and ".join(cause for cause, applies in causes.items() if applies),

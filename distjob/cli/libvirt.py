@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import click
 
 from distjob._util import clock
+from distjob._util.validation import SPELLING_WARNING
 from distjob.cli.advice import AdvisingGroup
 from distjob.cli.libvirt_agent import agent, hook_settings_option, host_option
 from distjob.cli.libvirt_exec import exec_
@@ -150,7 +151,7 @@ def sync(
     mute_controller_warnings()
     mute_evictions()
     # A late start looks for a hold under other spellings of the UUID on purpose.
-    mute(lambda record: "each spelling is a separate" in str(record.msg))
+    mute(lambda record: record.msg is SPELLING_WARNING)
     settings = HostSettings(read_variables(hook_settings or SETTINGS_FILE))
     identity = Identity(host) if host and remote else identify(settings, host)
     store = settings.store(source)

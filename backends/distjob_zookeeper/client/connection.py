@@ -164,7 +164,7 @@ class Connection(Requester):
         # The server closed the connection before the handshake.
         if logger.last_message.endswith(("socket connection broken", "reset by peer")):
             advice = CLOSED_BY_SERVER_ADVICE
-        elif logger.last_message.endswith("during the login"):
+        elif logger.login_interrupted:
             advice = "check the network; ZooKeeper 3.5 also does this after a wrong SASL password"
         advice += self._last_warning() or " (no answer)"
         return StoreError(f"{self.where}: no connection within {seconds:.1f} s", advice)

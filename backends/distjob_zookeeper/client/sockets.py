@@ -59,6 +59,10 @@ _READ_SIZE = 65536
 """Bytes to read from the socket at once."""
 
 
+class _LoginInterrupted(KazooTimeoutError):  # type: ignore[misc]
+    """The server has closed the connection after the handshake, and before the end of the login."""
+
+
 class Transport:
     """The socket of one connection, with a read buffer and the time of the last read."""
 
@@ -115,7 +119,7 @@ class Transport:
                 raise
             data = b""
         if self._logging_in and not data:
-            raise KazooTimeoutError("the connection was closed during the login")
+            raise _LoginInterrupted("the connection was closed during the login")
         self._unparsed += data
         while len(self._unparsed) >= (end := 4 + int.from_bytes(self._unparsed[:4])):
             reply, self._unparsed = self._unparsed[:end], self._unparsed[end:]
@@ -376,6 +380,8 @@ class KazooLogger(logging.Logger):
         super().__init__("distjob.zookeeper.kazoo", logging.WARNING)
         self.last_message = ""
         """kazoo's last warning or error."""
+        self.login_interrupted = False
+        """Whether `last_message` reports a connection that was closed during the login."""
         self.auth_error = ""
         """kazoo's message about rejected credentials; empty if there was none."""
         self.addHandler(logging.NullHandler())
@@ -392,4 +398,5 @@ class KazooLogger(logging.Logger):
             self.auth_error = message
         if not message.startswith(("Transition", "Session has expired")):
             self.last_message = message
+            self.login_interrupted = any(type(a) is _LoginInterrupted for a in record.args or ())
         log.debug("kazoo: %s", message)
