@@ -24,7 +24,7 @@ from distjob.rules.queue import MAX_QUEUE_LENGTH, Record
 from distjob.rules.record import JobRecord
 from distjob.rules.status import JobStatus
 from distjob.rules.tail import wrapped_entry_for
-from distjob.rules.ticket import NO_EXTENSION, Eviction, Holder, Ticket
+from distjob.rules.ticket import NO_EXTENSION, Eviction, Holder, JobFields, Ticket
 
 MAX_NAMED_HOLDERS = 5
 """A message names this many holders. The error's ``blockers`` has all of them."""
@@ -80,7 +80,7 @@ class _ResourceKind(RecordKind):
     def log_entry(self, old: Record, new: Record, author: str, _max_queued: int) -> bytes | None:
         return wrapped_entry_for(old, new, author)
 
-    def job_name(self, ticket: Ticket) -> str:
+    def job_name(self, ticket: JobFields) -> str:
         return "shared" if terms_of(ticket).shared else "exclusive"
 
     def timeout_text(

@@ -134,7 +134,7 @@ class _PermitAdoption(Request, frozen=True, gc=False):
 
     bound_to: tuple[str, str] = ("", "")
     """The VM and the id of that job."""
-    may_replace: Callable[[str], bool] = bool
+    may_replace: Callable[[str], bool] = lambda _: True
     """Returns whether to take the permit from the owner that has this ticket id."""
 
     def edit(

@@ -86,7 +86,9 @@ def admit_at_once(state: ClientState) -> Op[None]:
         yield Admit(Priority.IMMEDIATE)
 
 
-def with_flow_control(state: ClientState, op: Op[T], is_nested: Callable[[], bool] = bool) -> Op[T]:
+def with_flow_control(
+    state: ClientState, op: Op[T], is_nested: Callable[[], bool] = lambda: False
+) -> Op[T]:
     """Run ``op``, and delay each of its requests until the window has a place for it.
 
     ``is_nested`` returns whether the caller has interrupted another operation in its thread, as a

@@ -19,7 +19,7 @@ from distjob.rules.keys import RecordKind
 from distjob.rules.messages import job_name, job_title, unadoptable_text
 from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
-from distjob.rules.ticket import NO_EXTENSION, Owner, Ticket, Verdict
+from distjob.rules.ticket import NO_EXTENSION, JobFields, Owner, Ticket, Verdict
 from distjob.rules.vm import VM
 
 
@@ -70,7 +70,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
     def job_name(self) -> str:
         """Return what is requested, such as ``modify``."""
-        return self.record_kind.job_name(self.ticket(Session("", 0.0, 0.0), Owner("", "", 0), 0.0))
+        return self.record_kind.job_name(JobFields(self.api, more=self.more))
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         """Return a ticket with a new id. ``wall`` is the wall-clock time of the request."""
@@ -119,6 +119,9 @@ class JobRequest(Request, frozen=True, gc=False):
         allows_abort = self.mask is None or Job.ABORT in self.mask
         return msgspec.structs.replace(self, abort_check=AbortCheck()) if allows_abort else self
 
+    def job_name(self) -> str:
+        return job_name(JobFields(self.api, self.job, self.agent, self.kind))
+
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         return Ticket(
             id=session.next_ticket_id(),
@@ -163,6 +166,9 @@ class AdoptRequest(Request, frozen=True, gc=False):
     """Adopt only the job that this ticket id selects (see `tickets_of`). Empty means any."""
     on_owner_loss: OnOwnerLoss = OnOwnerLoss.RELEASE
     """ORPHAN replaces the job's policy. RELEASE leaves it as it is."""
+
+    def job_name(self) -> str:
+        return job_name(JobFields(self.api, self.job, kind=self.kind))
 
     def ticket(self, session: Session, owner: Owner, wall: float) -> Ticket:
         ticket = super().ticket(session, owner, wall)

@@ -16,7 +16,7 @@ from distjob._util.keys import KeySpace
 from distjob.rules.fence import Origin
 from distjob.rules.queue import Record
 from distjob.rules.status import JobStatus
-from distjob.rules.ticket import Holder, Ticket
+from distjob.rules.ticket import Holder, JobFields, Ticket
 
 
 class Kind:
@@ -59,7 +59,7 @@ class RecordKind(Kind, ABC):
         """Return a log entry that brings ``old`` closer to ``new``, if one can; see tail.py."""
 
     @abstractmethod
-    def job_name(self, ticket: Ticket) -> str:
+    def job_name(self, ticket: JobFields) -> str:
         """Return what ``ticket`` requests, such as ``modify``."""
 
     @abstractmethod

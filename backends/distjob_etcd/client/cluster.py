@@ -91,7 +91,7 @@ class Cluster:
         """The current member, which gets every request first."""
         self._spares_expire_at = inf
         self._credentials = (settings.user, settings.password) if settings.user else None
-        self._user_metadata: Callable[[], Metadata] = tuple
+        self._user_metadata: Callable[[], Metadata] = lambda: ()
         self._token = ""
         self._login_lock = runtime.lock()
         self._refreshes: dict[Member, Attempt] = {}
