@@ -94,7 +94,7 @@ def _move(shard: Connection, key: Key[RangeKind]) -> None:
         if (yield from ranges.current_stage(state, session)) is Stage.RESERVED_NAMES:
             raise BackendUnavailable("the store was restored during the migration; run it again")
         index = partial(index_moved, state, session, key.name) if key.kind is PLACEMENT else None
-        return (yield from ranges.move(state, session, key, index))
+        return (yield from ranges.move_value_from_before_0_4_0(state, session, key, index))
 
     shard.runner.run(with_session(state, move))
 

@@ -7,6 +7,10 @@
   name. A writer first moves it, and then changes it in the range.
 - `Stage.RANGES`: the value is in the range.
 
+A store without ranges stays at the first stage. In any other store, a namespace is below the last
+stage only if a release before 0.4.0 has created it. The functions named ``before_0_4_0`` serve only
+the migration of such a namespace.
+
 Every write under a reserved name that counts was therefore made before the stage rose. The scan of
 ``distjob migrate`` begins after that, and finds them all. A later write under a reserved name never
 replaces a value in the range, and its author removes it. Older releases do not check the stage; the
@@ -62,16 +66,15 @@ def in_range(key: Key[RangeKind]) -> RangeKey:
 
 def read(state: ClientState, key: Key[RangeKind]) -> Op[Versioned]:
     """Return the value of ``key``, wherever it is. Its version is not valid for a commit."""
-    old = Versioned(ABSENT, None)
     if (yield from _first_stage(state, state.session)) is not Stage.RANGES:
         reserved = yield from read_value(key)  # first, because values move in this direction
         stage = yield from current_stage(state, state.session)
         if stage is Stage.RESERVED_NAMES:
             return reserved
         if stage is Stage.MOVING:
-            old = reserved
-    new = yield from read_value(in_range(key))
-    return old if new.value is None else new
+            return (yield from _read_or_value_from_before_0_4_0(key, reserved))
+    stored = yield from read_value(in_range(key))
+    return Versioned(ABSENT, None) if stored.value is None else stored
 
 
 def read_all(
@@ -124,13 +127,25 @@ def change(
             return result
         wrote_reserved = True
     if stage is Stage.MOVING:
-        yield from move(state, session, key, around_copy)
-    elif wrote_reserved and (late := (yield from read_value(key))).value is not None:
-        yield from commit_value(session, key, late.version, None)
+        yield from move_value_from_before_0_4_0(state, session, key, around_copy)
+    elif wrote_reserved:
+        yield from _undo_write_to_name_from_before_0_4_0(session, key)
     return (yield from operation(in_range(key)))
 
 
-def move(
+def _read_or_value_from_before_0_4_0(key: Key[RangeKind], reserved: Versioned) -> Op[Versioned]:
+    """Return the value in the range, or ``reserved`` if the value has not been moved yet."""
+    moved = yield from read_value(in_range(key))
+    return reserved if moved.value is None else moved
+
+
+def _undo_write_to_name_from_before_0_4_0(session: Session, key: Key[RangeKind]) -> Op[None]:
+    """Delete a value that this client wrote under its reserved name too late for the migration."""
+    if (late := (yield from read_value(key))).value is not None:
+        yield from commit_value(session, key, late.version, None)
+
+
+def move_value_from_before_0_4_0(
     state: ClientState, session: Session, key: Key[RangeKind], around_copy: AroundCopy | None
 ) -> Op[None]:
     """Move the value of ``key`` into its range, unless it has one there. From `Stage.MOVING` on.

@@ -103,7 +103,9 @@ class Cluster:
             yield STEP
             if self.server.scan():
                 index_moved = partial(ops.index_moved, state, state.session, VM)
-                yield from ranges.move(state, state.session, KEY, index_moved)
+                yield from ranges.move_value_from_before_0_4_0(
+                    state, state.session, KEY, index_moved
+                )
 
     def check(self, reader: ClientState) -> None:
         assert self.running <= set(self.run(ops.read(reader, VM)).hosts), "a claim is hidden"

@@ -30,7 +30,7 @@ def write(peer, value):
 
 
 def move(peer):
-    return peer.start(ranges.move, peer.state.session, VALUE, None)
+    return peer.start(ranges.move_value_from_before_0_4_0, peer.state.session, VALUE, None)
 
 
 def read_one(state):
