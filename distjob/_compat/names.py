@@ -51,6 +51,4 @@ def renamed(module: str, name: str) -> Any:
     target, _, new = path.rpartition(".")
     value = getattr(import_module(target), new)
     warn_deprecated(f"{module}.{name}", f"use {path}")
-    if module == "distjob.testing.memory":
-        return getattr(import_module("distjob._compat.memory"), name)
     return value

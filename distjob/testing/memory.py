@@ -480,4 +480,9 @@ class AsyncMemoryStore(OpenStore):
 
 
 if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+
+    def __getattr__(name: str) -> object:
+        value = old_names(__name__)(name)  # warns, or raises AttributeError
+        from distjob._compat import memory as wrappers
+
+        return getattr(wrappers, name, value)

@@ -13,6 +13,8 @@ import distjob
 
 ROOT = Path(__file__).parents[3]
 Graph = dict[str, set[str]]
+MEMORY_CYCLE = {"distjob.testing.memory", "distjob._compat.memory"}
+"""The memory store offers its deprecated classes, which are subclasses of its current ones."""
 
 
 def module_name(path: Path) -> str:
@@ -74,14 +76,15 @@ def is_within(module: str, *packages: str) -> bool:
 
 
 @pytest.mark.second_tier
-def test_no_import_cycle_at_run_time() -> None:
-    assert modules_in_cycles(project_graph(types=False)) == set()
+def test_only_import_cycle_at_run_time_is_that_of_the_memory_store() -> None:
+    assert modules_in_cycles(project_graph(types=False)) == MEMORY_CYCLE
 
 
 @pytest.mark.second_tier
-def test_no_import_cycle_through_compat_even_for_types() -> None:
-    in_cycles = modules_in_cycles(project_graph(types=True))
-    assert {module for module in in_cycles if is_within(module, "distjob._compat")} == set()
+def test_no_other_import_cycle_through_compat_even_for_types() -> None:
+    graph = project_graph(types=True)
+    graph = graph | {"distjob.testing.memory": graph["distjob.testing.memory"] - MEMORY_CYCLE}
+    assert not [name for name in modules_in_cycles(graph) if is_within(name, "distjob._compat")]
 
 
 @pytest.mark.second_tier
