@@ -89,6 +89,9 @@ AnyJobLike: TypeAlias = JobLike | AgentJob | AsyncJobLike | tuple[JobLike, Agent
 """A job of any kind. The strings "query" and "modify" mean sync jobs, not agent jobs."""
 OnOwnerLossLike: TypeAlias = OnOwnerLoss | Literal["release", "orphan"]
 
+NESTED_PREFIX = "nested step of "
+"""Starts the type of a nested job. Programs, metrics and stored histories rely on this spelling."""
+
 Mask = tuple[Job, ...]
 """The sync jobs that may begin while an async job runs, in the order of `Job`."""
 

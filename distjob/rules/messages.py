@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from distjob.rules.jobs import Job, Slot
+from distjob.rules.jobs import NESTED_PREFIX, Job, Slot
 from distjob.rules.optional_formats.operations import (
     acceptance_of,
 )
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 HOLD_API_PREFIX = "held by "
 """The ``api`` of a manual hold is this prefix followed by the user's name."""
-NESTED_PREFIX = "nested step of "
-"""Starts the type of a nested job. Programs, metrics and stored histories rely on this spelling."""
 MAX_NAMED_DELAYS = 3
 """A message names this many delays. The error's ``delays`` has more."""
 

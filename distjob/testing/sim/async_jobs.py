@@ -227,7 +227,8 @@ class AsyncJobWorker(Worker):
             call = self.checker.evictions.call_started(self.machine, vm, None, target)
             yield from self._run_force_call(call, admin.discard(self.state, vm, target))
         else:
-            yield from self.adopt(vm, kind_of(job), target)
+            assert job.kind is not None
+            yield from self.adopt(vm, job.kind, target)
 
     def _evict(self, vm: str) -> Op[None]:
         """Evict one or two holders or waiters that belong to other controllers."""
@@ -258,8 +259,3 @@ class AsyncJobWorker(Worker):
             return (yield from status(self.state, vm))
         except (BackendUnavailable, ClientClosed):
             return None
-
-
-def kind_of(job: JobStatus) -> AsyncJob:
-    """Parse the type of an async job from its display name, such as ``async backup``."""
-    return AsyncJob(job.job.removeprefix("async ").split(" + ")[0])

@@ -20,7 +20,7 @@ from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 from distjob.testing.engine.host import acquire
-from distjob.testing.sim.async_jobs import AsyncJobWorker, kind_of
+from distjob.testing.sim.async_jobs import AsyncJobWorker
 from distjob.testing.sim.machine import BACKGROUND_TASKS, Machine
 from distjob.testing.sim.profiles import FAULT_PERIOD
 from distjob.testing.sim.simulation import Simulation
@@ -139,7 +139,7 @@ def _clean_up(sim: Simulation, machine: Machine) -> Op[None]:
             discarded = yield from admin.discard(state, vm_status.vm)
             evictions.call_returned(call, {discarded.ticket})
         elif vm_status.long is not None:  # `long` is the VM's async job.
-            spec = AdoptRequest("", kind=kind_of(vm_status.long))
+            spec = AdoptRequest("", kind=vm_status.long.kind)
             yield from _begin_and_end(sim, machine, vm_status.vm, spec)
     for vm in sim.vms:
         yield from _begin_and_end(sim, machine, vm, _EXCLUSIVE_JOB)

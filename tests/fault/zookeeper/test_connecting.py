@@ -6,16 +6,18 @@ The fixture `open_zookeeper` opens a store, and `admin` is a plain kazoo client.
 from __future__ import annotations
 
 import socket
+import struct
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from socketserver import BaseRequestHandler, TCPServer
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from kazoo.security import make_acl
 
 from distjob._util import clock
-from distjob.errors import ConfigError, DistjobError
+from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.store import ABSENT, Committed
 from distjob.testing.contract import committed, receive_woken, try_until
 from distjob_zookeeper.layout import Layout
@@ -121,6 +123,26 @@ def test_sasl_accepts_only_the_right_password_and_survives_a_restart(
     node.kill()
     node.start()
     assert try_until(lambda: store.open_session(TTL, "again"))
+
+
+def test_connection_closed_during_the_login_mentions_the_password(open_zookeeper: Open) -> None:
+    """ZooKeeper 3.5 closes the connection instead of rejecting a wrong SASL password."""
+
+    class CloseAfterHandshake(BaseRequestHandler):
+        def handle(self) -> None:
+            self.request.recv(4096)
+            reply = struct.pack("!iiqi16sb", 0, 30_000, 1, 16, b"", 0)
+            self.request.sendall(struct.pack("!i", len(reply)) + reply)
+            self.request.recv(4096)
+
+    with TCPServer(("127.0.0.1", 0), CloseAfterHandshake) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        hosts = f"127.0.0.1:{server.server_address[1]}"
+        try:
+            with pytest.raises(BackendUnavailable, match="also does this after a wrong SASL"):
+                open_zookeeper(hosts, user="distjob", password=SECRET, auth="sasl", timeout=2.0)
+        finally:
+            server.shutdown()
 
 
 # -- TLS -----------------------------------------------------------------------------------------
