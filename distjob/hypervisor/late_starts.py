@@ -17,9 +17,15 @@ from distjob.hypervisor.incoming import state_folder
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
+from distjob.rules.jobs import AgentJob, Job
 from distjob.rules.optional_formats.work_labels import has_own_work
-from distjob.rules.status import JobStatus
+from distjob.rules.status import JobStatus, JobType, parse_job
 
+_QUERIES = (
+    JobType(Job.QUERY),
+    JobType(agent=AgentJob.QUERY),
+    JobType(Job.QUERY, agent=AgentJob.QUERY),
+)
 _NO_AGENT = "the agent does not answer"
 """A part of the lock driver's error; see data/lock_driver.c."""
 
@@ -114,7 +120,7 @@ def _names_of(domain: Any) -> list[str]:
 
 def _may_change_guest(job: JobStatus) -> bool:
     if job.alive:
-        return job.job not in ("query", "agent query", "query + agent query")
+        return parse_job(job.job) not in _QUERIES
     # A job without an owner may be from before the power cut. It keeps the guest off only if it is
     # a hold or half done. The phase of a job that is released with its owner does not count.
     return job.on_hold or has_own_work(job.kind, job.labels, job.phase if job.left else "")

@@ -60,7 +60,7 @@ class AsyncJob(StrEnum):
     START = "start"
     BACKUP = "backup"
     MAINTENANCE = "maintenance"
-    """A manual hold (``distjob hold``), which blocks other jobs until it is discarded."""
+    """Work that has no type in libvirt. A manual hold (``distjob hold``) also has this type."""
 
 
 class OnOwnerLoss(StrEnum):

@@ -2,7 +2,7 @@
 
 They are stored as ``{"labels": {KEY: VALUE}}`` in the extension data (``more``) of a *ticket*, the
 stored request for the job. Earlier releases preserve that data without reading it. A ticket without
-labels has no extension data.
+labels does not have this key.
 """
 
 from __future__ import annotations

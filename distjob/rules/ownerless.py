@@ -6,8 +6,9 @@ slot, its mask and its token until it is adopted or discarded.
 A *manual hold* is a maintenance job that was detached on purpose, and waits for an operator.
 
 Optional parts also leave jobs without an owner, to continue them later. Such a job has an
-*operation* in its extension data (see optional_formats/). It holds its slot and blocks other jobs
-like any other async job.
+*operation* in its extension data, which optional_formats/ encodes. It holds its slot and blocks
+other jobs like any other async job. This module has all that an operation changes for the lock: the
+job outlives its owners, has a ticket that lasts, and is not a manual hold.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from distjob.rules.jobs import AsyncJob
+from distjob.rules.jobs import AsyncJob, OnOwnerLoss
 from distjob.rules.labels import decode_labels
 from distjob.rules.optional_formats.operations import (
     note_loss_of_owner,
@@ -29,7 +30,12 @@ from distjob.rules.ticket import AsyncHolder, Holder, Left
 
 def lose_owner(job: AsyncHolder, left: Left, wall: float) -> AsyncHolder:
     """Return ``job`` as it is stored when its owner has detached it or has died."""
-    return note_loss_of_owner(msgspec.structs.replace(job, owner_gone=left), wall)
+    job = msgspec.structs.replace(job, owner_gone=left)
+    if (more := note_loss_of_owner(job, wall)) is None:
+        return job
+    # The job has an operation, which must be continued. So it outlives all of its later owners.
+    ticket = msgspec.structs.replace(job.ticket, on_owner_loss=OnOwnerLoss.ORPHAN)
+    return msgspec.structs.replace(job, ticket=ticket, more=more, outlives=True)
 
 
 def replicates_each_adoption(job: AsyncHolder) -> bool:

@@ -208,6 +208,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
         The record is unchanged after a refusal, and if it already contains the ticket.
         ``max_queued`` limits holders plus waiters (0: no limit); async and destroy jobs are exempt.
+
+        The protocol calls `promote` before each change, so a request overtakes no due waiter.
         """
         if self.holder_of(ticket.id):
             return Verdict.GRANTED, self
@@ -301,7 +303,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         ).promote(wall)
 
     def remove(self, ticket_ids: Collection[str], *, wall: float) -> Self:
-        """Remove these holders, waiters or orphans by force, together with their nested jobs."""
+        """Remove these holders, waiters or orphans with their nested jobs, to evict or discard."""
 
         def is_removed(ticket: Ticket) -> bool:
             return ticket.id in ticket_ids or ticket.parent in ticket_ids

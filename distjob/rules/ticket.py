@@ -148,7 +148,7 @@ class Left(StrEnum):
     DETACHED = "detached"
     """The owner gave up the job without ending it."""
     ORPHANED = "orphaned"
-    """The owner's session ended."""
+    """The owner's session ended, or it left a maintenance job that must not become a hold."""
 
 
 class Progress(
@@ -189,7 +189,11 @@ class AsyncHolder(Holder, frozen=True, gc=False, omit_defaults=True, forbid_unkn
     owner_gone: Left | None = msgspec.field(default=None, name="left")
     """Why the job has no owner; None while it has one."""
     outlives: bool = False
-    """Whether the job survives its owner's session. The owner sets this after the grant."""
+    """Whether the job survives its owner's session.
+
+    `async_job.confirm` sets this after the grant, if the ticket asks for it. It also becomes true
+    in `ownerless.lose_owner`, and stays true for all later owners.
+    """
 
 
 def becomes_orphan(job: Holder | Ticket) -> TypeGuard[AsyncHolder]:

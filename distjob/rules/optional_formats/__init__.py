@@ -1,9 +1,11 @@
 """The data that optional parts store in a VM's record. A review of the lock can skip this package.
 
 Workers, reservations and the libvirt wrapper keep their state in the extension data (``more``) of
-an async job. No rule that grants a job reads it. It is still part of the rules, because every
-client must maintain it, even one that uses none of these parts: the client that removes a dead
-session, for example, must store when a reserved job has lost its owner.
+an async job. This package encodes that state, and ownerless.py says what it means for the lock.
+
+The package is part of the rules because every client must maintain the data, even one that uses
+none of these parts. For example, the client that removes a dead session must store when a reserved
+job has lost its owner.
 
     operations.py    the state of accepted and of reserved jobs
     ticket_ids.py    how the ids of accepted and of reserved jobs differ from those of requests

@@ -14,7 +14,6 @@ from typing import Literal
 
 import msgspec
 
-from distjob.rules.jobs import OnOwnerLoss
 from distjob.rules.ticket import AsyncHolder, Holder, Left, with_fields
 
 
@@ -115,35 +114,18 @@ def with_acceptance(more: msgspec.Raw, accepted: Acceptance, **new: object) -> m
     return with_fields(more, **{_key_beside_0_5_0(accepted): accepted}, **new)
 
 
-def note_loss_of_owner(job: AsyncHolder, wall: float) -> AsyncHolder:
-    """Return a job that has just lost its owner, with its acceptance or its reservation updated.
+def note_loss_of_owner(job: AsyncHolder, wall: float) -> msgspec.Raw | None:
+    """Return the extension data of a job that has just lost its owner, or None if it is unchanged.
 
-    Any other job is returned as it is.
+    The first detach moves an acceptance or a reservation from the request into the job. A
+    reservation also stores the time of each loss.
     """
-    if job.owner_gone is Left.DETACHED:
-        job = _complete_acceptance(job)
-    return _leave_reservation(job, wall)
-
-
-def _complete_acceptance(job: AsyncHolder) -> AsyncHolder:
-    """Return a job that was just detached as an accepted one, if its request asks for that."""
-    if (accepted := acceptance_of(job.ticket.more)) is None:
-        return job
-    more = _let_0_4_0_abort(with_acceptance(job.more, accepted), accepted)
-    return msgspec.structs.replace(job, more=more, outlives=True)
-
-
-def _leave_reservation(job: AsyncHolder, wall: float) -> AsyncHolder:
-    """Return a job that has just lost its owner, with that time in its reservation, if it has one.
-
-    The first call, at the end of ``reserve``, also makes the job outlive all later owners.
-    """
-    if (reservation := find_reservation(job)) is None:
-        return job
-    left = msgspec.structs.replace(reservation, left_at=round(wall, 3))
-    more = _hide_from_0_8_0(with_fields(job.more, reserved=left), reservation)
-    ticket = msgspec.structs.replace(job.ticket, on_owner_loss=OnOwnerLoss.ORPHAN)
-    return msgspec.structs.replace(job, ticket=ticket, more=more, outlives=True)
+    if job.owner_gone is Left.DETACHED and (accepted := acceptance_of(job.ticket.more)):
+        return _let_0_4_0_abort(with_acceptance(job.more, accepted), accepted)
+    if reservation := find_reservation(job):
+        left = msgspec.structs.replace(reservation, left_at=round(wall, 3))
+        return _hide_from_0_8_0(with_fields(job.more, reserved=left), reservation)
+    return None
 
 
 def _let_0_4_0_abort(more: msgspec.Raw, accepted: Acceptance) -> msgspec.Raw:
