@@ -128,7 +128,10 @@ def _receive(state: ClientState, session: Session, timeout: float) -> Op[None]:
 
 
 def _start_due_work(state: ClientState, session: Session) -> Op[None]:
-    """Start the work on records that is due, except for kinds whose last batch is still running."""
+    """Start the work on records that is due, except for kinds whose last batch is still running.
+
+    Sets are sorted, so that a simulation with the same seed takes the same steps in each process.
+    """
     running = state.cleanup.batches
     if "removals" not in running:
         keys = state.cleanup.due_keys(state.clock.monotonic())
@@ -139,9 +142,10 @@ def _start_due_work(state: ClientState, session: Session) -> Op[None]:
     if "progress" not in running:
         now = state.clock.monotonic()
         jobs = [held for held in state.holdings.with_pending_progress if held.progress_due <= now]
+        jobs.sort(key=lambda held: held.ticket.id)
         yield from _for_each(state, "progress", partial(flush_progress, state), jobs)
     if "reads" not in running:
-        keys = list(state.holdings.needs_read)
+        keys = sorted(state.holdings.needs_read, key=lambda key: key.stored)
         yield from _for_each(state, "reads", partial(_check_held_jobs, state), keys)
 
 

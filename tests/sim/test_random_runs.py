@@ -9,6 +9,9 @@ some tests need no assertion of their own.
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
@@ -176,3 +179,14 @@ def test_invariants_hold_when_close_takes_the_path_for_many_records(
 def test_same_seed_gives_the_same_run(profile: str, seed: int) -> None:
     first, second = run(seed, profile), run(seed, profile)
     assert (first.stats, first.steps, first.now) == (second.stats, second.steps, second.now)
+
+
+@pytest.mark.second_tier
+def test_same_seeds_give_the_same_counts_in_other_processes() -> None:
+    """The order of a set differs between processes, so no step may depend on it."""
+    command = [sys.executable, "-m", "distjob.testing.sim.world", "--profile=cut", "--count=100"]
+    outputs = {
+        subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": str(number)})
+        for number in range(3)
+    }
+    assert len(outputs) == 1
