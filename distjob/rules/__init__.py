@@ -19,7 +19,7 @@ These files store a record, and notify its waiters:
     shards.py            which store has a VM's record
     wakeups.py           which sessions a waiter watches, and which a commit wakes
 
-The other files only describe jobs, or encode their data. A review of the lock can skip them:
+The other files describe jobs, or serve the optional parts. A review of the lock can skip them:
 
     status.py            the public descriptions of holders and waiters
     messages.py          the texts of errors, with delays.py (where a waiter's time went)

@@ -8,7 +8,8 @@ A *manual hold* is a maintenance job that was detached on purpose, and waits for
 Optional parts also leave jobs without an owner, to continue them later. Such a job has an
 *operation* in its extension data, which optional_formats/ encodes. It holds its slot and blocks
 other jobs like any other async job. This module has all that an operation changes for the lock: the
-job outlives its owners, has a ticket that lasts, and is not a manual hold.
+job outlives its owners, has a ticket that lasts, is not a manual hold, and may need the replicas
+for an adoption.
 """
 
 from __future__ import annotations
