@@ -34,7 +34,7 @@ class Withdrawal(NamedTuple):
     before: Record
     """The record before the tickets were removed."""
     abandoned: frozenset[str]
-    """The ids of the abandoned tickets that are gone after the edit, or were gone before it."""
+    """The ids of the abandoned tickets that the edit has removed, or has not found."""
     spared: bool
     """A timed-out waiter stays in the queue, because there is room for it."""
 
@@ -89,8 +89,13 @@ def _withdraw(
         return new, Withdrawal(record, frozenset(abandoned), bool(spared))
 
     while True:
+        earlier = state.cleanup.pending_on(key)
         update = yield from update_record(state, session, key, edit, deadline=deadline, ended=ended)
-        state.cleanup.mark_removed(key, update.result.abandoned)
+        removed = update.result.abandoned
+        if not update.committed:
+            # A read can be older than the grant of a ticket that was abandoned during the update.
+            removed = removed.intersection(earlier)
+        state.cleanup.mark_removed(key, removed)
         if not update.result.spared:
             return update
 

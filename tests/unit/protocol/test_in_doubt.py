@@ -283,6 +283,24 @@ def test_read_is_repeated_if_a_commit_became_in_doubt_meanwhile(
     assert not state.cleanup.pending
 
 
+def test_ticket_abandoned_during_a_read_is_not_removed_by_that_read(state, session) -> None:
+    """The store may have answered the read before it applied the commit that adds the ticket."""
+    request, granted = start_request(state, session)
+    # Housekeeping does not wait for the local lock, which the request has.
+    cleanup = Stepper(withdraw_tickets(state, session, KEY, clock.monotonic(), 5.0))
+    assert cleanup.answer(None) == Read(KEY)
+    assert request.answer(Committed(7)) is None
+    state.schedule_cleanup(KEY, granted.sync.ticket.id)  # the caller is interrupted
+    assert cleanup.answer(Versioned(ABSENT, None)) is None
+    assert list(state.cleanup.pending_on(KEY)) == [granted.sync.ticket.id]
+
+    cleanup = Stepper(withdraw_tickets(state, session, KEY, clock.monotonic(), 5.0))
+    commit = cleanup.answer(Versioned(7, encode(granted)))
+    assert (commit.expected, commit.value) == (7, None)
+    assert cleanup.answer(Committed(8)) is None
+    assert not state.cleanup.pending
+
+
 def test_settle_resolves_only_commits_that_were_in_doubt_before_it(
     state: ClientState, session: Session
 ) -> None:
