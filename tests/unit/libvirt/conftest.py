@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 from contextlib import closing
 from importlib import import_module
@@ -15,6 +16,18 @@ from support.libvirt_guest import GONE, Guest
 from support.libvirt_install import Program, open_program
 from support.servers import require_libvirt
 from support.wrappers import APIS, Controller
+
+
+@pytest.fixture(autouse=True)
+def _no_automatic_collection() -> Iterator[None]:
+    """Keep the garbage collector from erasing libvirt's errors.
+
+    Freeing a libvirt object resets the thread's last error. If a collection does that just after a
+    call has failed, libvirt-python raises an error without a code or a cause, also without distjob.
+    """
+    gc.disable()
+    yield
+    gc.enable()
 
 
 @pytest.fixture
