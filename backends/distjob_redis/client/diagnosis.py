@@ -38,15 +38,19 @@ def diagnose(error: Exception, address: Address, url: Url, timeout: float) -> St
     name = f"{address[0]}:{address[1]}"
     if url.tls and is_timeout(error) and _ping(address, timeout).startswith((b"+", b"-")):
         return TLS.mismatch(server_uses_tls=False).fault(f"Redis at {name}", FaultKind.LOST)
-    if isinstance(error, InvalidResponse):  # its text has only the first byte of the reply
-        outage = proxy_outage(_ping(address, timeout, url if url.tls else None))
-        return outage and StoreError(f"Redis at {name}: {outage[0]}", outage[1], why=FaultKind.LOST)
-    if to_fault(error, name, tls=url.tls).advice not in ("", CLOSED_ADVICE):
+    is_invalid = isinstance(error, InvalidResponse)  # its text has only the reply's first byte
+    if not is_invalid and to_fault(error, name, tls=url.tls).advice not in ("", CLOSED_ADVICE):
         return None  # the cause is known
+    # A proxy replies and closes the connection. The client may have noticed only the close.
+    reply = _ping(address, timeout, url if url.tls else None)
+    if outage := proxy_outage(reply):
+        return StoreError(f"Redis at {name}: {outage[0]}", outage[1], why=FaultKind.LOST)
+    if is_invalid:
+        return None
     if url.tls:
         fault = to_fault(_handshake(address, url, timeout) or error, name, tls=True)
         return fault if fault.permanent else None
-    if (reply := _ping(address, timeout)).startswith((b"-DENIED", b"-ERR max number")):
+    if reply.startswith((b"-DENIED", b"-ERR max number")):
         first_sentence = reply[1:].decode(errors="replace").split(".")[0].strip()
         return to_fault(ResponseError(first_sentence), name)
     if not reply.startswith((b"+", b"-")):

@@ -26,6 +26,8 @@ import distjob
 import distjob.aio
 from distjob.errors import BackendUnavailable, ConfigError, DistjobError
 from distjob.testing.tcp_proxy import Proxy
+from distjob_redis.client.diagnosis import diagnose
+from distjob_redis.url import parse_url
 from support.backends.redis import SECRET, assert_password_hidden, run_command
 from support.backends.redis_tls import OwnServer
 from support.connect_errors import documented
@@ -153,6 +155,18 @@ def test_http_503_from_a_proxy_is_an_outage(expect: Expect, tmp_path: Path) -> N
     ca.cert_pem.write_to_path(ca_file := str(tmp_path / "ca.crt"))
     with listener(reply, context) as address:
         expect(BackendUnavailable, advice, url=f"rediss://{address}", ca_file=ca_file)
+
+
+@pytest.mark.parametrize("scheme", ["redis", "rediss"])
+def test_http_503_is_found_if_the_client_has_seen_only_the_close(scheme):
+    """The proxy's close can make a write fail before the client has read the reply."""
+    ca, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("127.0.0.1").configure_cert(context)
+    reply = b"HTTP/1.1 503 Service Unavailable\r\n\r\n"
+    with listener(reply, context if scheme == "rediss" else None) as address:
+        url = parse_url(f"{scheme}://{address}")
+        closed = redis.ConnectionError("Connection closed by the server before write")
+        assert "a proxy answers HTTP 503" in str(diagnose(closed, (url.host, url.port), url, 10))
 
 
 def test_protected_mode_is_a_configuration_error(expect: Expect) -> None:
