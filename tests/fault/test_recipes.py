@@ -67,7 +67,7 @@ def test_celery_example_finishes_its_tasks_and_closes_its_client_in_every_pool(
         finally:
             worker.kill()
         assert jobs.list() == []
-    assert [text.partition(" by ")[0] for text in results] == [f"vm-{n} is {n}" for n in range(5)]
+    assert results == [f"resized vm-{n} to {n} GiB" for n in range(5)]
     assert "never closed" not in log.read_text()
 
 
