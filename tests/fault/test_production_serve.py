@@ -43,7 +43,7 @@ def write_context(folder):
 def test_container_reads_the_installed_secrets(tmp_path):
     name, port, etc = f"{name_of_this_run()}-serve", free_port(), tmp_path / "etc"
     [install] = blocks_of(GUIDE, "Install the settings")
-    [start] = blocks_of("howto/services.md", "Containers and Kubernetes")
+    [start] = blocks_of("howto/deploy-controller.md", "Containers and Kubernetes")
     # This machine's groups, /etc and port 8642 stay untouched.
     install = re.sub(r"groupadd .*\n", "", install).replace("-g distjob", f"-g {os.getgid()}")
     start = start.replace(" /etc/distjob", f" {etc}").replace(":8642:", f":{port}:")

@@ -66,7 +66,7 @@ def test_controller_serve_and_hook_share_the_settings(boot: Callable[..., Contai
     await_unit("distjob-serve", fetch("/readyz"))
 
     host.write("/usr/bin/controller", CONTROLLER)
-    [controller] = blocks_of("howto/services.md", "systemd")
+    [controller] = blocks_of("howto/deploy-controller.md", "systemd")
     host.run(f"chmod 755 /usr/bin/controller; cd /srv; {controller}")
     await_unit("controller", f"{fetch('/v1/vms')} | grep vm-42")
 
