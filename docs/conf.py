@@ -29,7 +29,8 @@ sys.path[:0] = [str(ROOT), str(ROOT / "docs")]
 project = "distjob"
 author = copyright = "The distjob authors"  # noqa: A001  # Sphinx reads it under this name
 release = version = distjob.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "api_links"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions += ["api_links", "generated"]  # in this folder
 suppress_warnings = ["misc.highlighting_failure"]  # some JSON and YAML examples are incomplete
 linkcheck_timeout = 20
 
