@@ -182,6 +182,25 @@ class Domains:
     def defineXML(self, conn: ConnectionLike, xml: str, flags: int = 0) -> Domain:  # noqa: N802
         """Define a persistent domain, or replace its definition, under a ``modify`` job.
 
+        The call raises `StaleDefinition` in three cases, as does libvirt's own ``defineXML`` under
+        `install` or ``distjob libvirt exec``. Read the XML again, and repeat the call.
+
+        - You read the XML, another caller adds a disk, and you define your edit, which would remove
+          that disk.
+        - Another caller undefines the domain while your call waits.
+        - You read the XML, and another caller adds a disk while one of your calls waits. You read
+          again, but define an edit of the *first* XML. This is refused only once, because you may
+          intend to remove the disk.
+
+        distjob compares the persistent definition with the latest ``XMLDesc`` of your thread or
+        task, or else of your process. It remembers the reads of the last 10,000 domains. Your
+        process's own changes cause no refusal, unless two threads each read the XML and then both
+        define it. A child process counts as another caller. If you read the XML and then begin a
+        block job, such as ``blockCommit``, one change of the backing chains counts as your own.
+
+        Nothing is compared if you have not read the XML through the same URI, have undefined the
+        domain yourself, or read and define in one ``dom.job`` block.
+
         Args:
             conn: The ``libvirt.virConnect`` of the host.
             xml: The domain XML, as for `createXML`.
@@ -444,11 +463,41 @@ class Domain(Part):
         job. If libvirt may still be working after that, or after an exception or an interruption of
         the wait, the job is detached again instead of ended.
 
-        The block's first long call resumes the same call of an earlier owner. A migration follows
-        the transfer that still runs, returns if the guest has arrived, and starts again otherwise.
-
         Only the source can abort a migration. On the destination, an abort request therefore ends
         the exit's wait, and `Domains.reconcile` on the source forwards it.
+
+        The block's first long call resumes the same call of an earlier owner. It checks what has
+        become of that owner's last call:
+
+        - If libvirt still runs the earlier call, the repeated call waits for it, reports its
+          progress and forwards abort requests.
+        - If libvirt has moved the guest to the same target, or has finished a managed save, save to
+          a new file, start, restore, named snapshot or snapshot deletion with the same arguments,
+          the call returns as a success.
+        - If libvirt runs another job, such as one of ``virsh``, the call waits for ``wait``, never
+          aborts that job, and then raises `JobTimeout`.
+        - In any other case, the call starts again, as a dump, revert, unnamed snapshot or backup
+          does.
+
+        libvirt may refuse a call that starts again, for example because the first call has already
+        created the target file or the checkpoint. A push backup then returns as a success if a
+        backup has succeeded since the first call. After any other refusal, the call raises
+        `OutcomeUnknown`, unless the first call is known to have failed. Check the result yourself,
+        and discard the job. For example, a save onto an existing file leaves no proof that the file
+        is new.
+
+        The same rules apply if the owner died just after its call had returned, provided that the
+        job is a worker's or has ``on_error="detach"``. Calls other than migrations and saves must
+        have been made in a block.
+
+        distjob sees the effect of a call, but not who caused it. If your start fails and an
+        operator runs ``virsh start``, the repeated call returns as a success. If the target file
+        already existed, distjob can likewise take another tool's backup for yours, or, outside a
+        block, another tool's save.
+
+        If a migration has undefined the guest on its source, only the libvirt hook's claims can
+        show that the guest has arrived. Without a claim, the repeated call raises `WrongHost`: make
+        it again on the target's domain.
 
         Args:
             kind: The expected type of the async job.

@@ -200,6 +200,18 @@ def step(
     changes the VM inside the ``try`` whose cleanup undoes it. The worker finishes the rollback that
     you wrote, and cannot know of a missing one.
 
+    A later attempt gets a stored error as an exception of the same class. distjob rebuilds the
+    exception without calling your class's constructor:
+
+    - `JobFailed`, or a subclass, has the same text, and the attributes that are small JSON values.
+    - If the handler's own ``asyncio.timeout`` has expired, the step raises `TimeoutError` at once,
+      without waiting again.
+    - Any other error has the same arguments and attributes. Strings and bytes are cut to a length
+      of 1000; other large or non-JSON values become None or ``[]``.
+    - If the error's class is not imported in this worker, or the rebuilt exception would have
+      another text, the step raises `JobFailed` instead, or `TimeoutError` if the class derives from
+      that.
+
     Args:
         job: The handler's job.
         name: A name that no other step of the job has, of at most 255 printable characters. It
