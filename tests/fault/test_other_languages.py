@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from pathlib import Path
 from subprocess import PIPE
@@ -12,7 +11,7 @@ import pytest
 
 import distjob
 
-PAGE = Path(__file__).parents[2] / "docs" / "howto" / "other-systems.md"
+RECIPE = Path(__file__).parents[2] / "docs" / "examples" / "scripts" / "with-job.mjs"
 PROGRAM = """
 const work = async (fence, lost) => {
   console.log(fence);
@@ -26,8 +25,7 @@ process.exit();
 
 @pytest.mark.parametrize("event", ["done", "busy", "evicted", "killed"])
 def test_program_holds_a_job_through_the_command(start, tmp_path, event):
-    [recipe] = re.findall(r"```text\n(import \{ spawn.*?)```", PAGE.read_text(), re.DOTALL)
-    (tmp_path / "main.mjs").write_text(recipe + PROGRAM)
+    (tmp_path / "main.mjs").write_text(RECIPE.read_text() + PROGRAM)
     config = tmp_path / "distjob.yaml"
     config.write_text(f"sqlite: {{path: {tmp_path / 'jobs.db'}}}\njob: {{wait: 1}}\n")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

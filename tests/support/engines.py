@@ -1,4 +1,4 @@
-"""Run the programs of docs/howto/engines.md on real engines, with the guide's commands."""
+"""Run the programs of docs/howto/engines.md on real engines, with the manual's commands."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ UNWRAPPED = "unwrapped"
 
 
 def command_with(words, memory=8):
-    """Return the guide's only command that contains ``words``, for a resize to ``memory`` GiB."""
-    lines = (DOCS / "howto" / "engines.md").read_text().splitlines()
+    """Return the manual's only command that contains ``words``, for a resize to ``memory`` GiB."""
+    pages = DOCS / "howto" / "engines.md", EXAMPLES / "README.md"
+    lines = [line for page in pages for line in page.read_text().splitlines()]
     [line] = [b for a, b in itertools.pairwise(lines) if a == "```sh" and words in b]
     program, *arguments = shlex.split(line.replace(" 8", f" {memory}"))
     programs = {"python": [sys.executable], "celery": [sys.executable, "-m", "celery"]}

@@ -1,6 +1,6 @@
-"""Stop and kill the handlers of docs/howto/drain.md at each step.
+"""Stop and kill the handlers of docs/examples/drain at each step.
 
-The code is that of docs/examples/drain, which the guide prints. `FOR_THREADS` derives its twin.
+The example's README prints that code. `FOR_THREADS` derives its twin.
 QEMU needs seconds for each start, so most resizes and drains run on libvirt's test driver.
 """
 

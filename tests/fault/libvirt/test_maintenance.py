@@ -1,4 +1,4 @@
-"""The handlers of docs/howto/drain.md, on three hosts with the hook, the driver and sync."""
+"""The handlers of docs/examples/drain, on three hosts with the hook, the driver and sync."""
 
 from __future__ import annotations
 

@@ -10,6 +10,7 @@ import sys
 
 from support.recipes import stall_copy
 from support.recipes.command import Command
+from support.recipes.examples import SCRIPTS
 from support.recipes.recipe import SIGKILL
 from support.under_exec import GUEST
 
@@ -54,7 +55,7 @@ class BackupOfRunningGuest(Command):
     """
 
     name, platform = "backup.sh", "a real guest"
-    sources = ((PAGE, "./backup.sh web-1"), (PAGE, "# backup.sh"))
+    sources = ((PAGE, "./backup.sh web-1"), (f"{SCRIPTS}/backup.sh", "# backup.sh"))
 
     def __init__(self, scene, folder="backups"):
         super().__init__(scene)

@@ -13,6 +13,7 @@ import click
 from distjob.cli.app import cli
 
 ROOT = Path(__file__).parents[3]
+SCRIPTS = "docs/examples/scripts"
 FENCED = re.compile(r"(?ms)^( *)```[^\n]*\n(.*?)^\1```$")
 COMMAND = re.compile(r"\bdistjob (?:--config \S+ )?(?:run|adopt|libvirt exec) .*?-- ")
 """A command line that runs another command under a job."""
@@ -42,7 +43,7 @@ def _commands(text):
 
 
 def _in_block(text):
-    if text.startswith("#!"):  # the manual prints a script only to run it with a job
+    if text.startswith("#!"):  # the manual has a script only to run it with a job
         return [text]
     return _commands(text) or ([text] if USES_JOB.search(text) else [])
 
@@ -59,6 +60,8 @@ def _in_file(path):
     text = path.read_text()
     if path.suffix in (".md", ".rst"):
         return list(_in_page(text))
+    if path.parent == ROOT / SCRIPTS:
+        return _in_block(text)
     return _commands(text) or ([text] if USES_JOB.search(text) else [])
 
 

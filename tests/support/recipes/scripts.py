@@ -9,7 +9,7 @@ from uuid import uuid4
 
 from support.recipes.backup_script import BackupOfRunningGuest, BackupOfStoppedGuest
 from support.recipes.command import Command
-from support.recipes.examples import examples
+from support.recipes.examples import SCRIPTS, examples
 from support.recipes.recipe import ABORT, FAILURE, SIGKILL, SIGTERM, NoRecipe
 from support.recipes.scene import TIMEOUT
 from support.servers.plan import skip_missing
@@ -76,7 +76,7 @@ class Proxmox(OnStub):
 
 class KubeVirt(OnStub):
     name, platform, vm = "KubeVirt", "a stub of kubectl", "prod/vm-42"
-    sources = ((OTHER_SYSTEMS, "./migrate.sh"), (OTHER_SYSTEMS, "kubectl create"))
+    sources = ((OTHER_SYSTEMS, "./migrate.sh"), (f"{SCRIPTS}/migrate.sh", "kubectl create"))
 
     def __init__(self, scene):
         super().__init__(scene)
@@ -132,7 +132,7 @@ def readers_script(*sources):
 
 class Node(OnStub):
     name, platform, vm = "Node.js", "a stub of the reader's work", "vm-42"
-    sources = ((OTHER_SYSTEMS, "withJob"),)
+    sources = ((f"{SCRIPTS}/with-job.mjs", "withJob"),)
     interruptions = (ABORT, SIGTERM, SIGKILL, FAILURE)  # the recipe sets no time limit
     PROGRAM = """
     import { execFile } from "node:child_process";
