@@ -66,13 +66,15 @@ def adopt(
     \b
         distjob adopt vm-42 migration-out -- ./finish-migration.sh vm-42
 
-    The job must have no owner (see "distjob ls --orphans"). COMMAND runs as under "distjob run".
-    It also gets DISTJOB_PHASE and DISTJOB_PROGRESS, as last set by the previous owner, and
-    DISTJOB_ABORT, the reason of a pending abort request.
+    The job must have no owner (see "distjob ls --orphans"). COMMAND runs as under "distjob run". It
+    also gets DISTJOB_PHASE and DISTJOB_PROGRESS (a number), as last set by the previous owner, and
+    DISTJOB_ABORT, the reason of a pending abort request. Each of these three can be empty. Only a
+    new abort request stops COMMAND.
 
     If COMMAND exits with 0, the job ends, even if it was a manual hold or is reserved. Otherwise
     the job is detached again, and keeps its phase. It also stays if this process is killed. The
-    job's permits in resources pass to COMMAND, and stay taken until the job ends.
+    job's permits in resources pass to COMMAND, and stay taken until the job ends. The steps of a
+    reserved job wait for COMMAND, and are refused once the job has ended.
 
     Exit codes: as for "distjob run"; 1 if there is no such job, --ticket names another job, or
     the job still has an owner.

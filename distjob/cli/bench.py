@@ -105,7 +105,11 @@ def bench(
 
     Without a MEASURE, all but fleet run, which takes about ten minutes. This machine and the server
     should otherwise be idle. The benchmark uses a temporary namespace and removes its data
-    afterwards. docs/explanation/benchmarks.md explains the results.
+    afterwards. docs/explanation/benchmarks.md explains the results. --peers and --plot need the
+    extra "bench".
+
+    Three names differ in the file of --json: "contention" is "play", "burst" is "herd", and "/
+    baseline" is "/ yardstick".
 
     The exit code is 1 if distjob could not be measured. The output gives the reason.
     """

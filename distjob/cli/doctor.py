@@ -60,6 +60,14 @@ def doctor(source: Source, as_json: bool, strict: bool, host: bool) -> None:
 
     Connects, measures the round-trip time, checks the server's configuration, reads all records,
     and hands a job from one client to another on a VM with a random name. Leaves no data behind.
+    You can run doctor in production.
+
+    Settings without store_id get a WARNING, unless the store is an SQLite file, or has only
+    loopback addresses or Unix sockets. If such an address is a proxy or a tunnel to another
+    machine, you still need store_id.
+
+    With --host, doctor first checks this libvirt host's hook, timer, lock driver and claims. It
+    then checks the hook's store, which needs store_id even if it is local.
 
     Exit codes: 0 on success; 1 if a finding is DANGER (with --strict, also WARNING); 75 if the
     store is unreachable; 78 if the settings are invalid.

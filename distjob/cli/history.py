@@ -66,9 +66,18 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
 
     TIME is a time of day (03:12), a day (yesterday, 2026-12-25), both, or the time before now (2h).
     It is local time unless it ends with a zone (03:12Z). It covers its last digit: 03:12 is a whole
-    minute. You can paste a time from distjob, date, systemctl or journalctl.
+    minute. You can paste a time from distjob, date, systemctl or journalctl. Months and weekdays
+    can be in English, German, French, Spanish, Italian, Portuguese, Dutch, Chinese or Japanese. In
+    other languages, use "date -Is".
 
-    If stdout is not a terminal, the output is tab-separated, for scripts.
+    A reservation has one line for the operation, with its end, and one line for each step. A step
+    is "ended" when it has given the job back, which does not mean that it has succeeded. It is
+    "orphaned" if its process died, and "lost" if the job was evicted during the step. A step that
+    has reached its time limit is "detached", with that reason, until the next step begins. With the
+    history off, only the operations and the present jobs are shown.
+
+    On a terminal, the column "time" is the time of the request. If stdout is not a terminal, the
+    output is tab-separated, for scripts.
 
     Exit codes: 0 on success, even if no job is found; 1 if the history is off.
     """

@@ -103,6 +103,9 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
     For a libvirt guest, give the UUID from "virsh domuuid". A hold on its name may not protect the
     guest.
 
+    Warning: A hold does not stop libvirt's autostart. Before work on a disk, run "virsh autostart
+    --disable", or a reboot of the host starts the guest on the half-changed disk.
+
     Exit codes: 0 on success; 1 if VM is already on hold; 75 if a running job did not end in time.
     """
     phase = check_label(

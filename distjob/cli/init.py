@@ -36,12 +36,18 @@ def init(source: Source, force: bool) -> None:
     store, and one that has lost its data.
 
     With store_id, this writes that identity into a namespace that has lost it. It first waits for
-    one session.ttl, so that the leases that the store has forgotten expire. Never write one
-    identity into two stores that are both in use.
+    one session.ttl, so that the leases that the store has forgotten expire. Use the settings with
+    the longest TTL. In a Redis Cluster, all shards must be reachable.
+
+    Warning: After a loss of data, check the store's address before you run init. Never write one
+    identity into two stores that are both in use, or each can grant the same job.
 
     If no client is connected, this also raises the fencing tokens of etcd and ZooKeeper to this
-    machine's clock. Guards need that after a change of the store, or a restore of etcd. A restored
-    ZooKeeper ensemble can need more: follow the manual's steps for its restore.
+    machine's clock. Otherwise it says so on stderr, and still exits with 0. Guards need the raised
+    tokens after a change of the store, or a restore of etcd. A restored ZooKeeper ensemble can need
+    more: follow the manual's steps for its restore.
+
+    This command needs --config on a libvirt host, too.
 
     Exit codes: 0 on success; 75 if the store is unreachable; 78 if the settings are invalid, or if
     the namespace has a different identity and --force is not given.

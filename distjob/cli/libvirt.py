@@ -139,11 +139,18 @@ def sync(
     For the others, it updates the progress and forwards an abort request to libvirt. It keeps and
     reports a maintenance block, or a block with a phase, because that may be half done.
 
-    The host's name and the store are those of the hook's settings, unless options give them.
+    The host's name and the store are those of the hook's settings, unless options give them. sync
+    ignores LIBVIRT_DEFAULT_URI, because that may name another host's daemon. A remote daemon needs
+    --host besides --connect.
+
+    With LIBVIRT_AUTOSTART=0, sync starts a stopped libvirt daemon only to repeat a pending start.
+    It exits with 75 if guests are running while the daemon is stopped.
 
     Exit codes: 0 on success; 3 if a guest of this host is stranded, runs unknown to libvirt or was
-    kept off after a boot, or another host also claims it, or has the same name; 65 if the placement
-    of a guest is unreadable; 75 if the store or libvirt is unreachable.
+    kept off after a boot, or another host also claims it outside a migration, or has the same name;
+    65 if the placement of a guest is unreadable; 75 if the store or libvirt is unreachable. The
+    exit code is also 3 if sync cannot tell whether a claimed guest has stopped, as on a remote
+    host, and therefore keeps the claim.
     """
     remote = urlsplit(uri).hostname
     if host is None and remote:

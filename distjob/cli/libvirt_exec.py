@@ -57,6 +57,9 @@ def exec_(command: tuple[str, ...], keepalive: KeepAlive | None, source: Source)
     This applies to every Python process below COMMAND, from its import of libvirt. If no store is
     named, or that Python cannot import distjob, its changing calls are refused.
 
+    COMMAND runs in place of this process. It and its children get the options in DISTJOB_CONFIG,
+    DISTJOB_EXEC_STORE and DISTJOB_EXEC_KEEPALIVE.
+
     It does not reach programs in other languages (virsh, Go), commands behind sudo, "python -I", or
     another host. Use "distjob run" for those.
 

@@ -165,7 +165,8 @@ def stop_options(command: F) -> F:
         type=Seconds(),
         metavar="S",
         callback=require_positive,
-        help="Time from SIGTERM to SIGKILL.",
+        help="Time from SIGTERM to SIGKILL. Default: a fifth of the TTL, but no SIGKILL after an"
+        " abort. With any value, COMMAND is killed before the lease is lost.",
     )
     return kill_after(leave_running(command))
 
@@ -434,7 +435,7 @@ hold_option = click.option(
     default=math.inf,
     callback=_check_hold,
     metavar="S",
-    help="Stop COMMAND after S.",
+    help="Stop COMMAND after S. Default: no time limit.",
 )
 ticket_option = click.option(
     "--ticket",

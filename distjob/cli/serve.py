@@ -34,6 +34,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
     default="127.0.0.1",
     show_default=True,
     envvar="DISTJOB_SERVE_HOST",
+    show_envvar=True,
     help="The address to listen on.",
 )
 @click.option(
@@ -43,12 +44,14 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
     default=8642,
     show_default=True,
     envvar="DISTJOB_SERVE_PORT",
+    show_envvar=True,
     help="The port to listen on; 0 picks a free one.",
 )
 @click.option(
     "--tokens",
     type=InputPath(path_type=Path),
     envvar="DISTJOB_SERVE_TOKENS",
+    show_envvar=True,
     metavar="FILE",
     help="The users who can abort, retry, discard and evict: one NAME TOKEN line per user.",
 )
@@ -59,8 +62,10 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
     type=Line(),
     multiple=True,
     envvar="DISTJOB_SERVE_ALLOW_HOST",
+    show_envvar=True,
     metavar="NAME",
-    help="A host name by which browsers reach this server; repeatable. localhost always works.",
+    help="A host name by which browsers reach this server; repeatable. localhost always works."
+    " In the variable, separate the names by commas or spaces.",
 )
 @click.option(
     "--every",
@@ -68,6 +73,7 @@ _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never boun
     default=0.5,
     show_default=True,
     envvar="DISTJOB_SERVE_EVERY",
+    show_envvar=True,
     metavar="S",
     help="Seconds between reads of the store while a browser is connected.",
 )
@@ -99,7 +105,8 @@ def serve(
     /readyz                   200 while the store can be read
 
     While the store is unreachable, the server reports the error and retries. The exit code is 0
-    after SIGTERM or Ctrl-C, 71 if the address cannot be bound, and 78 if the settings are invalid.
+    after SIGTERM or Ctrl-C, 71 if the address cannot be bound, and 78 if the settings or the tokens
+    are invalid.
     """
     try:
         from distjob.serve import server

@@ -31,9 +31,13 @@ def sweep(source: Source) -> None:
         distjob sweep
 
     A dead controller's job blocks nothing, because the next request on its VM removes it. Until
-    then, "distjob ls" shows it as "session ended". One of the running controllers sweeps about
-    once a minute; use this command when no controller is running. It does not remove the jobs of
-    live controllers, or async jobs without an owner and their permits.
+    then, "distjob ls" shows it as "session ended". One of the running controllers sweeps about once
+    a minute; use this command when no controller is running. It does not remove the jobs of live
+    controllers, or async jobs without an owner and their permits.
+
+    The command is needed only if all your controllers exit within two minutes, because running ones
+    sweep by themselves. It also removes the histories that have expired, and prints their number.
+    So run it daily if such controllers record a history or use reservations.
 
     Exit code: 0, even if there was nothing to remove.
     """

@@ -72,7 +72,8 @@ from distjob.rules.optional_formats.work_labels import (
     "--mask",
     type=EnumChoice(PLAIN_JOBS),
     multiple=True,
-    help="A sync job type to allow during the async job; can be repeated.",
+    help="A sync job type to allow during the async job; can be repeated. Default: query, destroy"
+    " and abort; a migration out of one VM has libvirt's mask.",
 )
 @click.option(
     "--on-owner-loss",
@@ -80,7 +81,12 @@ from distjob.rules.optional_formats.work_labels import (
     help="Whether the async job stays if COMMAND is killed or fails; see above for the default.",
 )
 @permit_options
-@click.option("--wait", type=Seconds(), metavar="S", help="How long to wait, in total.")
+@click.option(
+    "--wait",
+    type=Seconds(),
+    metavar="S",
+    help="How long to wait, for all jobs and permits together. Default: job.wait of the settings.",
+)
 @hold_option
 @stop_options
 @click.option("--api", default="", help="A name for the operation, shown to waiters.")
@@ -113,6 +119,8 @@ def run(
         distjob run vm-42 vm-43 --job query -- ./compare-disks.sh
         distjob run vm-42 --async maintenance --on-owner-loss orphan \\
             --shared template-7 -- ./clone.sh
+        distjob run vm-42 --async migration-out --on-owner-loss orphan \\
+            --limit host-a/out=2 --limit cluster/migrations -- ./migrate.sh
         distjob run --limit host-a/builds=10 -- ./build.sh
 
     A job is the right to work on a VM. Only one modifying job is granted at a time, across all
@@ -131,27 +139,34 @@ def run(
     and permits are held, and is stopped if one of them is lost. The permits end with the job, and
     stay taken while it stays without an owner.
 
-    COMMAND gets the variables DISTJOB_VM, DISTJOB_JOB, DISTJOB_SLOT, DISTJOB_TOKEN and
-    DISTJOB_FENCE. With several VMs, either all jobs are acquired or none. The variables are then
-    numbered in the order of the arguments (DISTJOB_VM_1, DISTJOB_VM_2, ...), and DISTJOB_COUNT is
-    the number of VMs.
+    COMMAND gets the variables DISTJOB_VM, DISTJOB_JOB, DISTJOB_SLOT, DISTJOB_TOKEN, DISTJOB_FENCE
+    and DISTJOB_TICKET. With several VMs, all jobs have the same type, and either all are acquired
+    or none. The variables then exist only with a number, in the order of the arguments
+    (DISTJOB_VM_1, DISTJOB_VM_2, ...), and DISTJOB_COUNT is the number of VMs.
 
     All processes of COMMAND are stopped before another controller can get the job, even if this
     process is killed or the store is unreachable. Work that they have started elsewhere (through
     systemd, docker or ssh) continues: protect the resource with "distjob guard admit".
 
     The job is held until the background processes of COMMAND have exited, too. To start a daemon,
-    give --leave-running. "distjob abort" sends SIGTERM to all processes of COMMAND.
+    give --leave-running. "distjob abort" sends SIGTERM to all processes of COMMAND. This process
+    prints the reason, and holds the job while they clean up. --kill-after limits the time for the
+    cleanup.
 
-    With --on-owner-loss orphan, the job stays without an owner if this process or COMMAND is killed
-    or stopped, or COMMAND fails. Check the VM, and then end the job with "distjob discard". For a
-    migration out of one VM this is the default, but after a failure only if the guest's placement
-    or LIBVIRT_DEFAULT_URI shows the source. "distjob libvirt sync" then ends the job, too.
+    With --on-owner-loss orphan, an async job on one VM stays without an owner if this process or
+    COMMAND is killed or stopped, or COMMAND fails. Check the VM, and then end the job with "distjob
+    discard". For a migration out of one VM this is the default, but after a failure only if the
+    guest's placement or LIBVIRT_DEFAULT_URI shows the source. "distjob libvirt sync" then ends the
+    job, too. --on-owner-loss release turns that default off.
 
-    Exit codes: that of COMMAND, or 128+N after signal N; 70 if the job was lost or aborted, --hold
-    expired, or the store did not confirm the job's end; 75 if the job did not begin in time; 77 if
-    the request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127
-    if it was not found.
+    Even with --on-owner-loss orphan, the job ends if COMMAND could not be started at all.
+
+    Exit codes: that of COMMAND, or 128+N if signal N has ended COMMAND, or this process while it
+    waited; 70 if the job was lost, about to be lost or aborted, --hold expired, background
+    processes were stopped, or the store did not confirm the job's end; 71 if no process could be
+    started; 75 if the wait timed out, the queue is full, or the store is unreachable; 77 if the
+    request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127 if
+    it was not found.
     """
     _check_job_options(vms, job, agent, kind, has_permits=bool(limit or shared or exclusive))
     _check_async_options(vms, kind, {"--mask": mask, "--on-owner-loss": on_owner_loss})

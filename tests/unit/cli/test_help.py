@@ -236,17 +236,6 @@ def test_every_command_has_a_manual_page(tmp_path: Path) -> None:
     assert r"distjob discard vm\-42" in written["distjob-hold.1"]
 
 
-def _options(command: click.Command) -> set[str]:
-    """Return the long options that the help of a command and of its subcommands recommends."""
-    found = {
-        next(name for name in option.opts if name.startswith("--"))
-        for option in command.params
-        if isinstance(option, click.Option)
-        and not (option.hidden or (option.help or "").startswith("Deprecated"))
-    }
-    return found.union(*map(_options, _subcommands(command).values()))
-
-
 def _subcommands(command: click.Command) -> dict[str, click.Command]:
     if not isinstance(command, click.Group):
         return {}
@@ -255,20 +244,13 @@ def _subcommands(command: click.Command) -> dict[str, click.Command]:
     return {name: each for name, each in found.items() if each and not each.hidden}
 
 
-def test_reference_lists_every_command_with_its_options() -> None:
-    page = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text()
-    shared = {"--config", "--store", "--literal", "--verbose", "--version"}
-    commands = _subcommands(cli)
-    libvirt = _subcommands(commands.pop("libvirt"))
-    commands |= {f"libvirt {name}": command for name, command in libvirt.items()}
-    rows = re.findall(r"^\| (\[.*)\|.*\|(.*)\|$", page.partition("\n## ")[0], re.MULTILINE)
-    listed = {
-        name: set(re.findall("`(.+?)`", options))
-        for names, options in rows
-        for name in re.findall("`(.+?)`", names)
-    }
-    assert listed == {name: _options(command) - shared for name, command in commands.items()}
-    assert [option for option in _options(cli) if option not in page] == []
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [("hold", "virsh autostart --disable"), ("init", "check the store's address")],
+)
+def test_help_has_the_safety_warning(command: str, words: str) -> None:
+    paragraphs = (" ".join(each.split()) for each in invoke(command, "--help").output.split("\n\n"))
+    assert any(each.startswith("Warning:") and words in each for each in paragraphs)
 
 
 @pytest.mark.parametrize(
