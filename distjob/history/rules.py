@@ -37,7 +37,13 @@ class HistorySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """The limits on the stored history of each VM."""
 
     keep: Annotated[
-        int, msgspec.Meta(ge=1, le=MAX_KEEP, description="Number of entries to keep per VM.")
+        int,
+        msgspec.Meta(
+            ge=1,
+            le=MAX_KEEP,
+            description="Number of entries to keep per VM. The outcomes of accepted jobs are kept "
+            "besides these.",
+        ),
     ] = 200
     max_age: Annotated[
         float,
@@ -61,29 +67,52 @@ class Outcome(StrEnum):
     """How a request ended. Of two reports about one request, the one further down applies."""
 
     WAITING = "waiting"
-    """The request is still in the queue."""
+    """The request is still in the VM's queue, or waits for a permit."""
     RUNNING = "running"
     """The job is still held."""
     ORPHANED = "orphaned"
-    """The owner's session ended, and the async job stayed without an owner."""
+    """The owner's session ended, and the async job stayed without an owner.
+
+    `HistoryEntry.left_at` says since when.
+    """
     DETACHED = "detached"
-    """The owner gave up the async job without ending it."""
+    """The owner gave up the async job without ending it.
+
+    `HistoryEntry.left_at` says since when.
+    """
     GAVE_UP = "gave up"
-    """The request left the queue because it was cancelled, failed, or was to be repeated."""
+    """The request left the queue because it was cancelled, failed, or was to be repeated.
+
+    If its call replaced it with a new request, the entry has `HistoryEntry.reason` and
+    `HistoryEntry.behind`.
+    """
     LOST = "lost"
-    """The session ended, the client was closed, or the job reached its hold limit."""
+    """The session ended, the client was closed, the time limit passed, or a permit was lost.
+
+    `HistoryEntry.reason` gives the cause.
+    """
     TIMED_OUT = "timed out"
     """The request was not granted in time; see `HistoryEntry.behind`."""
     ENDED = "ended"
-    """The holder ended the job."""
+    """The holder ended the job.
+
+    The entry has a `HistoryEntry.reason` if the store did not confirm the end, the lease was
+    garbage-collected, or the job was given back before the call returned.
+    """
     FAILED = "failed"
     """An exception left the job's ``with`` block; see `HistoryEntry.error`."""
     EVICTED = "evicted"
-    """The job or request was removed by force."""
+    """The job or request was removed by force; see `HistoryEntry.by` and `HistoryEntry.reason`."""
     DISCARDED = "discarded"
-    """The async job had no owner, and was discarded."""
+    """The async job had no owner, and was discarded.
+
+    See `HistoryEntry.by`. `HistoryEntry.left` and `HistoryEntry.left_at` stay set.
+    """
     ADOPTED = "adopted"
-    """The async job had no owner, and got a new one. It continues in the new owner's entry."""
+    """The async job had no owner, and got a new one. It continues in the new owner's entry.
+
+    See `HistoryEntry.by`. `HistoryEntry.left` and `HistoryEntry.left_at` stay set.
+    """
 
 
 _RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
