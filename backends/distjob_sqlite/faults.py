@@ -63,7 +63,8 @@ def corruption_error(path: Path, detail: str) -> RecordError:
     """Return the error for a corrupt file, with instructions for recovery."""
     return RecordError(
         f"{path} is damaged: {detail}. Stop all controllers of this host, move the file "
-        "away with its -wal and -shm, and start them again; all held jobs are lost"
+        'away with its -wal and -shm, and follow "The store has lost data" in '
+        "docs/howto/runbooks.md; all held jobs are lost"
     )
 
 
