@@ -68,7 +68,8 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             ge=0.05,
             le=60.0,
             description="Request timeout in seconds, including failover. It must not exceed the "
-            "session's TTL. Keep it well below, or one lost response can end the session.",
+            "session's TTL. Keep it at a fifth of that or less, or one lost response can end the "
+            "session. The default is session.ttl if that is below 2.",
         ),
     ] = 2.0
     user: Annotated[

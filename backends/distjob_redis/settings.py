@@ -116,16 +116,21 @@ class RedisSettings(Private, frozen=True, kw_only=True):
                 "also": "host port hosts server servers address",
             },
             description="One server: `redis://user:password@host:6379/0`; `rediss://` for TLS; "
-            "`unix://user:password@/run/redis.sock?db=0` for a socket. Percent-encode special "
-            "characters in the password, or use `password`. An ACL user needs the permissions in "
+            "`unix://user:password@/run/redis.sock?db=0` for a socket. The port is 6379 and the "
+            "database is 0, unless the URL has others. Percent-encode special characters in the "
+            "password, or use `password`. An ACL user needs the permissions in "
             "deploy/redis/users.acl.",
         ),
     ] = DEFAULT_URL
     sentinel: Annotated[
         SentinelSettings | None,
-        msgspec.Meta(description="A primary with replicas, monitored by sentinels."),
+        msgspec.Meta(
+            description="Instead of `url`: a primary with replicas, monitored by sentinels."
+        ),
     ] = None
-    cluster: Annotated[ClusterSettings | None, msgspec.Meta(description="A Redis Cluster.")] = None
+    cluster: Annotated[
+        ClusterSettings | None, msgspec.Meta(description="Instead of `url`: a Redis Cluster.")
+    ] = None
     user: Annotated[
         Word,
         msgspec.Meta(

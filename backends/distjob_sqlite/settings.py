@@ -37,10 +37,11 @@ class SqliteSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
                 "relative_to": "settings file",
             },
             description="The database file, on a local disk; network file systems are refused. "
-            "The file is created if it is missing, but its directory is not. A relative path "
-            "starts at the directory of the settings file. SQLite keeps `-wal` and `-shm` files "
-            "next to it. Default: /var/lib/distjob/jobs.db for root, and distjob/jobs.db in "
-            "$XDG_STATE_HOME (~/.local/state) for other users; that directory is created.",
+            "The file is created if it is missing, but its directory is not. `~` is the home "
+            "directory. A relative path starts at the directory of the settings file. SQLite "
+            "keeps `-wal` and `-shm` files next to it. Default: /var/lib/distjob/jobs.db for "
+            "root, and distjob/jobs.db in $XDG_STATE_HOME (~/.local/state) for other users; that "
+            "directory is created.",
         ),
     ] = msgspec.field(default_factory=default_path)
     busy_timeout: Annotated[

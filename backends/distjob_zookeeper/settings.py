@@ -63,9 +63,10 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
     auth: Annotated[
         Literal["digest", "sasl"],
         msgspec.Meta(
-            description="The authentication scheme. `digest` needs no server configuration. `sasl` "
-            "(DIGEST-MD5) needs the user in the servers' JAAS configuration and, from 3.9 on, "
-            "`-Dzookeeper.fips-mode=false`."
+            description="The authentication scheme. `digest` needs no server configuration. "
+            "`sasl` (DIGEST-MD5) needs the user in the servers' JAAS configuration and, from 3.9 "
+            "on, `-Dzookeeper.fips-mode=false`. `sasl` also needs the extra "
+            "`distjob-vm[zookeeper-sasl]`."
         ),
     ] = "digest"
     tls: Annotated[

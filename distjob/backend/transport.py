@@ -30,7 +30,8 @@ Timeout = Annotated[
         ge=0.01,
         le=60.0,
         description="Seconds to wait for a connection, and for each reply. At most session.ttl. "
-        "Keep it well below that, or one lost reply can expire the session.",
+        "Keep it at a fifth of that or less, or one lost reply can expire the session. The "
+        "default is session.ttl if that is below 2.",
     ),
 ]
 CaFile = Annotated[

@@ -72,7 +72,11 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     wait: Annotated[
         float,
-        msgspec.Meta(ge=0, le=MAX_WAIT, description="Seconds that begin waits for a job."),
+        msgspec.Meta(
+            ge=0,
+            le=MAX_WAIT,
+            description="Seconds that begin waits for a job. `.inf` means the maximum.",
+        ),
     ] = 30.0
     max_queued: Annotated[
         int,
@@ -97,7 +101,7 @@ class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             ge=MIN_TTL,
             le=MAX_TTL,
             description="Seconds after the last renewal at which a session expires and its jobs "
-            "are released.",
+            "are released. On etcd, a shorter time is raised to 2.",
         ),
     ] = 10.0
 
@@ -122,9 +126,9 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         msgspec.Meta(
             pattern=_STORE_ID,
             extra={"right": f"text: {_STORE_ID_FORMAT}"},
-            description="The identity that the namespace must have, as `distjob init` prints it. "
-            "Any other store is refused, and so is one that has lost its data. Default: the "
-            "identity that the client finds when it connects.",
+            description="The identity that the namespace must have: a UUID, as `distjob init` "
+            "prints it. Any other store is refused, and so is one that has lost its data. Set it "
+            "in production. Default: the identity that the client finds when it connects.",
         ),
     ] = msgspec.field(default_factory=str)  # a factory keeps "" out of the schema
     controller: Annotated[
@@ -132,8 +136,8 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         msgspec.Meta(
             pattern=rf"^[^{NOT_IN_LABEL}]{{1,{MAX_LABEL}}}\Z",
             extra={"right": "text of 1 to 255 characters on one line"},
-            description="The name of this controller, shown with its pid in status and errors. "
-            "1 to 255 characters on one line. Default: the host name.",
+            description="The name of this controller, shown with its pid in status and errors. 1 "
+            "to 255 characters on one line, without control characters. Default: the host name.",
         ),
     ] = msgspec.field(default_factory=lambda: socket.gethostname() or "unknown")
     job: JobSettings = JobSettings()
@@ -142,7 +146,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         dict[str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PERMITS)]],
         msgspec.Meta(
             description="The number of permits of each resource, by name or by shell pattern such "
-            "as '*/out'. The smallest limit that matches applies."
+            "as `*/out`. The smallest limit that matches applies. Example: `{'*/out': 2}`."
         ),
     ] = {}
     history: Annotated[
@@ -156,8 +160,9 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         str,
         msgspec.Meta(
             extra={"one_line": True},
-            description="The backend to use, which is also the name of its section. Default: the "
-            "backend of the only section, or sqlite if there is no section.",
+            description="The backend to use, which is also the name of its section. It must be "
+            "installed. The key is required if there are sections for several backends. Default: "
+            "the backend of the only section, or sqlite if there is no section.",
         ),
     ] = "sqlite"
 

@@ -1,10 +1,9 @@
-"""The JSON schema, the reference page and the example files cover every settings key."""
+"""The JSON schema and the example files cover every settings key."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import jsonschema
@@ -13,7 +12,7 @@ import pytest
 
 from distjob import config
 from distjob.config import backends, load
-from distjob.config.field_types import describe, find_struct, item_type, union_members
+from distjob.config.field_types import describe, item_type, union_members
 from distjob.config.schema import nested_structs
 from support.config import SECRET
 
@@ -83,19 +82,10 @@ def test_every_backend_and_topology_has_an_example() -> None:
     assert found == {(name, "") for name in ("sqlite", "redis", "etcd", "zookeeper")} | clusters
 
 
-def keys_of(prefix: str, struct: type[msgspec.Struct]) -> Iterator[tuple[str, str]]:
-    """Yield each key of a section and its subsections, as written in the page and in a file."""
-    for field in msgspec.structs.fields(struct):
-        inner = find_struct(union_members(field.type))
-        yield f"`{prefix}.{field.encode_name}`", f"{field.encode_name}:"
-        if inner is not None:
-            yield from keys_of(f"{prefix}.{field.encode_name}", inner)
-
-
 @pytest.mark.parametrize("backend", ["sqlite", "redis", "etcd", "zookeeper"])
-def test_reference_page_and_examples_mention_every_key(backend: str) -> None:
-    page = (DEPLOY.parent / "docs" / "reference" / "configuration.md").read_text()
+def test_examples_mention_every_key(backend: str) -> None:
+    """test_site.py checks that the reference page has every key."""
     examples = "".join(file.read_text() for file in (DEPLOY / backend).glob("*distjob.yaml"))
-    for page_key, file_key in keys_of(backend, backends.find(backend).settings):
-        assert page_key in page
-        assert file_key in examples
+    for struct in nested_structs(backends.find(backend).settings):
+        for key in struct.__struct_encode_fields__:
+            assert f"{key}:" in examples

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import html
 import re
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+import msgspec
 import pytest
 
 import distjob
 from distjob import aio, hooks
+from distjob.cli.app import cli
+from distjob.config import Common, backends
+from distjob.config.field_types import find_struct, union_members
+from support.cli import invoke
 from support.fixtures.serve import set_screen
+from support.recipes.examples import help_texts
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
@@ -127,6 +134,65 @@ def test_each_warning_is_set_apart_by_the_theme(site):
         built = (site / page.relative_to(DOCS).with_suffix(".html")).read_text()
         warnings = page.read_text().count("**Warning:**")
         assert built.count('class="admonition warning"') == warnings, page
+
+
+def _text(markup: str) -> str:
+    return html.unescape(re.sub(r"<[^>]*>", "", markup))
+
+
+def test_every_command_has_a_section_with_its_help(site: Path) -> None:
+    page = (site / "reference" / "commands.html").read_text()
+    sections = re.findall(r"(?s)<h[23]>(<code.*?</code>).*?<pre>(.*?)</pre>", page)
+    shown = {_text(heading): _text(block).split() for heading, block in sections}
+    # Only a launcher calls the hook.
+    names = [name for name, _ in help_texts(cli, "distjob") if name != "distjob libvirt hook"]
+    assert list(shown) == names
+    for name in names:
+        printed = invoke(*name.split()[1:], "--help").output.split()
+        # The usage line has the runner's name for the program, and line breaks depend on the width.
+        assert "".join(shown[name][2:]) == "".join(printed[2:]), name
+
+
+def _keys(prefix: str, struct: type[msgspec.Struct]) -> Iterator[str]:
+    """Yield the full name of each key in a section and in its subsections."""
+    for field in msgspec.structs.fields(struct):
+        yield prefix + field.encode_name
+        if inner := find_struct(union_members(field.type)):
+            yield from _keys(f"{prefix}{field.encode_name}.", inner)
+
+
+@pytest.fixture(scope="module")
+def settings_rows(site: Path) -> Mapping[str, list[str]]:
+    """Return the other cells of each key's row in the tables of settings."""
+    page = (site / "reference" / "configuration.html").read_text()
+    section = page[page.index('id="keys"') : page.index('id="the-identity-of-a-namespace"')]
+    rows = (re.findall(r"(?s)<td>(.*?)</td>", row) for row in section.split("<tr"))
+    return {_text(row[0]).strip(): [_text(cell).strip() for cell in row[1:]] for row in rows if row}
+
+
+def test_every_setting_has_a_row_with_a_type_and_a_description(settings_rows):
+    keys = set(_keys("", Common))
+    for name in ("sqlite", "redis", "etcd", "zookeeper", "memory"):
+        keys |= set(_keys(f"{name}.", backends.find(name).settings))
+    assert set(settings_rows) == keys
+    assert [key for key, cells in settings_rows.items() if not all(cells)] == []
+
+
+@pytest.mark.parametrize(
+    ("key", "values"),
+    [
+        ("session.ttl", "a duration, 0.1 to 86400 s; default 10"),
+        ("history", "true or false, or a section; default false"),
+        ("history.max_age", "a duration, 1 to 1000000000 s; default 30d"),
+        ("limits", "a mapping; each value 1 to 1000"),
+        ("backend", "text"),  # its description has the default
+        ("redis.sentinel.hosts", "a list or text; required"),
+        ("redis.ca_file", "a path"),
+        ("zookeeper.auth", "digest or sasl; default digest"),
+    ],
+)
+def test_row_of_a_setting_has_its_range_and_default(settings_rows, key, values):
+    assert settings_rows[key][0] == values
 
 
 CUT_OFF_TABLES = """
