@@ -85,7 +85,7 @@ def test_job_stays_held_during_the_upgrade_from_3_5(tmp_path, request):
         with distjob.connect(site.config) as jobs:
             with jobs.begin("vm", "modify") as lease:
                 site.follow("Back up")
-                tables = site.follow("Upgrade from etcd 3.5")
+                tables = site.follow("Upgrade from etcd 3.5", "../CHANGELOG.md")
                 assert [job.token for job in jobs.status("vm").holders] == [lease.token]
                 lease.check()
             with jobs.begin("vm", "modify") as later:

@@ -13,14 +13,14 @@ from support.cli import invoke
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
-REFERENCE = Path(__file__).parents[3] / "docs/reference"
+ROOT = Path(__file__).parents[3]
 PASSWORD = "secret"
 
 pytestmark = pytest.mark.second_tier
 
 
 def line_in(page):
-    [line] = re.findall(r"`(user default [^`]*)`", (REFERENCE / page).read_text())
+    [line] = re.findall(r"`(user default [^`]*)`", (ROOT / page).read_text())
     return line
 
 
@@ -30,7 +30,8 @@ def write_acl(folder, line):
 
 
 @pytest.mark.parametrize(
-    ("page", "former_line"), [("stores/redis.md", None), ("upgrading.md", "user default off")]
+    ("page", "former_line"),
+    [("docs/reference/stores/redis.md", None), ("CHANGELOG.md", "user default off")],
 )
 def test_hold_claim_and_accepted_job_survive_a_restart(request, tmp_path, page, former_line):
     write_acl(tmp_path, former_line or line_in(page))
