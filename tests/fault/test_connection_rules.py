@@ -1,4 +1,4 @@
-"""The rules under "Connections" in docs/reference/backends.md, on every store and in both APIs."""
+"""The rules under "Connections" in docs/reference/failures.md, on every store and in both APIs."""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ class RecordingInterceptor(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamCl
 def test_requests_and_watch_pass_through_the_recipe_interceptors(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    """Uses the ordinary `distjob.connect`, as docs/reference/stores/etcd.md describes."""
+    """Uses the ordinary `distjob.connect`, as docs/reference/backends.md describes."""
     interceptor = RecordingInterceptor()
 
     def make(channels: Any, name: str) -> Any:

@@ -114,7 +114,7 @@ def test_pages_blocks_and_commands_are_collected() -> None:
     assert MODULE_COMMANDS
 
 
-STORES_PAGE = (ROOT / "docs" / "reference" / "backends.md").read_text()
+FAILURES, STORES = "reference/failures.md", "howto/stores.md"
 
 
 def _stores_by_value(column):
@@ -126,8 +126,9 @@ def _stores_by_value(column):
     return stores
 
 
-def test_page_of_the_stores_has_the_time_after_which_each_store_ends_a_job():
-    rows = re.findall(r"(?m)^\| (.+) \| (TTL.*) \| (\d+) s \|$", STORES_PAGE)
+def test_page_of_failures_has_the_time_after_which_each_store_ends_a_job():
+    text = (ROOT / "docs" / FAILURES).read_text()
+    rows = re.findall(r"(?m)^\| (.+) \| (TTL.*) \| (\d+) s \|$", text)
     documented = {time: set(names.lower().split(", ")) for names, time, _ in rows}
     promised = _stores_by_value("a dead controller's jobs end within")
     assert documented == {
@@ -143,16 +144,18 @@ ETCD, ZOOKEEPER = {"etcd single", "etcd cluster"}, {"zookeeper single", "zookeep
 
 
 @pytest.mark.parametrize(
-    ("words", "column", "usual", "exceptions"),
+    ("page", "words", "column", "usual", "exceptions"),
     [
-        ("etcd needs a TTL of at least 2 s", "shortest TTL", "any", {"2 s": ETCD}),
+        (FAILURES, "etcd needs a TTL of at least 2 s", "shortest TTL", "any", {"2 s": ETCD}),
         (
+            FAILURES,
             "On Redis, they survive only with `appendfsync always`",
             "survives a restart",
             "yes",
             {"only with `appendfsync always`": REDIS},
         ),
         (
+            FAILURES,
             "no job begin for one TTL after a failover",
             "fail-over",
             "none",
@@ -162,23 +165,25 @@ ETCD, ZOOKEEPER = {"etcd single", "etcd cluster"}, {"zookeeper single", "zookeep
             },
         ),
         (
+            FAILURES,
             "can be too low on a ZooKeeper cluster",
             "tokens rise across loss of all data",
             "yes",
             {"no": {"zookeeper ensemble"}},
         ),
-        ("A VM without jobs needs no space", "an idle VM leaves", "nothing", {}),
+        (STORES, "A VM without jobs needs no space", "an idle VM leaves", "nothing", {}),
         (
+            STORES,
             "On etcd and ZooKeeper, the record of one VM can have up to 1,000,000 bytes",
             "largest record",
             "-",
             {"1,000,000 bytes": ETCD | ZOOKEEPER},
         ),
-        ("Redis, etcd and ZooKeeper notify", "wake-ups", "pushed", {"polled": {"sqlite"}}),
+        (STORES, "Redis, etcd and ZooKeeper notify", "wake-ups", "pushed", {"polled": {"sqlite"}}),
     ],
 )
-def test_page_of_the_stores_agrees_with_their_guarantees(words, column, usual, exceptions):
-    assert words in STORES_PAGE
+def test_page_agrees_with_the_guarantees_of_the_stores(page, words, column, usual, exceptions):
+    assert words in (ROOT / "docs" / page).read_text()
     promised = _stores_by_value(column)
     del promised[usual]
     assert promised == exceptions
@@ -190,6 +195,7 @@ def test_page_of_the_stores_agrees_with_their_guarantees(words, column, usual, e
         *("howto/quickstart.md", "tutorial/two-controllers.md", "howto/jobs.md"),
         *("howto/errors.md", "howto/stores.md", "howto/services.md", "howto/async-jobs.md"),
         *("explanation/fencing.md", "reference/backends.md"),
+        *("howto/deploy-controller.md", "howto/sql-guard.md"),
     ],
 )
 def test_page_about_the_lock_has_no_terms_of_optional_parts(page):
@@ -328,6 +334,8 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
 
 def _headings(page: Path) -> set[str]:
     """Return the anchors that GitHub generates for the headings of ``page``."""
+    if page == ROOT / "docs" / "reference" / "changelog.md":  # it includes the whole file
+        page = ROOT / "CHANGELOG.md"
     text = _CODE_BLOCK.sub("", page.read_text())
     titles = re.findall(r"^#+ +(.+?) *$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
