@@ -1,7 +1,8 @@
 # A template for your controller on Redis. Replace the image.
 #
 # The pods need the secret distjob-store, with the keys redis-url and store-id. The section "Deploy
-# to Kubernetes" of docs/howto/services.md has the commands that create it and apply this file.
+# to Kubernetes" of docs/howto/deploy-controller.md has the commands that create it and apply this
+# file.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -2,7 +2,7 @@
 #
 # Build the image from deploy/serve/Dockerfile, push it, and set its name below. The pod needs the
 # secret distjob-store, which controller.yaml uses too, and the secret distjob-serve. The section
-# "Deploy to Kubernetes" of docs/howto/services.md has the commands that create both.
+# "Deploy to Kubernetes" of docs/howto/deploy-controller.md has the commands that create both.
 #
 # Anyone who reaches the Service can view all jobs, so the NetworkPolicy admits only this namespace
 # and Prometheus. An ingress must add authentication and TLS.

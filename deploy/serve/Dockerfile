@@ -1,6 +1,6 @@
 # An image of the `distjob` command with all backends. It runs `distjob serve` by default, on all
 # addresses of the container, so publish the port only on loopback. Its user needs the group that may
-# read the settings and their secrets. docs/howto/services.md has the commands.
+# read the settings and their secrets. docs/howto/deploy-controller.md has the commands.
 #
 # Without access to a registry, run "deploy/build-images.sh python" and build with
 # --build-arg BASE=distjob-python:debian.
