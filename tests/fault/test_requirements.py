@@ -40,7 +40,8 @@ def test_project_with_the_requirement_runs_the_first_examples(requirement, tmp_p
     installer = tmp_path / "venv" / "bin" / "pip"
     subprocess.run([installer, "install", "-qr", "requirements.txt"], cwd=tmp_path, check=True)
 
-    [delete_pth_file] = re.findall(r"(?m)^rm .*\.pth.*", PAGE)
+    libvirt_guide = (ROOT / "docs" / "howto" / "libvirt.md").read_text()
+    [delete_pth_file] = re.findall(r"(?m)^rm .*\.pth.*", libvirt_guide)
     assert list(tmp_path.glob("venv/**/distjob-exec.pth"))
     shell(f". venv/bin/activate && {delete_pth_file}", tmp_path)
     assert not list(tmp_path.glob("venv/**/distjob-exec.pth"))

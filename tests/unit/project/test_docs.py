@@ -334,7 +334,7 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
 
 def _headings(page: Path) -> set[str]:
     """Return the anchors that GitHub generates for the headings of ``page``."""
-    if page == ROOT / "docs" / "reference" / "changelog.md":  # it includes the whole file
+    if page.samefile(ROOT / "docs" / "reference" / "changelog.md"):  # it includes the whole file
         page = ROOT / "CHANGELOG.md"
     text = _CODE_BLOCK.sub("", page.read_text())
     titles = re.findall(r"^#+ +(.+?) *$", text, re.MULTILINE)
