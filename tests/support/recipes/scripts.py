@@ -123,11 +123,11 @@ class Repair(ReadersScript):
         self.scene.run('distjob discard "$VM" --ticket "$TICKET"')
 
 
-def readers_script(*sources):
-    """Return a row for the same command on one or more pages."""
-    page, words = sources[0]
-    name = words if page in (CLI, RUNBOOKS) else f"{words} in the help of {page}"
-    return type("Row", (ReadersScript,), {"name": name, "sources": sources})
+def readers_script(source):
+    """Return a row for a command in the runbooks or in a help text."""
+    page, words = source
+    name = words if page == RUNBOOKS else f"{words} in the help of {page}"
+    return type("Row", (ReadersScript,), {"name": name, "sources": (source,)})
 
 
 class Node(OnStub):
@@ -170,14 +170,12 @@ RECIPES = [
     Proxmox,
     KubeVirt,
     Node,
-    readers_script((CLI, "resize.sh vm-42")),
-    readers_script((CLI, "migrate.sh")),
-    readers_script((CLI, "clone.sh")),
-    readers_script((CLI, "finish-migration.sh"), ("distjob adopt", "finish-migration.sh")),
+    readers_script(("distjob adopt", "finish-migration.sh")),
     readers_script((RUNBOOKS, "clean-up.sh")),
     Repair,
     readers_script(("distjob run", "resize.sh")),
     readers_script(("distjob run", "clone.sh")),
+    readers_script(("distjob run", "migrate.sh")),
 ]
 
 ONE_CALL = "The command makes one call of libvirt, which is atomic."
@@ -191,10 +189,8 @@ NO_RECIPES = [
     NoRecipe("docs/howto/libvirt.md", "1,3 -- sushy-emulator", UNCHANGED_PROGRAM),
     NoRecipe("docs/howto/libvirt.md", "virt-xml", UNCHANGED_PROGRAM),
     NoRecipe("distjob libvirt exec", "virt-xml", UNCHANGED_PROGRAM),
-    NoRecipe(CLI, "virsh attach-disk", ONE_CALL),
-    NoRecipe(CLI, "build.sh", "The command holds a permit, and no VM."),
     NoRecipe(CLI, "qemu-system", "The command starts one process."),
-    NoRecipe(CLI, "--job abort", NO_WORK),
+    NoRecipe("distjob abort", "--job abort", NO_WORK),
     NoRecipe("distjob run", "virsh setmem", ONE_CALL),
     NoRecipe("distjob run", "compare-disks.sh", NO_WORK),
     NoRecipe("distjob run", "build.sh", "The command holds a permit, and no VM."),
