@@ -77,6 +77,15 @@ class Guard:
             bind-mounted without its directory, or is on tmpfs and ``volatile`` is false.
         BackendUnavailable: The file cannot be opened.
         RecordError: The file is corrupt, or is not a guard's file.
+
+    Example:
+        Write only if the lease's fence is current, as docs/explanation/fencing.md explains::
+
+            from distjob.fencing import Guard
+
+            with Guard("marks.db") as guard, jobs.begin("vm-42", "modify") as lease:
+                with guard.exclusively(lease.vm, lease.fence):
+                    print("write to the disk")
     """
 
     def __init__(

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from docutils import nodes
+from sphinx.addnodes import pending_xref
 from sphinx.util.nodes import make_refnode
 
 import distjob
 
 if TYPE_CHECKING:
-    from sphinx.addnodes import pending_xref
     from sphinx.application import Sphinx
     from sphinx.environment import BuildEnvironment
 
@@ -50,6 +50,14 @@ autodoc_default_options = {
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 autodoc_typehints_format = "short"
+# Signatures show these names, which reference/api/jobs.rst explains, instead of their long values.
+autodoc_type_aliases = {
+    name: name
+    for name in (
+        *("JobLike", "AgentJobLike", "AsyncJobLike", "AnyJobLike", "OnOwnerLossLike"),
+        *("Seconds", "Limits", "TimeLike"),
+    )
+}
 python_use_unqualified_type_names = True
 add_module_names = False
 toc_object_entries_show_parents = "hide"
@@ -135,6 +143,29 @@ def protect_attribute_docstrings(app: Sphinx) -> None:
     app.connect("autodoc-process-docstring", restore, priority=501)
 
 
+def name_aliases(_app: Sphinx, *event: Any) -> tuple[str | None, ...]:
+    """Show only the name of a type alias inside a union, where Sphinx prints its placeholder."""
+    signature_and_result = event[-2:]
+    placeholder = re.compile(r"(?:[~\w.]+\.)?TypeAliasForwardRef\('(\w+)'\)")
+    return tuple(text and placeholder.sub(r"\1", text) for text in signature_and_result)
+
+
+def qualify_lease(_app: Sphinx, document: nodes.document) -> None:
+    """Say which of the two classes ``AsyncJobLease`` the overloads of ``Domain.job`` mean.
+
+    Sphinx does not evaluate a union with a type alias in an overload, so that name stays short.
+    """
+    for node in document.findall(pending_xref):
+        if (node.get("py:class"), node["reftarget"]) == ("Domain", "AsyncJobLease"):
+            node["reftarget"] = "distjob.AsyncJobLease"
+
+
+def link_pages(_app: Sphinx, *event: Any) -> None:
+    """Turn each path of a page in a docstring, such as docs/howto/jobs.md, into a link."""
+    lines = event[-1]
+    lines[:] = [re.sub(r"(?<![`/\w])docs(/[\w/-]+)\.md\b", r":doc:`\1`", line) for line in lines]
+
+
 def style_warnings(_app: Sphinx, document: nodes.document) -> None:
     """Turn each block quote that starts with ``**Warning:**`` into a warning of the theme.
 
@@ -150,5 +181,8 @@ def style_warnings(_app: Sphinx, document: nodes.document) -> None:
 def setup(app: Sphinx) -> None:
     """Register the event listeners. Sphinx calls this function."""
     protect_attribute_docstrings(app)
+    app.connect("autodoc-process-docstring", link_pages, priority=502)
+    app.connect("autodoc-process-signature", name_aliases)
+    app.connect("doctree-read", qualify_lease)
     app.connect("doctree-read", style_warnings)
     app.connect("missing-reference", resolve_reference)

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 _USAGE = "use '{name} = await {call}(...)' or 'async with {call}(...) as {name}:'"
 _BLOCKING_ONLY = re.compile(r"^( +)(?:cancel|stop|JobCancelled): .*\n(?:\1 .*\n)*", re.MULTILINE)
 """The entries of a docstring for the events by which a thread is interrupted."""
+_EXAMPLE = re.compile(r"\n+ *Example:\n.*", re.DOTALL)
+"""The last section of a docstring. Its code is for the blocking client."""
 P = ParamSpec("P")
 C = TypeVar("C", bound=AbstractAsyncContextManager[Any])
 F = TypeVar("F", bound=Callable[..., Any])
@@ -101,11 +103,13 @@ def copy_doc(blocking: Callable[..., Any]) -> Callable[[F], F]:
     """Decorate an asyncio method so that it gets the docstring of its blocking counterpart.
 
     The copy omits the arguments ``cancel`` and ``stop``, because a task is cancelled directly.
+    It also omits the example, which has no ``await``.
     The method should repeat the first paragraph in its source, for editors that do not run code.
     """
 
     def decorate(method: F) -> F:
-        method.__doc__ = blocking.__doc__ and _BLOCKING_ONLY.sub("", blocking.__doc__)
+        if blocking.__doc__:  # python -OO removes docstrings
+            method.__doc__ = _BLOCKING_ONLY.sub("", _EXAMPLE.sub("", blocking.__doc__))
         return method
 
     return decorate

@@ -6,9 +6,10 @@ import inspect
 
 
 def shared_doc(method: object) -> str:
-    """Return the docstring without the entries for ``cancel`` and its error."""
+    """Return the docstring without its example, and the entries for ``cancel`` and its error."""
     kept, skipping = [], False
-    for line in (inspect.getdoc(method) or "").splitlines():
+    doc = (inspect.getdoc(method) or "").partition("\n\nExample:\n")[0]
+    for line in doc.splitlines():
         continued = skipping and line.startswith(" " * 8)
         skipping = continued or line.startswith(("    cancel: ", "    JobCancelled: "))
         if not skipping:

@@ -97,7 +97,7 @@ def test_asyncio_docstrings_describe_only_existing_arguments(owner: object) -> N
 
 def test_connect_has_the_same_parameters_and_docstring() -> None:
     assert _arguments(distjob.connect) == _arguments(distjob.aio.connect)
-    assert inspect.getdoc(distjob.connect) == inspect.getdoc(distjob.aio.connect)
+    assert shared_doc(distjob.connect) == inspect.getdoc(distjob.aio.connect)
 
 
 def test_methods_have_the_same_return_annotations() -> None:
