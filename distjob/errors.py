@@ -371,6 +371,7 @@ class StaleDefinition(DistjobError):
     """`distjob.libvirt` refused a ``defineXML``: the definition has changed since it was read.
 
     Nothing was changed. Read the XML again, and repeat the edit.
+    `distjob.libvirt.Domains.defineXML` lists the cases.
     """
 
     vm: str

@@ -306,7 +306,7 @@ def test_database_refuses_the_late_write_of_an_earlier_holder(monkeypatch, fresh
 def test_command_of_the_guide_starts_the_service_and_ctrl_c_stops_it(start, tmp_path):
     sql.postgresql_program()
     api = Api()
-    guide = (GUIDES / "workers.md").read_text()
+    guide = (ROOT / "docs" / "reference" / "examples.md").read_text()
     [command] = re.findall(r"^pg_virtualenv .*", guide, re.MULTILINE)
     env = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
     env |= {"PGPORT": str(free_port()), "PYTHONDONTWRITEBYTECODE": "1"}
@@ -407,8 +407,8 @@ def test_worker_of_the_guide_runs_a_job_of_its_api_once_and_exits_on_sigterm(cal
 
 
 def test_drain_guide_shows_the_files_of_the_example_and_no_other_code():
-    guide = (GUIDES / "drain.md").read_text()
-    included = re.findall(r"\{literalinclude\} \.\./examples/drain/(.*)", guide)
+    guide = (ROOT / "docs" / "examples" / "drain" / "README.md").read_text()
+    included = re.findall(r"\{literalinclude\} (.*)", guide)
     assert included == ["service.py", "service.py", "handlers.py", "recipes.py"]
     assert "```python" not in guide
 

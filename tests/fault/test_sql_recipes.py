@@ -1,4 +1,4 @@
-"""Run the SQL recipes of docs/explanation/fencing.md on PostgreSQL and MariaDB."""
+"""Run the SQL recipes of docs/howto/sql-guard.md on PostgreSQL and MariaDB."""
 
 from __future__ import annotations
 

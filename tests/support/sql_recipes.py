@@ -1,4 +1,4 @@
-"""The SQL recipes of docs/explanation/fencing.md, read from the page."""
+"""The SQL recipes of docs/howto/sql-guard.md, read from the page."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-PAGE = Path(__file__).parents[2] / "docs" / "explanation" / "fencing.md"
-UPGRADING = PAGE.parents[1] / "reference" / "upgrading.md"
+PAGE = Path(__file__).parents[2] / "docs" / "howto" / "sql-guard.md"
+CHANGELOG = Path(__file__).parents[2] / "CHANGELOG.md"
 
 
 class Recipe(NamedTuple):
@@ -21,7 +21,7 @@ class Recipe(NamedTuple):
 
 
 def sql_blocks(page, heading):
-    section = page.read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    section = page.read_text().partition(f"## {heading}\n")[2].partition("\n#")[0]
     return re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
 
 
@@ -34,4 +34,4 @@ def recipe(server: str) -> Recipe:
     [code] = [block for block in blocks if "def admit(" in block]
     names: dict[str, Any] = {"RAISE_MARKS": upsert}
     exec(compile(code, str(PAGE), "exec"), names)
-    return Recipe(create, timeout, upsert, names["admit"], sql_blocks(UPGRADING, server))
+    return Recipe(create, timeout, upsert, names["admit"], sql_blocks(CHANGELOG, server))

@@ -173,9 +173,7 @@ def test_paused_guest_is_copied_and_stays_paused(backup) -> None:
 
 @pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
 def test_upgrade_steps_clean_up_after_the_old_script(backup, scene, release) -> None:
-    hold, merge, discard = blocks_of(
-        "reference/upgrading.md", "Clean up after the old backup script"
-    )
+    hold, merge, discard = blocks_of("../CHANGELOG.md", "Clean up after the old backup script")
     disk, _ = backup.disks["vda"]
     disk.parent.chmod(0o777)
     for overlay in (f"{disk}.top", f"{disk}.top.top"):
