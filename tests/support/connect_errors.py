@@ -79,9 +79,7 @@ _TEXTS_BY_ERROR = {
         "must be a writable SQLite file",
         "to a separate file",
     ),
-    "RecordError": (
-        "is damaged",
-    ),
+    "RecordError": ("is damaged",),
 }
 ERROR_BY_TEXT = {text: error for error, texts in _TEXTS_BY_ERROR.items() for text in texts}
 """The name of the error class for each part of a message that gives a cause or a remedy."""
