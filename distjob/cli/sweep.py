@@ -32,8 +32,8 @@ def sweep(source: Source) -> None:
 
     A dead controller's job blocks nothing, because the next request on its VM removes it. Until
     then, "distjob ls" shows it as "session ended". One of the running controllers sweeps about once
-    a minute; use this command when no controller is running. It does not remove the jobs of live
-    controllers, or async jobs without an owner and their permits.
+    a minute. A sweep does not remove the jobs of live controllers, or async jobs without an owner
+    and their permits.
 
     The command is needed only if all your controllers exit within two minutes, because running ones
     sweep by themselves. It also removes the histories that have expired, and prints their number.
