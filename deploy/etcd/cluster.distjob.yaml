@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on an etcd cluster, 3.4 or later. No granted job is lost while a majority is up.
 # Needs the extra "etcd". Every key is optional;
-# docs/reference/configuration.md explains each.
+# "distjob config schema" explains each.
 
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod

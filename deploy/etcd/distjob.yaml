@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on one etcd server, 3.4 or later: for evaluation, or if a single point of failure is
 # acceptable. Needs the extra "etcd". Every key is optional;
-# docs/reference/configuration.md explains each. compose.yaml starts such a server.
+# "distjob config schema" explains each. compose.yaml starts such a server.
 
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod

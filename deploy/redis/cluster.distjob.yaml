@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a Redis Cluster. Needs the extra "redis". Every key is optional except
-# cluster.hosts; docs/reference/configuration.md explains each. After a failover, grants pause
+# cluster.hosts; "distjob config schema" explains each. After a failover, grants pause
 # for one TTL: docs/reference/stores/redis.md.
 
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.

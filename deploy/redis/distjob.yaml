@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a Redis or Valkey server, 6.2 or later: for controllers on several hosts. Needs
-# the extra "redis". Every key is optional; docs/reference/configuration.md explains
+# the extra "redis". Every key is optional; "distjob config schema" explains
 # each.
 
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on a Redis primary with replicas, watched by sentinels: another server takes over when the
 # primary dies. Needs the extra "redis". Every key is optional except sentinel.hosts;
-# docs/reference/configuration.md explains each. After a failover, grants pause for one TTL:
+# "distjob config schema" explains each. After a failover, grants pause for one TTL:
 # docs/reference/stores/redis.md.
 
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.

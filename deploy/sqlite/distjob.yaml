@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
 # distjob on one SQLite file, for the controllers of one host. Every key is optional. The values
-# are the defaults unless noted. docs/reference/configuration.md explains each.
+# are the defaults unless noted. "distjob config schema" explains each.
 
 # Controllers in the same namespace share jobs. Different namespaces are independent.
 namespace: prod                       # the default is "default"

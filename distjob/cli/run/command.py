@@ -162,11 +162,11 @@ def run(
     Even with --on-owner-loss orphan, the job ends if COMMAND could not be started at all.
 
     Exit codes: that of COMMAND, or 128+N if signal N has ended COMMAND, or this process while it
-    waited; 70 if the job was lost, about to be lost or aborted, --hold expired, background
-    processes were stopped, or the store did not confirm the job's end; 71 if no process could be
-    started; 75 if the wait timed out, the queue is full, or the store is unreachable; 77 if the
-    request was evicted; 78 if the settings are invalid; 126 if COMMAND cannot be executed; 127 if
-    it was not found.
+    waited; 70 if the job was lost, about to be lost or aborted, or --hold expired, and also if
+    COMMAND exited with 0 but background processes were stopped or the store did not confirm the
+    job's end; 71 if no process could be started; 75 if the wait timed out, the queue is full, or
+    the store is unreachable; 77 if the request was evicted; 78 if the settings are invalid; 126 if
+    COMMAND cannot be executed; 127 if it was not found.
     """
     _check_job_options(vms, job, agent, kind, has_permits=bool(limit or shared or exclusive))
     _check_async_options(vms, kind, {"--mask": mask, "--on-owner-loss": on_owner_loss})
