@@ -1,7 +1,11 @@
 """The dashboard works behind nginx with TLS, HTTP/2, a login cookie and a prefix."""
 
+import select
+import socket
+
 import pytest
 import trustme
+from selenium.common import WebDriverException
 from selenium.webdriver import Keys
 
 from distjob import connect
@@ -12,6 +16,8 @@ from support.wait import until
 
 pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.timeout(180)]
 NAME = "dashboard.test"
+NETWORK_EVENTS = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR
+ATTEMPTS = 5
 
 
 @pytest.fixture
@@ -49,10 +55,8 @@ def url(settings, tmp_path):
 def page(browser, url):
     set_screen(browser, 1400, 900)
     browser.get("about:blank")
-    browser.get_log("browser")
     browser.execute_cdp_cmd("Security.setIgnoreCertificateErrors", {"ignore": True})
     browser.execute_cdp_cmd("Network.setCookie", {"name": "login", "value": "anna", "url": url})
-    browser.get(url)
     yield browser
     browser.delete_cookie("login")
     browser.get("about:blank")
@@ -64,7 +68,13 @@ def links_outside(page, url):
     return [link for link in links if not link.startswith(url)]
 
 
-def test_updates_actions_and_history_work_below_a_prefix(page, url, settings):
+def use_the_dashboard(page, url, settings):
+    page.get(url)
+    page.execute_script("sessionStorage.clear()")  # an earlier attempt may have signed in
+    page.get("about:blank")
+    page.get_log("browser")
+
+    page.get(url)
     until(lambda: text(page, "#state") == "live")
     protocol = "return performance.getEntriesByType('navigation')[0].nextHopProtocol"
     assert page.execute_script(protocol) == "h2"
@@ -82,3 +92,22 @@ def test_updates_actions_and_history_work_below_a_prefix(page, url, settings):
         until(lambda: "async backup" in text(page, "#rows") and text(page, "#namespace"))
         assert links_outside(page, url) == []
     assert page.get_log("browser") == []
+
+
+def test_updates_actions_and_history_work_below_a_prefix(page, url, settings):
+    """Chromium aborts its HTTP/2 requests whenever a network interface of the host changes.
+
+    That happens when another test starts or removes a container. An attempt that fails after such a
+    change is therefore repeated.
+    """
+    for attempt in range(1, ATTEMPTS + 1):
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as changes:
+            changes.bind((0, NETWORK_EVENTS))
+            try:
+                use_the_dashboard(page, url, settings)
+            except (AssertionError, WebDriverException):
+                has_changed = bool(select.select([changes], [], [], 0)[0])
+                if attempt == ATTEMPTS or not has_changed:
+                    raise
+            else:
+                return
