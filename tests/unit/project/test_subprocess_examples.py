@@ -1,17 +1,39 @@
-"""The guides' examples with a subprocess are also safe if a reader copies them into a backup."""
+"""The guides' examples with a subprocess stay safe when a reader extends them as advised."""
 
 import asyncio
+import os
+import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import distjob
 import distjob.aio
+from distjob.fencing import Guard
+from support.plugins.processes import started
 from support.services_guide import example
 
 pytestmark = pytest.mark.second_tier
 SETTINGS = {"sqlite": {"path": "jobs.db"}}
+
+# This code continues the block of the example's job. The process freezes after `lease.check()`.
+RENAME_INSIDE_A_GUARD = """
+        os.kill(os.getpid(), signal.SIGSTOP)
+        with guard.exclusively(vm, lease.fence):
+            os.replace(f"disk.{lease.token}", "disk")
+
+
+import distjob
+from distjob.fencing import Guard
+
+with distjob.connect("distjob.yaml") as jobs, Guard("marks.db", volatile=True) as guard:
+    try:
+        copy_disk(jobs, "vm-42")
+    except distjob.StaleToken:
+        print("refused")
+"""
 
 
 def run_blocking(copy_disk):
@@ -42,3 +64,34 @@ def test_failed_script_keeps_the_vm_of_an_async_job_locked(guide, run, tmp_path,
 
     with distjob.connect(SETTINGS) as jobs:
         assert [orphan.vm for orphan in jobs.orphans()] == ["vm-42"]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_frozen_process_renames_the_scripts_file_only_if_no_newer_holder_has_written(
+    is_replaced, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    Path("distjob.yaml").write_text("sqlite: {path: jobs.db}\nsession: {ttl: 600}\n")
+    Path("copy-disk.sh").write_text('#!/bin/sh\nprintf copy >"$2"\n')
+    Path("copy-disk.sh").chmod(0o755)
+    code = example("errors", "os.killpg").replace("vm]", 'vm, f"disk.{lease.token}"]')
+    command = [sys.executable, "-c", code + RENAME_INSIDE_A_GUARD]
+
+    with (
+        distjob.connect("distjob.yaml") as jobs,
+        Guard("marks.db", volatile=True) as guard,
+        started(command, stdout=subprocess.PIPE, text=True) as frozen,
+    ):
+        _, status = os.waitpid(frozen.pid, os.WUNTRACED)
+        assert os.WIFSTOPPED(status)
+        if is_replaced:
+            [holder] = jobs.status("vm-42").holders
+            jobs.evict("vm-42", [holder.ticket])
+            with jobs.begin("vm-42", "modify") as newer, guard.exclusively("vm-42", newer.fence):
+                Path("disk").write_text("newer")
+        frozen.send_signal(signal.SIGCONT)
+        output, _ = frozen.communicate(timeout=60)
+
+    assert frozen.returncode == 0
+    assert output == ("refused\n" if is_replaced else "")
+    assert Path("disk").read_text() == ("newer" if is_replaced else "copy")
