@@ -171,6 +171,54 @@ def test_django_example_reports_a_missing_decorator(settings, vms_database):
     assert vms_database.query("SELECT * FROM disks") == []
 
 
+BACKUP_IN_A_THREAD_POOL = """
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+pool = ThreadPoolExecutor()
+
+
+def back_up(vm):
+    with jobs.begin_async(vm, "backup", on_owner_loss="orphan", on_error="detach"):
+        while not os.path.exists("copied"):
+            time.sleep(0.01)
+
+
+@application.post("/vms/<vm>/backup")
+def start_backup(vm):
+    pool.submit(back_up, vm)
+    return {"master": os.getppid()}, 202
+
+
+@application.post("/vms/<vm>/status")
+def status(vm):
+    return jobs.status(vm).public()
+"""
+
+
+def test_gunicorn_waits_for_the_job_of_a_thread_pool_at_a_shutdown(settings, capfd):
+    code = example("services", "flask") + BACKUP_IN_A_THREAD_POOL
+    log = []
+
+    def has_logged(words):
+        log.append(capfd.readouterr().err)
+        return words in "".join(log)
+
+    with distjob.connect(settings) as jobs, serving("gunicorn", code) as post:
+        status, body = post("vm", "backup")
+        assert status == 202
+        until(lambda: "async backup" in post("vm", "status")[1], 60)
+        owner = jobs.status("vm").long.pid
+
+        os.kill(json.loads(body)["master"], signal.SIGTERM)
+        until(lambda: has_logged(f"Worker exiting (pid: {owner})"), 60)
+        assert jobs.try_begin("vm", Job.MODIFY) is None
+
+        Path("copied").touch()
+        until(lambda: jobs.status("vm").idle, 60)  # an interrupted job would stay as an orphan
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_shutdown_example_finishes_its_change_and_cancels_a_wait(settings, number):
     settings.write_text(settings.read_text() + "session: {ttl: 600}\njob: {wait: 600}\n")
