@@ -211,12 +211,15 @@ def test_gunicorn_waits_for_the_job_of_a_thread_pool_at_a_shutdown(settings, cap
         until(lambda: "async backup" in post("vm", "status")[1], 60)
         owner = jobs.status("vm").long.pid
 
-        os.kill(json.loads(body)["master"], signal.SIGTERM)
+        master = json.loads(body)["master"]
+        os.kill(master, signal.SIGTERM)
         until(lambda: has_logged(f"Worker exiting (pid: {owner})"), 60)
         assert jobs.try_begin("vm", Job.MODIFY) is None
 
         Path("copied").touch()
-        until(lambda: jobs.status("vm").idle, 60)  # an interrupted job would stay as an orphan
+        # Wait for the exit here, or the SIGTERM of `serving` could kill the master while it exits.
+        os.waitid(os.P_PID, master, os.WEXITED | os.WNOWAIT)
+        assert jobs.status("vm").idle  # an interrupted job would stay as an orphan
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])

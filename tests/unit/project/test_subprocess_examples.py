@@ -66,9 +66,9 @@ def test_failed_script_keeps_the_vm_of_an_async_job_locked(guide, run, tmp_path,
         assert [orphan.vm for orphan in jobs.orphans()] == ["vm-42"]
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("is_evicted", [False, True])
 def test_frozen_process_renames_the_scripts_file_only_if_no_newer_holder_has_written(
-    is_replaced, tmp_path, monkeypatch
+    is_evicted, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     Path("distjob.yaml").write_text("sqlite: {path: jobs.db}\nsession: {ttl: 600}\n")
@@ -84,7 +84,7 @@ def test_frozen_process_renames_the_scripts_file_only_if_no_newer_holder_has_wri
     ):
         _, status = os.waitpid(frozen.pid, os.WUNTRACED)
         assert os.WIFSTOPPED(status)
-        if is_replaced:
+        if is_evicted:
             [holder] = jobs.status("vm-42").holders
             jobs.evict("vm-42", [holder.ticket])
             with jobs.begin("vm-42", "modify") as newer, guard.exclusively("vm-42", newer.fence):
@@ -93,5 +93,5 @@ def test_frozen_process_renames_the_scripts_file_only_if_no_newer_holder_has_wri
         output, _ = frozen.communicate(timeout=60)
 
     assert frozen.returncode == 0
-    assert output == ("refused\n" if is_replaced else "")
-    assert Path("disk").read_text() == ("newer" if is_replaced else "copy")
+    assert output == ("refused\n" if is_evicted else "")
+    assert Path("disk").read_text() == ("newer" if is_evicted else "copy")
