@@ -125,7 +125,10 @@ class Controller:
 
     def write_features(self):
         """Write the histories, placements and resources of 0.3.0. Return them, as it reads them."""
-        from distjob.placement.host import Host
+        try:
+            from distjob.placement.host import Host
+        except ImportError:  # 0.3.0
+            from distjob.host import Host
 
         for _ in range(2):  # each client writes one batch when it is closed
             with distjob.connect(self.settings) as client:
@@ -569,6 +572,32 @@ class Controller:
                 "vms": client.list(),
                 "resources": client.resources(),
                 "histories": {vm: client.history(vm) for vm in over},
+            }
+        )
+
+    def write_operations(self):
+        """Leave an operation of 0.10.0 in each state, without the history setting."""
+        from distjob_zookeeper import counters
+
+        counters._MAX_COUNT = 3  # so the steps below replace the node of the VM "open"
+        client, over = self.client, ("finished", "removed", "adopted")
+        tickets = {vm: client.reserve(vm, "maintenance", **OPERATION) for vm in ("open", *over)}
+        fences = []
+        with Guard(self.guard_path, volatile=True) as guard:
+            for number in (1, 2, 3):
+                with client.begin_step("open", **OPERATION, step=number) as lease:
+                    guard.admit("open", lease.fence)
+                    fences.append(str(lease.fence))
+        client.begin_step("finished", **OPERATION, step=4).end()
+        client.end_reservation("finished", **OPERATION, last_step=4)
+        client.discard("removed")
+        client.adopt("adopted", "maintenance", ticket=client.status("adopted").long.ticket).end()
+        return msgspec.to_builtins(
+            {
+                "tickets": tickets,
+                "fences": fences,
+                "vms": client.list(),
+                "histories": {vm: client.history(vm) for vm in tickets},
             }
         )
 

@@ -17,6 +17,7 @@ parts for each store:
     cleanups       marked cleanups, latest steps and abort checks
     notes          a host's notes of failed starts, and the claims of their guests
     reservations   reservations before, between, in and after their steps
+    operations     reservations without the history, in replaced nodes on ZooKeeper
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from compat.releases import (
     WITH_CLEANUPS,
     WITH_FEATURES,
     WITH_MARKERS,
+    WITH_OPERATIONS,
     WITH_RESERVATIONS,
     WITH_STEPS,
     WITH_WORKERS,
@@ -50,6 +52,7 @@ PARTS = {
     "cleanups": WITH_CLEANUPS,
     "notes": WITH_CLEANUPS,
     "reservations": WITH_RESERVATIONS,
+    "operations": WITH_OPERATIONS,
 }
 
 

@@ -37,9 +37,13 @@ def dump_file(path: Path | str) -> list[str]:
     """Return the SQL statements that recreate an SQLite file."""
     with closing(sqlite3.connect(path)) as sql:
         (application_id,) = sql.execute("PRAGMA application_id").fetchone()
+        (user_version,) = sql.execute("PRAGMA user_version").fetchone()
         sessions = ('INSERT INTO "session"', 'INSERT INTO "mail"')
         statements = [line for line in sql.iterdump() if not line.startswith(sessions)]
-    return [f"PRAGMA application_id = {application_id};", *statements]
+    pragmas = [f"PRAGMA application_id = {application_id};"]
+    if user_version:
+        pragmas.append(f"PRAGMA user_version = {user_version};")
+    return [*pragmas, *statements]
 
 
 def restore_file(path: Path | str, statements: list[str]) -> None:
