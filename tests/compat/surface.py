@@ -67,11 +67,6 @@ def public_names(module: Any) -> Iterator[str]:
     if "__all__" in vars(module):
         yield from module.__all__
         return
-    if hasattr(module, "__all__"):  # a deprecated path, which also lists its target's imports
-        target = inspect.getclosurevars(module.__getattr__).nonlocals.get("target")
-        if target:
-            yield from public_names(resolve(target))
-            return
     for node in ast.parse(inspect.getsource(module)).body:
         targets = getattr(node, "targets", [getattr(node, "target", node)])
         for target in (item for each in targets for item in getattr(each, "elts", [each])):
@@ -185,12 +180,17 @@ def choices(parameter: click.Parameter) -> Iterator[str]:
     """Yield the choices of a parameter. If distjob defines its type, try each job name."""
     for choice in getattr(parameter.type, "choices", ()):
         yield getattr(choice, "value", choice)
-    if is_from_distjob(type(parameter.type)):
+    if is_from_distjob(type(parameter.type)) and not accepts(parameter, "no such job"):
         for name in ("Job", "AgentJob", "AsyncJob"):
-            for job in resolve(f"distjob.{name}"):
-                with contextlib.suppress(click.BadParameter):
-                    if parameter.type.convert(job.value, parameter, None) == job:
-                        yield job.value
+            values = (job.value for job in resolve(f"distjob.{name}"))
+            yield from (value for value in values if accepts(parameter, value))
+
+
+def accepts(parameter: click.Parameter, text: str) -> bool:
+    try:
+        return bool(parameter.type.convert(text, parameter, None) == text)
+    except click.BadParameter:
+        return False
 
 
 def describe_command(command: click.Command, path: str) -> Iterator[str]:
@@ -303,8 +303,6 @@ def describe_type(info: msgspec.inspect.Type, path: str) -> Iterator[str]:
 def record_fields() -> Iterator[str]:
     """Yield the serialized fields of the current record format, from the codec's decoders."""
     codec = resolve("distjob.rules.codec")
-    if codec is MISSING:
-        return  # format 1 is no longer written; test_stored_data.py checks that it is read
     for name, module in list(sys.modules.items()):
         if re.match(r"distjob\.(rules|limits|history|placement)\.", name):
             for decoder in vars(module).values():
@@ -317,9 +315,8 @@ def record_fields() -> Iterator[str]:
 
 
 def client_metrics() -> Iterator[str]:
-    metrics = resolve("distjob.hooks.metrics.Metrics")
     registry = prometheus_client.CollectorRegistry()
-    (resolve("distjob.metrics.Metrics") if metrics is MISSING else metrics)(registry)
+    resolve("distjob.hooks.metrics.Metrics")(registry)
     for metric in registry._collector_to_names:
         yield f"metric {metric._name} {metric._type}"
         yield from (f"metric {metric._name} label {label}" for label in metric._labelnames)
@@ -451,8 +448,7 @@ def surface(root: Path, names: list[str], expand: bool, runnable: list[str]) -> 
     yield from record_fields()
     yield from client_metrics()
     yield from store_verbs()
-    if "serve" in cli.list_commands(click.Context(cli)):
-        yield from server_metrics()
+    yield from server_metrics()
     yield from pytest_plugin(root)
     yield from source_facts(root)
     yield from entry_points(root)
