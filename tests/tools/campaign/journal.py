@@ -1,6 +1,6 @@
 """A worker's journal: a file with one JSON object on each line.
 
-Workers of earlier releases write the same format, so the keys must not change. Every line has
+Workers of the last release write the same format, so the keys must not change. Every line has
 ``at``, the time on the host's monotonic clock. There are five kinds of line:
 
 - A call starts: ``n`` (its number), ``what`` (the operation), ``vm``, ``who`` (the worker thread)
