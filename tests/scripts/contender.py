@@ -1,7 +1,7 @@
 """A controller that competes for jobs and fails if another controller holds a conflicting one.
 
-It uses only the public API of 0.2.0, so it runs with every release since then. While it holds a
-job, it also holds a `flock` on one file for each slot that the job must keep others out of. If such
+It uses only the public API, so it also runs with the last release. While it holds a job, it also
+holds a `flock` on one file for each slot that the job must keep others out of. If such
 a file is already locked, two jobs overlap. Each grant is appended to the file of its own slot.
 
 Arguments: the settings as JSON, and the folder for the files. It stops when standard input closes.

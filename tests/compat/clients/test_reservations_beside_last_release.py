@@ -1,44 +1,23 @@
-"""Reservations in a namespace that controllers and workers of earlier releases also use."""
+"""Reservations in a namespace that controllers and workers of the last release also use."""
 
 from __future__ import annotations
 
 import pytest
 
 import distjob
-from compat.releases import (
-    RELEASES,
-    WITH_FEATURES,
-    WITH_MARKERS,
-    WITH_RESERVATIONS,
-    create_namespace,
-)
-from compat.test_workers_beside_old_releases import (  # noqa: F401
-    old,
-    old_tree,
-    settings,
-    version,
-    with_each,
-)
+from compat.clients.support import on_each_store
 
+pytestmark = on_each_store
 OPERATION = {"operation": "resize-17"}
-with_each_release = pytest.mark.parametrize(
-    "version",
-    [
-        # The second tier has the last release that knows nothing of reservations.
-        pytest.param(each.version, marks=() if each.version == "0.8.0" else pytest.mark.third_tier)
-        for each in WITH_MARKERS
-    ],
-    indirect=True,
-)
 
 
-@with_each_release
-def test_earlier_release_respects_a_reservation_and_preserves_its_step(settings, old):  # noqa: F811
+def test_release_respects_a_reservation_and_preserves_its_step(settings, old):
     with distjob.connect(settings) as jobs:
         jobs.reserve("vm", "maintenance", **OPERATION, labels={"memory": "8"})
         jobs.begin_step("vm", **OPERATION, step=2).end()
         old("""
             job = jobs.status("vm").long
+            assert job.reservation.step == 2 and job.accepted is None
             assert not job.on_hold and not jobs.orphans()
             assert jobs.try_begin("vm", "modify") is None
             jobs.begin("vm", "query").end()
@@ -63,8 +42,7 @@ def test_earlier_release_respects_a_reservation_and_preserves_its_step(settings,
             assert (job.labels, job.abort_requested.reason) == ({"memory": "16"}, "cancelled")
 
 
-@with_each_release
-def test_end_and_removal_are_known_after_an_earlier_release_has_written(settings, old):  # noqa: F811
+def test_end_and_removal_are_known_after_the_release_has_written(settings, old):
     settings["history"] = {"keep": 1}
     with distjob.connect(settings) as jobs:
         jobs.reserve("ended", "maintenance", **OPERATION)
@@ -82,10 +60,9 @@ def test_end_and_removal_are_known_after_an_earlier_release_has_written(settings
 
 
 @pytest.fixture
-def ticket(settings, old_tree):  # noqa: F811
+def ticket(settings):
     """Turn the history off, finish an operation on "vm", and provide the operation's ticket."""
     del settings["history"]
-    create_namespace(old_tree, settings)
     with distjob.connect(settings) as jobs:
         ticket = jobs.reserve("vm", "maintenance", **OPERATION)
         jobs.begin_step("vm", **OPERATION, step=1).end()
@@ -93,7 +70,7 @@ def ticket(settings, old_tree):  # noqa: F811
     return ticket
 
 
-def assert_operation_is_remembered(settings):  # noqa: F811
+def assert_operation_is_remembered(settings):
     with distjob.connect(settings) as jobs:
         with pytest.raises(distjob.StepRefused, match="already finished"):
             jobs.reserve("vm", "maintenance", **OPERATION)
@@ -101,9 +78,8 @@ def assert_operation_is_remembered(settings):  # noqa: F811
             jobs.end_reservation("vm", **OPERATION, last_step=0)
 
 
-@with_each(RELEASES[1:])  # 0.1.0 cannot share a namespace with a later release
 @pytest.mark.usefixtures("ticket")
-def test_earlier_release_works_beside_an_operation_remembered_by_default(settings, old):  # noqa: F811
+def test_release_works_beside_an_operation_remembered_by_default(settings, old):
     old("""
             assert jobs.list() == []
             jobs.sweep()
@@ -113,16 +89,12 @@ def test_earlier_release_works_beside_an_operation_remembered_by_default(setting
     assert_operation_is_remembered(settings)
 
 
-@with_each(WITH_FEATURES)
-def test_earlier_release_reads_and_extends_a_history_created_by_default(settings, old, ticket):  # noqa: F811
+def test_release_reads_and_extends_a_history_created_by_default(settings, old, ticket):
     old(f"""
             history = jobs.history("vm")
             [entry] = history.entries
             assert (entry.ticket, entry.outcome) == ({ticket!r}, "ended")
-            # An earlier release assumes that every stored history records all jobs.
-            assert history.enabled
-            jobs.begin_async("vm", "backup").detach()
-            jobs.discard("vm")
+            assert not history.enabled
     """)
     settings["history"] = True
     old("""
@@ -134,14 +106,12 @@ def test_earlier_release_reads_and_extends_a_history_created_by_default(settings
         entries = jobs.history("vm").entries
     assert [(entry.job, entry.outcome) for entry in entries] == [
         ("async maintenance", "ended"),
-        ("async backup", "discarded"),
         ("modify", "ended"),
     ]
     assert_operation_is_remembered(settings)
 
 
-@with_each(WITH_RESERVATIONS)
-def test_steps_of_one_operation_alternate_between_two_releases(settings, old):  # noqa: F811
+def test_steps_of_one_operation_alternate_between_two_releases(settings, old):
     with distjob.connect(settings) as jobs:
         ticket = jobs.reserve("vm", "maintenance", **OPERATION)
         jobs.begin_step("vm", **OPERATION, step=1).end()

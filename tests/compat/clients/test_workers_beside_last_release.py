@@ -1,0 +1,204 @@
+"""Accepted jobs in a namespace that controllers and commands of the last release also use."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import zlib
+from contextlib import closing
+
+import pytest
+
+import distjob
+from compat.clients.support import OLD_WORKER, on_each_store
+from distjob import worker
+from support.wait import until
+from support.workers import (
+    Worker,
+    ending,
+    nothing,
+    retry,
+    running,
+    step,
+    until_aborted,
+)
+
+
+@on_each_store
+def test_jobs_stay_accepted_when_the_release_changes_their_records(settings, old):
+    handled = []
+
+    async def handler(job):
+        handled.append((job.vm, job.labels["pool"]))
+
+    with distjob.connect(settings) as jobs:
+        tickets = {
+            vm: worker.accept(jobs, vm, "backup", labels={"pool": "cold"})
+            for vm in ("queried", "adopted", "aborted", "discarded")
+        }
+        old(f"""
+            assert not jobs.status("queried").long.adopted and not jobs.orphans()
+            jobs.begin("queried", "query").end()
+            try:
+                jobs.begin("queried", "modify", wait=0)
+            except distjob.JobTimeout:
+                jobs.adopt("adopted", "backup").detach()
+            assert jobs.status("adopted").long.controller == "old"
+            jobs.abort("aborted", ticket={tickets["aborted"]!r}, reason="a mistake")
+            jobs.discard("discarded")
+        """)
+        with Worker("blocking", settings, {"backup": handler}):
+            found = [worker.outcome(jobs, *each, wait=60) for each in tickets.items()]
+    assert sorted(handled) == [("adopted", "cold"), ("queried", "cold")]
+    assert [(each.state, each.by and each.by.controller) for each in found] == [
+        ("done", None),
+        ("done", None),
+        ("aborted", "old"),
+        ("aborted", "old"),
+    ]
+    old(f"""
+            outcomes = {{each.ticket: each.outcome for each in jobs.history("queried").entries}}
+            assert outcomes[{tickets["queried"]!r}] == "ended"
+    """)
+
+
+@on_each_store
+def test_old_worker_runs_a_named_job_and_reads_the_outcome_of_its_delegated_one(settings, old):
+    async def export(_job):
+        raise distjob.JobFailed("the pool is full")
+
+    with distjob.connect(settings) as jobs, Worker("blocking", settings, {"export": export}):
+        ticket = worker.accept(jobs, "host", "maintenance", name="drain")
+        old(f"""{OLD_WORKER}
+            def drain(job):
+                worker.delegate(job, "save", dict(guest=None), name="export")
+            worker.run(jobs, dict(drain=drain), stop=when(lambda: jobs.status("host").idle))
+        """)
+        state, _, reason = ending(jobs, "host", ticket)
+    assert state == "failed"
+    assert "the pool is full" in reason
+
+
+@on_each_store
+def test_steps_survive_an_adoption_by_the_release(settings, old):
+    calls = []
+
+    async def handler(job, then):
+        await step(job, "snapshot", calls.append, "snapshot")
+        await then(job)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": lambda job: handler(job, until_aborted)}):
+            until(lambda: running(jobs))
+        old("""
+            jobs.begin("vm", "query").end()
+            jobs.adopt("vm", "backup").detach()
+        """)
+        with Worker("blocking", settings, {"backup": lambda job: handler(job, nothing)}):
+            assert ending(jobs, "vm", ticket)[0] == "done"
+    assert calls == ["snapshot"]
+
+
+@on_each_store
+def test_old_worker_finishes_the_cleanup_of_a_new_one_and_repeats_no_step(settings, old):
+    def copy():
+        raise distjob.JobFailed("the pool is full")
+
+    async def handler(job):
+        await step(job, "snapshot", lambda: "snap-1")
+        try:
+            await step(job, "export", copy)
+        finally:
+            await step(job, "delete", until_aborted, job)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": handler}):
+            until(lambda: running(jobs))
+        old(f"""{OLD_WORKER}
+            calls = []
+            def handler(job):
+                snapshot = worker.step(job, "snapshot", calls.append, "snapshot")
+                try:
+                    worker.step(job, "export", calls.append, "export")
+                finally:
+                    worker.step(job, "delete", calls.append, snapshot)
+            worker.run(jobs, dict(backup=handler), stop=when(lambda: jobs.status("vm").idle))
+            assert calls == ["snap-1"], calls
+        """)
+        assert ending(jobs, "vm", ticket) == ("failed", "JobFailed", "the pool is full")
+
+
+@on_each_store
+def test_old_worker_repeats_only_the_marked_cleanup_that_has_failed_in_a_new_one(settings, old):
+    def thaw():
+        raise distjob.JobFailed("the agent does not answer")
+
+    async def handler(job):
+        try:
+            await step(job, "copy", nothing, job)
+            await step(job, "thaw", thaw, cleanup=True)
+        finally:
+            await step(job, "delete", nothing, job, cleanup=True)
+
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup")
+        with Worker("blocking", settings, {"backup": handler}):
+            assert ending(jobs, "vm", ticket)[0] == "given up"
+        retry(jobs, "vm")
+        old(f"""{OLD_WORKER}
+            calls = []
+            def handler(job):
+                try:
+                    worker.step(job, "copy", calls.append, "copy")
+                    worker.step(job, "thaw", calls.append, "thaw", cleanup=True)
+                finally:
+                    worker.step(job, "delete", calls.append, "delete", cleanup=True)
+            def is_over():
+                return worker.outcome(jobs, "vm", {ticket!r}).state not in ("waiting", "running")
+            worker.run(jobs, dict(backup=handler), stop=when(is_over))
+            assert calls == ["thaw"], calls
+        """)
+        assert ending(jobs, "vm", ticket)[0] == "done"
+
+
+@pytest.mark.third_tier  # it checks released code, which cannot change
+def test_release_keeps_a_new_field_only_where_the_codec_says(settings, old):
+    places = {
+        "holder": ["async"],
+        "ticket": ["async", "ticket"],
+        "record.more": ["more"],
+        "holder.more": ["async", "more"],
+        "ticket.more": ["async", "ticket", "more"],
+        "acceptance": ["async", "more", "accepted"],
+    }
+    with distjob.connect(settings) as jobs:
+        for vm in places:
+            worker.accept(jobs, vm, "backup")
+    with closing(sqlite3.connect(settings["sqlite"]["path"], isolation_level=None)) as sql:
+        for vm, value in sql.execute("SELECT vm, value FROM record").fetchall():
+            head, _, body = value.split(b" ", 2)
+            record = place = json.loads(body)
+            for key in places[vm.decode()]:
+                place = place.setdefault(key, {})
+            place["new_field"] = 1
+            body = json.dumps(record).encode()
+            changed = b"%b %08x %b" % (head, zlib.crc32(body), body)
+            sql.execute("UPDATE record SET value = ? WHERE vm = ?", (changed, vm))
+        old(f"""{OLD_WORKER}
+            refused, handled = [], set()
+            for vm in {list(places)}:
+                try:
+                    jobs.begin(vm, "query").end()
+                except distjob.RecordError:
+                    refused.append(vm)
+            assert refused == ["holder", "ticket"], refused
+            def handler(job):
+                handled.add(job.vm)
+                job.wait_abort()
+            worker.run(jobs, dict(backup=handler), stop=when(lambda: len(handled) == 4))
+        """)
+        rows = sql.execute("SELECT vm, value FROM record").fetchall()
+    dropped = {vm.decode() for vm, value in rows if b"new_field" not in value}
+    assert (len(rows), dropped) == (len(places), {"ticket.more", "acceptance"})
