@@ -66,7 +66,7 @@ _DICTIONARY = (
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """The clocks of the client that last wrote a history. Version 0.3.0 ignores and drops it."""
+    """The clocks of the client that last wrote a history. A stored history can lack it."""
 
     host: str
     wall: float
@@ -161,8 +161,7 @@ class _Packed(msgspec.Struct, frozen=True):
     """The number of entries in all batches but the first."""
     stamp: Stamp | None = None
     setting: int | msgspec.UnsetType = msgspec.UNSET
-    """The ``keep`` of the settings, in a history with outcomes. `keep` then covers all entries,
-    because the sweeps and commands of 0.5.0 apply it to outcomes too."""
+    """The ``keep`` of the settings, in a history with outcomes, whose `keep` also counts those."""
 
     def next_stamp(self, now: Stamp) -> Stamp:
         """Return the stamp of a write at ``now``."""
@@ -193,7 +192,7 @@ def encode(history: StoredHistory, stamp: Stamp, max_bytes: float) -> bytes | No
 
 
 def _with_room(packed: _Packed, entries: int) -> _Packed:
-    """Return a history in which 0.5.0 keeps ``entries`` entries, and ``keep`` further ones."""
+    """Return a history whose ``keep`` is raised by ``entries``; see `_Packed.setting`."""
     return msgspec.structs.replace(packed, keep=packed.keep + entries, setting=packed.keep)
 
 

@@ -46,7 +46,8 @@ def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list
     if last.ended is None:  # the job is still in the VM's record
         reason = "waiting for a step" if last.left else None
         operation = replace(operation, outcome=Outcome.RUNNING, ended=None, reason=reason)
-    elif operation.outcome is Outcome.DETACHED:  # after an `adopt` of 0.9.0, only it has the end
+    elif operation.outcome is Outcome.DETACHED:
+        # A stored operation can lack its end if an operator has adopted and ended the job.
         operation = replace(
             operation, outcome=last.outcome, ended=last.ended, by=last.by, reason=last.reason
         )

@@ -376,7 +376,7 @@ def _combine(*reports: HistoryEntry) -> HistoryEntry:
         ended=min(ends, default=None),
         left=best.left or next((entry.left for entry in reports if entry.left), None),
         left_at=min(left_at + ends) if left_at else None,
-        # The report of an earlier release has no name.
+        # A stored report can lack the name.
         job_name=next((entry.job_name for entry in reports if entry.job_name), None),
         self_reported=any(entry.self_reported for entry in reports),
     )

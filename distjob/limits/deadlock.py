@@ -5,7 +5,7 @@ of the call itself, and collects those of all waiters behind them, recursively. 
 released before the call proceeds. If they include a holder of the resource that the call waits for,
 it reports a deadlock. One is enough, because the other holders may run for hours.
 
-The ticket of an ``acquire``, or of an earlier release, has no such list. If the search meets one,
+An ``acquire`` has no such list, and a stored ticket can lack it. If the search meets such a ticket,
 every holder without an async job may be blocked, and it reports a deadlock if all holders may be.
 A false report costs the call only its turn.
 

@@ -6,9 +6,9 @@ for one busy host do not fill a resource of the whole cluster. From its first wa
 everything, its VMs have an announcement (announcements.py). It releases its permits early if:
 
 - It is in a deadlock (deadlock.py), which needs a caller with another order. The order of the names
-  settles that, as it does for 0.3.0 and for nested ``acquire`` calls: a call that has gone against
-  this order starts again in it. If the deadlock stays, because that call cannot release its
-  permits, another one starts again with the resource that it was waiting for.
+  settles that, as it does for nested ``acquire`` calls: a call that has gone against this order
+  starts again in it. If the deadlock stays, because that call cannot release its permits,
+  another one starts again with the resource that it was waiting for.
 - It has waited too long for its jobs, or a running job waits for its permits. It waits on without
   them. When the jobs are granted, it takes the permits if all are free, or else ends the jobs and
   starts again.
@@ -117,7 +117,7 @@ class PermitRequest(Request, frozen=True, gc=False):
         self, state: ClientState, record: ResourceRecord, ticket: Ticket, *, wait: bool
     ) -> tuple[Verdict, Record]:
         verdict, new = record.request(ticket, wall=state.clock.wall(), wait=wait)
-        if ticket.id in new.appended:  # commit the log entry, which 0.3.0 would drop unnoticed
+        if ticket.id in new.appended:  # commit the log entry, which tells the holder of it
             new = replace(new, appended=frozenset())
         return verdict, new
 

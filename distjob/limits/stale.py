@@ -2,9 +2,8 @@
 
 A permit that is *bound* to an async job (binding.py) is taken while its owner's session lives
 or the job exists. The client that ends, discards or evicts the job also removes the permit. But
-that client may crash in between, or be an earlier release. So each client that is blocked by a
-bound permit without a live owner reads the job's VM, and removes the permit if the job is gone. The
-sweep does the same.
+that client may crash in between. So each client that is blocked by a bound permit without a live
+owner reads the job's VM, and removes the permit if the job is gone. The sweep does the same.
 
 A permit is bound after its job was granted, and a job that has ended never comes back. So one read
 that does not find the job is enough. After an error of the store, the permit stays taken.

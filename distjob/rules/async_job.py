@@ -134,13 +134,16 @@ def _replace_async(record: JobRecord, running: AsyncHolder, **changes: Any) -> J
 
 
 class _Adopted(msgspec.Struct):
-    """The ticket ids of an async job's earlier owners. An adoption by 0.3.0 does not add one."""
+    """The ticket ids of an async job's earlier owners. A stored list can be incomplete."""
 
     tickets: tuple[str, ...] = ()
 
 
 def was_adopted(holder: AsyncHolder, accepted_as: str | None) -> bool:
-    """Return whether the job has had an earlier owner. A ticket of ``accept`` is not one."""
+    """Return whether the job has had an earlier owner.
+
+    A stored list can contain ``accepted_as``, the ticket of ``accept``, which was no owner's.
+    """
     return any(ticket != accepted_as for ticket in _earlier_tickets(holder))
 
 
@@ -170,9 +173,5 @@ def progress_time(holder: AsyncHolder) -> float | None:
         wall, done = msgspec.json.decode(holder.more, type=_Extension).progress
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    return None if _was_changed_by_old_release(holder.progress, done) else wall
-
-
-def _was_changed_by_old_release(progress: Progress, done: float) -> bool:
-    """Return whether an earlier release has changed the progress, but not its stored time."""
-    return progress.done != done
+    # A stored time can belong to an earlier value of the progress.
+    return wall if holder.progress.done == done else None

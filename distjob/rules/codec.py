@@ -5,21 +5,20 @@ entries (waiters that joined or left since) may follow on further lines; see tai
 fail any check are refused, because a job must never be granted on a guess.
 
 **Two consecutive releases can share a record.** New data therefore goes under a new top-level key
-of a ``more`` field, which older releases ignore:
+of a ``more`` field, which the previous release ignores:
 
 - A holder's ``more`` stays until the job ends, also through adoptions; see `ticket.with_fields`.
 - A ticket's ``more`` belongs to one request. An adoption or ``set_labels`` drops the key.
 - The record's ``more`` stays until the VM is idle.
 
 **Never add a field to a struct with** ``forbid_unknown_fields``, **or a value to a stored enum.**
-An omitted default does not make that safe. Once one request sets the field, older releases refuse
-the whole record: they cannot begin a job of that VM, or end one that they hold. The other structs,
-such as `Acceptance`, tolerate a new field, but an older release drops it when it rewrites them.
-tests/unit/rules/stored_fields.txt lists both kinds. The format number rises if an older release
-would misread a field that it knows.
+An omitted default does not make that safe. Once one request sets the field, a client that does not
+know it refuses the whole record: it cannot begin a job of that VM, or end one that it holds. The
+other structs, such as `Acceptance`, tolerate a new field, but such a client drops it when it
+rewrites them. tests/unit/rules/stored_fields.txt lists both kinds. The format number rises if the
+previous release would misread a field that it knows.
 
-Every other kind of value is stored in the ``more`` field of an idle VM's record (`wrap`). Releases
-that do not know the kind therefore neither list nor change it.
+Every other kind of value is stored in the ``more`` field of an idle VM's record (`wrap`).
 
 The commit that grants a job stores the token 0, because its version is not known yet; decoding
 fills the token in (``minted``).
@@ -169,7 +168,7 @@ def parse(  # noqa: PLR0917
 
 
 def _decode_format_1(body: bytes, version: int) -> JobRecord:
-    """Decode a record that 0.1.0 has written.
+    """Decode a stored record of format 1.
 
     Its queue is a plain list of tickets, and an async job has no field ``outlives``: that followed
     from its ticket's ``on_owner_loss``.

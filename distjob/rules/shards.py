@@ -13,18 +13,14 @@ def shard_of(vm: str, shards: int, sharding: str = "rendezvous") -> int:
     Adding a shard moves VMs only to the new shard. Source: Thaler and Ravishankar, "Using
     name-based mappings to increase hit rates", 1998.
 
-    ``shards`` is the number of shards. ``sharding`` selects the hash.
+    ``shards`` is the number of shards. ``sharding`` selects the hash: a namespace that was
+    migrated from layout 1 keeps "crc32".
     """
     name = vm.encode()
     if sharding == "crc32":
-        return _shard_in_0_1_0(name, shards)
+        return zlib.crc32(name) % shards
 
     def weight(shard: int) -> bytes:
         return blake2b(name, digest_size=8, salt=shard.to_bytes(8, "big")).digest()
 
     return max(range(shards), key=weight) if shards > 1 else 0
-
-
-def _shard_in_0_1_0(name: bytes, shards: int) -> int:
-    """Return a VM's shard in a namespace that 0.1.0 has created, which keeps its hash."""
-    return zlib.crc32(name) % shards

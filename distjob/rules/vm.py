@@ -37,7 +37,7 @@ class _VMKind(RecordKind):
         changed, accepted = progress_time(holder), acceptance_of(holder.more)
         reservation = reservation_of(holder.more)
         if reservation and reservation.left_at < holder.ticket.asked:
-            # The owner's loss is not stored yet, or an earlier release has stored no time.
+            # The owner's loss is not stored yet, or the stored reservation lacks its time.
             reservation = replace(reservation, left_at=holder.ticket.asked)
         return replace(
             status,

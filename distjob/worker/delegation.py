@@ -107,7 +107,8 @@ class Delegation:
         call, held = self._new_call(kind, vms, name, step), self._held
         call.cleanup = cleanup
         if held.phase == _PHASES[call.kind] and held.progress and parts.decode(held.more) is None:
-            call.done = max(0, int(held.progress.total or 0) - len(call.parts))  # begun by 0.5.0
+            # A stored job can lack its calls, and then only its progress shows the finished parts.
+            call.done = max(0, int(held.progress.total or 0) - len(call.parts))
         for earlier in self._calls.copy():
             if earlier in self._own:
                 if not earlier.is_open and (error is None or call.is_fallback_for(earlier)):

@@ -77,7 +77,8 @@ class Replay:
         while stored.to_repeat:
             stored.ended.pop(stored.to_repeat.pop(), None)
         if (stored.ended or stored.cleanups) and not stored.latest:
-            # 0.7.0 stores only the phase, and shows an abort request at every check.
+            # Stored steps can lack `latest`. The phase then names that step, and the handler has
+            # seen an abort request at every check.
             stored.latest = [self._resumed] if self._resumed else []
             stored.most_checks = -EXTRA_CHECKS
         return stored

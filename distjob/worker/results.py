@@ -1,8 +1,7 @@
 """Encode and decode the results of a job's steps, without I/O.
 
 The field ``steps`` of the job's extension data has the `Results` as JSON, zlib and then base64.
-The field ``last_cleanup`` has the position of the latest cleanup that has got its own attempts. It
-is not part of ``steps``, because a worker of 0.8.0 would drop it from there.
+The field ``last_cleanup`` has the position of the latest cleanup that has got its own attempts.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class Results(msgspec.Struct, omit_defaults=True):
     repeats: dict[str, int] = {}
     """How often the job was given up because of each marked cleanup."""
     to_repeat: set[str] = set()
-    """The cleanups that the next attempt runs again. For 0.7.0, their failures stay in `ended`."""
+    """The cleanups that the next attempt runs again. Until then, their failures stay in `ended`."""
     after_failed_cleanup: list[str] = []
     """The `cleanups` whose error was that of a cleanup in `repeats`, and so need not recur."""
 

@@ -116,11 +116,11 @@ def test_the_smallest_limit_of_the_holders_and_the_requester_applies(connect):
     old, new = connect("old", limits={"po*": 3, "*": 4}), connect("new", limits={"pool": 2})
     with old.acquire("pool", shared=True), new.acquire("pool", limit=9) as strict:
         assert strict.limit == old.resource("pool").limit == 2
-        with pytest.raises(JobTimeout, match="2 of 2 places are taken"):
+        with pytest.raises(JobTimeout, match="2 of 2 permits are taken"):
             old.acquire("pool", shared=True, wait=0)
         strict.end()
         with old.acquire("pool", shared=True):
-            with pytest.raises(JobTimeout, match="2 of 2 places are taken"):
+            with pytest.raises(JobTimeout, match="2 of 2 permits are taken"):
                 new.acquire("pool", shared=True, wait=0)
             old.acquire("pool", shared=True, wait=0).end()
 

@@ -1,8 +1,8 @@
 """The labels with which the libvirt wrapper and ``distjob run`` describe libvirt's work.
 
 distjob keeps its own labels beside the caller's. Their keys begin with an underscore, except for
-four that people and earlier releases read. If the caller uses one of these four, the caller's value
-stays and distjob's gets another key. So distjob uses `own_labels` and `with_own_labels`.
+four that people read. If the caller uses one of these four, the caller's value stays and
+distjob's gets another key. So distjob uses `own_labels` and `with_own_labels`.
 """
 
 from __future__ import annotations
@@ -46,8 +46,7 @@ ARRIVING = "_arriving"
 EVIDENCE = "_evidence"
 """The key for a hash of the latest long call's arguments, and what was observed before that call.
 
-It is stored as a word of `_OWN`. So an earlier release drops it when it records another call, and
-does not count it among the caller's labels.
+It is stored as a word of `_OWN`, and not as a label of its own.
 """
 
 _SHARED = (CALL, SOURCE, TARGET, OWNER)
@@ -57,17 +56,17 @@ _OWN = "_own"
 CALLERS_PHASE = "_own_phase"
 """The label with the job's phase, if the caller has set one that matches `_CALL_NAME`."""
 _CALL_NAME = re.compile(r"virDomain[A-Z]\w*")
-"""The phases that the libvirt wrapper sets, in every release."""
+"""The phases that the libvirt wrapper sets."""
 _DISPLACED = {key: f"{_OWN}_{key}" for key in _SHARED}
 
 
 def is_tracked(labels: Mapping[str, str]) -> bool:
     """Return whether the libvirt wrapper or ``distjob run`` has written labels of this job."""
-    return _OWN in labels or _is_tracked_by_0_4_0(labels)
+    return _OWN in labels or _is_tracked_without_checksums(labels)
 
 
-def _is_tracked_by_0_4_0(labels: Mapping[str, str]) -> bool:
-    """Return whether a release up to 0.4.0, which wrote no checksums, has written labels."""
+def _is_tracked_without_checksums(labels: Mapping[str, str]) -> bool:
+    """Return whether distjob has written labels of a stored job that lacks `_OWN`."""
     return _OWN not in labels and any(key in labels for key in (SOURCE_ID, PLACED, EXCLUSIVE))
 
 
@@ -171,7 +170,7 @@ def _is_own(labels: Mapping[str, str], key: str) -> bool:
         return False
     if _OWN in labels:
         return _checksum(key, labels[key]) in labels[_OWN].split()
-    return _is_tracked_by_0_4_0(labels)
+    return _is_tracked_without_checksums(labels)
 
 
 def _checksum(key: str, value: str) -> str:

@@ -101,7 +101,7 @@ def test_workers_neither_take_a_reservation_nor_report_its_outcome(jobs):
 
     ticket = jobs.reserve("vm", "save", **OPERATION)
     worker.accept(jobs, "younger", "save")
-    worker.run(jobs, {"save": handle, "reserved for an engine": handle}, concurrency=1, stop=stop)
+    worker.run(jobs, {"save": handle}, concurrency=1, stop=stop)
     assert (handled, jobs.status("vm").long.reservation.step) == (["younger"], None)
     with pytest.raises(WrongJob, match="no accepted job"):
         worker.outcome(jobs, "vm", ticket)

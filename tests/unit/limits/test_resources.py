@@ -244,7 +244,7 @@ def test_resources_are_spread_over_the_shards_by_name() -> None:
 
     async def read() -> list[tuple[str, int | None]]:
         async with async_sharded_client(shards.opens_async, limits={"*": 1}) as jobs:
-            with pytest.raises(JobTimeout, match="1 of 1 places are taken"):
+            with pytest.raises(JobTimeout, match="1 of 1 permits are taken"):
                 await jobs.acquire(names[2], shared=True, wait=0)
             return [(one.name, one.limit) for one in await jobs.resources()]
 

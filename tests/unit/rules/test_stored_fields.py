@@ -42,9 +42,9 @@ The stored structures differ from {LISTING.name}. Earlier releases read and writ
 - A new field of a job goes under a new top-level key of its holder's `more`; write it with
   ticket.with_fields. The docstring of distjob/rules/codec.py compares the `more` fields.
 - Add no field to a structure that "refuses unknown fields", even with an omitted default, and no
-  item to a tuple, an enum or a literal. Earlier releases would refuse the VM's whole record.
+  item to a tuple, an enum or a literal. The last release would refuse the VM's whole record.
 - A structure that "drops unknown fields" can get a last field with a default, if it may be lost
-  whenever an earlier release rewrites the structure.
+  whenever the last release rewrites the structure.
 - Do not remove or rename a field, or change its type or default.
 
 If the change follows these rules, apply this diff to {LISTING.name}. If a module decodes no

@@ -8,6 +8,9 @@ A ticket is a request's entry in the record. The author is the session that appe
 
 from __future__ import annotations
 
+import zlib
+
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -59,6 +62,13 @@ def test_join_entry_adds_the_ticket_at_the_end_of_the_queue() -> None:
         "b2",
         "c1",
     ]
+
+
+def test_stored_join_entry_that_lists_its_own_ticket_as_leaving_joins() -> None:
+    """Releases up to 0.10.0 write this form for the waiter of a resource."""
+    body = msgspec.json.encode({"joins": ticket("c1"), "leave": ["c1"]})
+    entry = b"%08x %b" % (zlib.crc32(body), body)
+    assert append_entry(BUSY, entry) == with_requests(BUSY, ticket("c1")).at(5)
 
 
 def test_leave_entry_removes_the_waiter() -> None:
