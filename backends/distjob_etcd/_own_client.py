@@ -14,7 +14,7 @@ import grpc.aio
 from msgspec.structs import asdict
 
 from distjob.errors import ConfigError
-from distjob_etcd.settings import EtcdRecipe, EtcdSettings, _UnverifiedRecipe
+from distjob_etcd.settings import EtcdSettings, _WithClient, _WithUnverifiedClient
 
 if TYPE_CHECKING:
     from distjob.config._own_client import OwnClient
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CONTROLLED = ()
 
 
-def section_for(section: EtcdSettings, own: OwnClient) -> EtcdRecipe:
+def section_for(section: EtcdSettings, own: OwnClient) -> _WithClient:
     """Return ``section`` with the client. Raises `ConfigError`."""
     client, kind = own.client, type(own.client).__name__
     if own.asyncio:
@@ -36,5 +36,6 @@ def section_for(section: EtcdSettings, own: OwnClient) -> EtcdRecipe:
     elif not isinstance(getattr(client, "channel", client), grpc.Channel):
         raise ConfigError(f"client: must be a blocking etcd3 client or grpc channel, got {kind}")
     # With store_id, every connection already refuses another cluster.
-    recipe = EtcdRecipe if own.settings.store_id else _UnverifiedRecipe
-    return recipe(**asdict(section) | {"client": client})
+    if own.settings.store_id:
+        return _WithClient(**asdict(section), client=client)
+    return _WithUnverifiedClient(**asdict(section), client=client)

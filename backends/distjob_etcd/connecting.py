@@ -23,7 +23,7 @@ from distjob_etcd.commit import Append, Commit, settle_request
 from distjob_etcd.faults import Code, EtcdError
 from distjob_etcd.layout import Layout, new_lease, session_id
 from distjob_etcd.migration import migrate
-from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings, _UnverifiedRecipe
+from distjob_etcd.settings import CLUSTER, SINGLE, EtcdSettings, _WithUnverifiedClient
 from distjob_etcd.store_connection import (
     EtcdStoreConnection,
     check_same_cluster,
@@ -61,7 +61,7 @@ async def connected(
     cluster.prefix = layout.prefix.decode()
     try:
         await cluster.resolve_names()
-        if isinstance(settings, _UnverifiedRecipe) and cluster.name not in settings.names:
+        if isinstance(settings, _WithUnverifiedClient) and cluster.name not in settings.names:
             await _verify_client(cluster, settings, layout, identity)
         try:
             await _handshake(cluster, layout, identity)

@@ -9,7 +9,6 @@ key names for which this key is suggested.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
@@ -120,29 +119,18 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             raise InvalidSetting("password", "requires etcd.user: set both or none")
 
 
-class EtcdRecipe(EtcdSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """`EtcdSettings` for a program that supplies its own gRPC channels.
+class _WithClient(EtcdSettings, frozen=True, kw_only=True):
+    """The settings of ``connect(source, client=...)``; see `distjob_etcd._own_client`."""
 
-    Prefer ``connect(source, client=...)``, which keeps the namespace and the other settings.
+    client: Any
+    """The connection to use instead of ``endpoints``: a `grpc.Channel`, a `grpc.aio.Channel`, or a
+    client of python-etcd3 or one of its forks, whose auth token is used too. distjob does not close
+    it.
     """
 
-    make: Callable[[Any, str], Any] | None = None
-    """A channel factory, called as ``make(module, "host:port")``. ``module`` is `grpc`, or
-    `grpc.aio` for an asyncio client. Return a new channel of that module; distjob closes it with
-    the store. Set the option ``("grpc.enable_retries", 0)``, because a write that may have been
-    applied must not be resent.
-    """
-    client: Any = None
-    """An existing connection to use instead of ``endpoints`` and ``make``: a `grpc.Channel`, or a
-    client of python-etcd3 or one of its forks, whose auth token is used too. The asyncio API needs
-    a `grpc.aio.Channel`. distjob does not close it. An etcd3 client keeps no password, so also set
-    ``user`` and ``password``: distjob then gets its own token, and renews it when it expires.
-    """
-
-    def _for_forked_child(self) -> EtcdRecipe | None:
-        """Return None if requests go through grpcio, which a forked child must not use."""
-        return self if self.client is None and self.make is None else None
+    def _for_forked_child(self) -> None:
+        """Return None, because a forked child must not use grpcio."""
 
 
-class _UnverifiedRecipe(EtcdRecipe, frozen=True, kw_only=True):
-    """A recipe whose ``client`` is refused unless it leads to the cluster of ``endpoints``."""
+class _WithUnverifiedClient(_WithClient, frozen=True, kw_only=True):
+    """Settings whose ``client`` is refused unless it leads to the cluster of ``endpoints``."""

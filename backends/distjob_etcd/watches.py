@@ -244,8 +244,8 @@ class Watches:
 
     def _resume(self, watch: _Watch) -> rpc.WatchRequest:
         """Build the request that creates ``watch`` at its position."""
-        # Start at the last revision seen, not the next one. Older releases silently drop a deletion
-        # if a watch starts at the revision of a compaction (etcd issue 18089).
+        # Start at the last revision seen, not the next one. Some versions of etcd silently drop a
+        # deletion if a watch starts at the revision of a compaction (etcd issue 18089).
         return self._create(watch, watch.next - 1)
 
     def _create(self, watch: _Watch, start: int) -> rpc.WatchRequest:

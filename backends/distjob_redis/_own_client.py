@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import redis
 import redis.asyncio
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 from redis.credentials import StreamingCredentialProvider
 
 from distjob._util.redact import Secret
 from distjob.errors import ConfigError
 from distjob_redis.client.connector import token_relay_of
-from distjob_redis.settings import RedisRecipe, RedisSettings, connection_of, parse_address
+from distjob_redis.settings import RedisSettings, _WithFactory, connection_of, parse_address
 
 if TYPE_CHECKING:
     from distjob.config._own_client import OwnClient
@@ -35,13 +35,17 @@ _COPIED = (
     *("username", "password", "credential_provider", "redis_connect_func", "protocol"),
     *("client_name", "lib_name", "lib_version", "driver_info"),
 )
-"""With ``ssl_*``: the arguments that describe the way to the server."""
+"""With ``ssl_*``: the arguments that describe the way to the server.
+
+``health_check_interval`` must not be among them: after a failed health check, redis-py would
+reconnect without distjob's checks of the server.
+"""
 _RARE_TLS = frozenset({"ssl_ca_data", "ssl_ciphers", "ssl_min_version"})
 """A client's constructor fills in all of these. ``from_url``, ``master_for`` and pools do not."""
 _DEFAULT_ADDRESS = ("localhost", 6379)
 
 
-def section_for(section: RedisSettings, own: OwnClient) -> RedisRecipe:
+def section_for(section: RedisSettings, own: OwnClient) -> _WithFactory:
     """Return ``section`` with the arguments of the client. Raises `ConfigError`."""
     client = own.client
     module: Any = redis.asyncio if own.asyncio else redis
@@ -74,7 +78,7 @@ def section_for(section: RedisSettings, own: OwnClient) -> RedisRecipe:
             new.connection_pool.re_auth_callback = relay
         return new
 
-    return replace(RedisRecipe(**asdict(section)), make=make)
+    return _WithFactory(**asdict(section), make=make)
 
 
 def _check_server(section: RedisSettings, options: Mapping[str, Any], own: OwnClient) -> None:

@@ -203,19 +203,15 @@ class RedisSettings(Private, frozen=True, kw_only=True):
         yield from Private.__rich_repr__(self)
 
 
-class RedisRecipe(RedisSettings, frozen=True, kw_only=True):
-    """Redis settings with a factory for redis-py clients, for options that a file cannot express.
+class _WithFactory(RedisSettings, frozen=True, kw_only=True):
+    """The settings of ``connect(source, client=...)``; see `distjob_redis._own_client`."""
 
-    Prefer ``connect(source, client=...)``, which keeps the namespace and the other settings.
-    """
+    make: Callable[[Any, dict[str, Any]], Any]
+    """``make(module, options)`` returns a new ``module.Redis`` with the user's arguments.
 
-    make: Callable[[Any, dict[str, Any]], Any] | None = None
-    """A function ``make(module, options)`` that returns a new ``module.Redis`` client.
-
-    ``module`` is ``redis``, or ``redis.asyncio`` for an asyncio client. ``options`` holds the
-    keyword arguments for ``Redis`` that follow from the settings. The function is called once for
-    each server, sentinel and cluster node. distjob opens connections with the client's options,
-    without its pool's size limit, and closes them when it is closed.
+    ``module`` is ``redis`` or ``redis.asyncio``. ``options`` holds the keyword arguments that
+    follow from the settings. The function is called once for each server, sentinel and cluster
+    node.
     """
 
 

@@ -21,7 +21,7 @@ from distjob_zookeeper.client.connection import Connection
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.probes import Server
 from distjob_zookeeper.client.requests import Request, get_acls, get_children, get_data
-from distjob_zookeeper.settings import ZookeeperRecipe, full_timeout, shortest_timeout
+from distjob_zookeeper.settings import _WithFactory, full_timeout, shortest_timeout
 
 if TYPE_CHECKING:
     from distjob_zookeeper.store_connection import ZookeeperStoreConnection
@@ -119,8 +119,8 @@ def _check_enforcement(
     store: ZookeeperStoreConnection, servers: Sequence[Server]
 ) -> Iterator[Finding]:
     """Try to read a protected node from each server, without a login or a certificate."""
-    if isinstance(store.settings, ZookeeperRecipe) and store.settings.make:
-        # The factory may add credentials of its own.
+    if isinstance(store.settings, _WithFactory):
+        # The user's client may add credentials of its own.
         yield ok("not checked with a custom kazoo client: whether the servers enforce ACLs")
         return
     settings = replace(

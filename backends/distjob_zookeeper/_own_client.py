@@ -9,11 +9,11 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from kazoo.client import KazooClient
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from distjob._util.redact import Secret
 from distjob.errors import ConfigError
-from distjob_zookeeper.settings import ZookeeperRecipe, ZookeeperSettings, full_timeout, parse_hosts
+from distjob_zookeeper.settings import ZookeeperSettings, _WithFactory, full_timeout, parse_hosts
 
 if TYPE_CHECKING:
     from distjob.config._own_client import OwnClient
@@ -27,7 +27,7 @@ _DEFAULT_HOSTS = [("127.0.0.1", 2181)]
 _DEFAULT_TIMEOUT = 10.0
 
 
-def section_for(section: ZookeeperSettings, own: OwnClient) -> ZookeeperRecipe:
+def section_for(section: ZookeeperSettings, own: OwnClient) -> _WithFactory:
     """Return ``section`` with the arguments of the client. Raises `ConfigError`."""
     client = own.client
     if not isinstance(client, KazooClient):
@@ -53,7 +53,7 @@ def section_for(section: ZookeeperSettings, own: OwnClient) -> ZookeeperRecipe:
         auth_data = {*from_settings.pop("auth_data", ()), *logins}
         return KazooClient(**from_settings | arguments, auth_data=auth_data)
 
-    return replace(ZookeeperRecipe(**keys), make=make)
+    return _WithFactory(**keys, make=make)
 
 
 def _session_timeout(own: OwnClient) -> dict[str, Any]:

@@ -93,16 +93,12 @@ class ZookeeperSettings(Private, frozen=True, kw_only=True):
         check_tls_keys(self, "zookeeper", tls=self.tls, how="set zookeeper.tls to true as well")
 
 
-class ZookeeperRecipe(ZookeeperSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """`ZookeeperSettings` for a program that creates its own kazoo clients.
+class _WithFactory(ZookeeperSettings, frozen=True, kw_only=True):
+    """The settings of ``connect(source, client=...)``; see `distjob_zookeeper._own_client`."""
 
-    Prefer ``connect(source, client=...)``, which keeps the namespace and the other settings.
-    """
-
-    make: Callable[..., Any] | None = None
-    """A client factory. It is called with the keyword arguments for `kazoo.client.KazooClient` that
-    follow from the settings, may add its own, and must return a new client that has not been
-    started. It is called again after a session was lost.
+    make: Callable[..., Any]
+    """Returns a new `kazoo.client.KazooClient` with the user's arguments. It is called with the
+    keyword arguments that follow from the settings, and again after a session was lost.
     """
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from distjob._util.redact import parsing_secrets
 from distjob.config import Settings, _section
@@ -85,8 +85,6 @@ def _section_for(settings: Settings, client: object, *, asyncio: bool) -> Any:
             " pass the settings that all controllers share: connect('distjob.yaml', client=client)"
         )
     backend = _find_and_check(name, section, settings.session.ttl)
-    if any(asdict(section).get(key) is not None for key in ("make", "client")):
-        raise ConfigError("client: the settings already have a client or a factory; pass only one")
     with _explain_missing_library(name, backend):
         adapter = import_module(f"distjob_{name}._own_client")
 

@@ -17,7 +17,8 @@ import pytest
 
 from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import LoopThread, OnLoop
-from distjob_etcd import EtcdRecipe, EtcdSettings
+from distjob_etcd import EtcdSettings
+from distjob_etcd.settings import _WithClient
 from support.backends.etcd import open_async_etcd, open_etcd
 from support.closing import closing_all
 from support.servers import EtcdCluster, EtcdNode
@@ -110,7 +111,7 @@ class TestEtcdWithUserChannel(TestEtcd):
     @pytest.fixture
     def section(self, endpoints: list[str]) -> Iterator[EtcdSettings]:
         with grpc.insecure_channel(endpoints[0]) as channel:
-            yield EtcdRecipe(client=channel, timeout=TIMEOUT)
+            yield _WithClient(client=channel, timeout=TIMEOUT)
 
 
 class OnAsyncio(EtcdContract):
@@ -138,17 +139,17 @@ class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
 
 
 @pytest.mark.third_tier
-class TestEtcdOnAsyncioWithRecipe(OnAsyncio, TestEtcd):
-    """The user's function (``make`` of `EtcdRecipe`) creates the channels, with gRPC's defaults."""
+class TestEtcdOnAsyncioWithUserChannel(OnAsyncio, TestEtcd):
+    """All stores share one `grpc.aio` channel with gRPC's defaults."""
 
     @pytest.fixture
-    def section(self, endpoints: list[str]) -> EtcdSettings:
-        def make(channels: Any, name: str) -> Any:
-            factory_calls.append(channels)
-            return channels.insecure_channel(name)
+    def section(self, loop: LoopThread, endpoints: list[str]) -> Iterator[EtcdSettings]:
+        async def open_channel() -> Any:
+            return grpc.aio.insecure_channel(endpoints[0])
 
-        factory_calls: list[Any] = []
-        return EtcdRecipe(endpoints=tuple(endpoints), timeout=TIMEOUT, make=make)
+        channel = loop.run(open_channel())
+        yield _WithClient(client=channel, timeout=TIMEOUT)
+        loop.run(channel.close())
 
 
 @pytest.mark.third_tier

@@ -23,7 +23,8 @@ from distjob import Job
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Woken
-from distjob_etcd import EtcdRecipe, EtcdSettings
+from distjob_etcd import EtcdSettings
+from distjob_etcd.settings import _WithClient
 from support.backends.etcd import commit_waking, open_etcd, received
 from support.servers import EtcdNode
 
@@ -40,12 +41,12 @@ def client_of(node: EtcdNode, **login: str) -> Any:
 
 
 class TestEtcdWithEtcd3Client(test_etcd.TestEtcd):
-    """All stores share one etcd3 client, which `EtcdRecipe` passes to the backend."""
+    """All stores share one etcd3 client."""
 
     @pytest.fixture
     def section(self, etcd_server: EtcdNode) -> Iterator[EtcdSettings]:
         with client_of(etcd_server) as client:
-            yield EtcdRecipe(client=client, timeout=TIMEOUT)
+            yield _WithClient(client=client, timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize(
@@ -58,7 +59,7 @@ def test_both_libraries_can_be_imported_in_either_order(modules: str) -> None:
 
 def test_client_stays_open_when_distjob_closes(etcd_server: EtcdNode, fresh_namespace: str) -> None:
     with client_of(etcd_server) as client:
-        section = EtcdRecipe(client=client, timeout=TIMEOUT)
+        section = _WithClient(client=client, timeout=TIMEOUT)
         settings = Settings(backend="etcd", namespace=fresh_namespace, section=section)
         with distjob.connect(settings) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
             lease.check()
@@ -105,11 +106,11 @@ def invalidate_tokens(node: EtcdNode) -> None:
     node.cli("auth", "enable")
 
 
-def test_invalid_token_is_renewed_with_the_recipes_password(
+def test_invalid_token_is_renewed_with_the_password_of_the_settings(
     auth_server: EtcdNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     with client_of(auth_server, **LOGIN) as client:
-        section = EtcdRecipe(client=client, timeout=TIMEOUT, **LOGIN)
+        section = _WithClient(client=client, timeout=TIMEOUT, **LOGIN)
         with contextlib.closing(open_etcd(section, "ns")) as store:
             session = store.open_session(60.0, "me")
             invalidate_tokens(auth_server)
@@ -122,7 +123,7 @@ def test_token_without_a_password_works_until_it_is_invalid_and_logs_a_warning(
     auth_server: EtcdNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     with client_of(auth_server, **LOGIN) as client:
-        section = EtcdRecipe(client=client, timeout=TIMEOUT)
+        section = _WithClient(client=client, timeout=TIMEOUT)
         with contextlib.closing(open_etcd(section, "ns")) as store:
             assert "set etcd.user and etcd.password" in caplog.text
             session = store.open_session(60.0, "me")

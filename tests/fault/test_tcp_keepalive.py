@@ -11,8 +11,10 @@ import pytest
 from distjob.config import backends
 from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
-from distjob_redis import ClusterSettings, RedisRecipe, SentinelSettings
+from distjob_redis import ClusterSettings, SentinelSettings
+from distjob_redis.settings import _WithFactory
 from distjob_zookeeper import ZookeeperSettings
+from support.backends.redis import with_arguments
 
 TTL = 20.0
 
@@ -46,9 +48,9 @@ def idle_time(sock):
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
 
 
-def with_times(times):
-    """Return a recipe's function. With None, its client has the defaults of redis-py 5."""
-    return lambda module, options: module.Redis(**options, socket_keepalive_options=times)
+def without_times(module, options):
+    """Return a client with the defaults of redis-py 5."""
+    return module.Redis(**options, socket_keepalive_options=None)
 
 
 @pytest.mark.parametrize("kind", ["server", "sentinel", "cluster"])
@@ -60,12 +62,12 @@ def test_redis_connections_probe_without_a_default_in_redis_py(kind, idle_times,
         where = {kind: SentinelSettings(hosts=tuple(node.address for node in servers.watchers))}
     else:
         where = {kind: ClusterSettings(hosts=tuple(node.address for node in servers.nodes))}
-    assert idle_times("redis", RedisRecipe(**where, timeout=10, make=with_times(None))) == {30}
+    assert idle_times("redis", _WithFactory(**where, timeout=10, make=without_times)) == {30}
 
 
-def test_redis_recipe_keeps_its_own_times(idle_times, redis_server):
-    make = with_times({socket.TCP_KEEPIDLE: 77})
-    assert idle_times("redis", RedisRecipe(url=redis_server.url, timeout=10, make=make)) == {77}
+def test_partial_of_a_redis_client_keeps_its_own_times(idle_times, redis_server):
+    kind = with_arguments("threads", socket_keepalive_options={socket.TCP_KEEPIDLE: 77})
+    assert idle_times("redis", kind(url=redis_server.url, timeout=10)) == {77}
 
 
 def test_zookeeper_connection_probes(idle_times, zookeeper_server):

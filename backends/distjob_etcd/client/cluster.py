@@ -13,7 +13,6 @@ This module knows nothing about keys or values. It can be used from many threads
 
 from __future__ import annotations
 
-import importlib.util
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,7 +21,6 @@ from typing import Any
 
 from distjob._util import clock
 from distjob._util.deadline import left
-from distjob._util.extras import missing_extra
 from distjob._util.redact import Secret
 from distjob._util.renewal import PendingRenewal
 from distjob.backend._names import ClientResolver
@@ -31,7 +29,6 @@ from distjob.backend.greenlets import refuse
 from distjob.backend.runtime import Runtime
 from distjob.backend.sections import host_and_port
 from distjob.backend.transport import stays_here, tls_context
-from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.attempt import Attempt, AttemptResults
 from distjob_etcd.client.channel import Http2Channel
@@ -51,7 +48,7 @@ from distjob_etcd.client.members import (
 from distjob_etcd.client.race import Outcome, Race
 from distjob_etcd.client.results import results_factory
 from distjob_etcd.faults import EXPIRED, NO_LEADER, PREFIX, Applied, EtcdError, Failure
-from distjob_etcd.settings import EtcdRecipe, EtcdSettings
+from distjob_etcd.settings import EtcdSettings, _WithClient
 
 log = logging.getLogger("distjob.etcd")
 
@@ -74,7 +71,7 @@ class Cluster:
         self.timeout = settings.timeout
         """Timeout of one request in seconds, shared by all members that are tried."""
         self.secure: bool | None = settings.secure
-        """Whether TLS is used; None if the user supplies the channels."""
+        """Whether TLS is used; None if the user supplies the channel."""
         self.prefix = PREFIX
         """The key prefix on which the user's role needs permissions; for error messages."""
         self.on_failover: Callable[[Member], None] = lambda _: None
@@ -102,29 +99,22 @@ class Cluster:
         """Create the cluster's channels without sending anything.
 
         Raises:
-            ConfigError: The TLS files or the user's channel cannot be used, or the process is
-                patched by eventlet or gevent.
+            ConfigError: The TLS files cannot be used, or the process is patched by eventlet or
+                gevent.
             StoreError: `grpc.aio` cannot be used in this forked process.
         """
         refuse("etcd", "eventlet", "gevent")
         if settings.ca_file or settings.cert_file:
             tls_context(settings, "etcd")  # only to validate the files
-        recipe = settings if isinstance(settings, EtcdRecipe) else EtcdRecipe()
-        names = shuffled(settings.names)  # so that clients spread over the members
-        if recipe.client is None and recipe.make is None:
+        if not isinstance(settings, _WithClient):
+            names = shuffled(settings.names)  # so that clients spread over the members
             members = [Member(name, Http2Channel(name, settings, runtime)) for name in names]
             return cls(members, settings, runtime)
-        if importlib.util.find_spec("grpc") is None:
-            raise ConfigError(missing_extra("an EtcdRecipe with make or client", "etcd"))
         from distjob_etcd.client import supplied  # imports grpcio
 
-        if recipe.client is None and (make := recipe.make) is not None:
-            members = [supplied.make_member(make, name, runtime) for name in names]
-            cluster = cls(members, settings, runtime)
-        else:
-            member, metadata = supplied.wrap_user_client(recipe.client, runtime)
-            cluster = cls([member], settings, runtime)
-            cluster._user_metadata = metadata
+        member, metadata = supplied.wrap_user_client(settings.client)
+        cluster = cls([member], settings, runtime)
+        cluster._user_metadata = metadata
         cluster.secure = None
         return cluster
 
@@ -157,7 +147,7 @@ class Cluster:
         Raises:
             StoreError: No name can be resolved.
         """
-        if self.secure is None:  # the user's channels resolve their names themselves
+        if self.secure is None:  # the user's channel resolves its name itself
             return
         hosts = [host_and_port(member.name, None, "endpoints") for member in self.members]
         found = await ClientResolver().first_resolved(

@@ -1,12 +1,12 @@
-"""Channels of grpcio that the user supplies with an `EtcdRecipe`. Only this module imports grpcio.
+"""The channel of grpcio that the user supplies with ``client=``. Only this module imports grpcio.
 
 Each call is sent once. A gRPC error is returned as a `Failure`, not raised, so that the caller can
 decide whether to retry.
 
 The limits of grpcio apply. While a channel is in use, its fork handlers can abort a child process.
 A `grpc.aio` channel belongs to the event loop that created it, and cannot be used in a child that
-was forked after the parent used one. If several loops in one process use `grpc.aio`, older releases
-occasionally log a harmless BlockingIOError (grpc issue 25364).
+was forked after the parent used one. If several loops in one process use `grpc.aio`, some versions
+of grpcio occasionally log a harmless BlockingIOError (grpc issue 25364).
 """
 
 from __future__ import annotations
@@ -26,9 +26,6 @@ import grpc.aio
 
 from distjob._util import timeouts
 from distjob.backend.connection import StoreError
-from distjob.backend.interrupts import start_thread
-from distjob.backend.runtime import Runtime
-from distjob.errors import ConfigError
 from distjob_etcd import rpc_pb2 as rpc
 from distjob_etcd.client.attempt import AttemptResults
 from distjob_etcd.client.members import (
@@ -54,57 +51,27 @@ _END_TIMEOUT = 0.1
 """Seconds to wait for the end of a keep-alive's stream, which takes a second round trip."""
 
 
-def make_member(make: Callable[[Any, str], Any], name: str, runtime: Runtime) -> Member:
-    """Create the member ``name`` with the user's channel factory ``make``.
-
-    Raises:
-        ConfigError: ``make`` returned the wrong type.
-        StoreError: `grpc.aio` cannot be used in this forked process.
-    """
-    module: Any = grpc
-    if on_loop := runtime.kind == "tasks":
-        _note_aio_use("EtcdRecipe.make")
-        module = grpc.aio
-    channel = make(module, name)
-    if not isinstance(channel, module.Channel):
-        msg = (
-            f"EtcdRecipe.make returned a {type(channel).__name__}, expected a "
-            f"{module.__name__}.Channel; create it with the module that is passed to make"
-        )
-        raise ConfigError(msg)
-    return Member(name, AioChannel(name, channel) if on_loop else BlockingChannel(name, channel))
-
-
-def _note_aio_use(what: str) -> None:
+def _note_aio_use() -> None:
     """Record that this process uses `grpc.aio`. Raise `StoreError` if its parent did."""
     if _AIO_PIDS - {os.getpid()}:
-        msg = f"cannot use {what}: this process was forked after it had used grpc.aio"
+        msg = f"cannot use {_UNNAMED}: this process was forked after it had used grpc.aio"
         raise StoreError(msg, "fork before connecting, or start the process with 'spawn'")
     _AIO_PIDS.add(os.getpid())
 
 
-def wrap_user_client(client: Any, runtime: Runtime) -> tuple[Member, Callable[[], Metadata]]:
+def wrap_user_client(client: Any) -> tuple[Member, Callable[[], Metadata]]:
     """Wrap the user's gRPC channel or etcd3 client, which distjob never closes.
 
     Returns:
         The member, and a function that returns the client's current auth metadata.
 
     Raises:
-        ConfigError: ``client`` has another type, or is not for the API of ``runtime``.
         StoreError: `grpc.aio` cannot be used in this forked process.
     """
-    if runtime.kind == "tasks" and isinstance(client, grpc.aio.Channel):
-        _note_aio_use(_UNNAMED)
-        return Member(_UNNAMED, AioChannel(_UNNAMED, client, owned=False)), tuple
-    channel = client if isinstance(client, grpc.Channel) else getattr(client, "channel", None)
-    if not isinstance(channel, grpc.Channel):
-        msg = (
-            "EtcdRecipe.client must be a grpc.Channel or a blocking etcd3 client with a `channel` "
-            f"attribute, got {type(client).__name__}"
-        )
-        raise ConfigError(msg)
-    if runtime.kind == "tasks":
-        raise ConfigError("EtcdRecipe.client would block the event loop; pass a grpc.aio channel")
+    if isinstance(client, grpc.aio.Channel):
+        _note_aio_use()
+        return Member(_UNNAMED, AioChannel(_UNNAMED, client)), tuple
+    channel = getattr(client, "channel", client)
 
     def metadata() -> Metadata:
         pairs: Sequence[tuple[str, str]] | None = getattr(client, "metadata", None)
@@ -112,7 +79,7 @@ def wrap_user_client(client: Any, runtime: Runtime) -> tuple[Member, Callable[[]
 
     url = getattr(client, "_url", None) or getattr(client, "_current_endpoint_label", None)
     name = str(url or _UNNAMED)
-    return Member(name, BlockingChannel(name, channel, owned=False)), metadata
+    return Member(name, BlockingChannel(name, channel)), metadata
 
 
 def _stubs(channel: Any) -> dict[str, Any]:
@@ -142,16 +109,12 @@ def _failure(error: grpc.RpcError) -> Failure:
 
 
 class BlockingChannel:
-    """A `distjob_etcd.client.members.Channel` on a `grpc.Channel`.
+    """A `distjob_etcd.client.members.Channel` on a `grpc.Channel`."""
 
-    `close` leaves ``channel`` open unless it is ``owned``.
-    """
-
-    def __init__(self, name: str, channel: Any, *, owned: bool = True) -> None:
+    def __init__(self, name: str, channel: Any) -> None:
         self._name = name
-        self._channel = channel
+        self._channel = channel  # the stubs alone do not keep it open
         self._stubs = _stubs(channel)
-        self._owned = owned
 
     async def call(
         self,
@@ -170,8 +133,8 @@ class BlockingChannel:
         """
         send = partial(self._stubs[method], timeout=timeout, metadata=metadata)
         try:
-            if method == KEEP_ALIVE:
-                return await _exchange(send, request, new_results)
+            if method == KEEP_ALIVE:  # never an attempt of a race, because there is one member
+                return _exchange(send, request)
             if new_results is None:
                 return send(request)
             future = self._stubs[method].future(request, timeout=timeout, metadata=metadata)
@@ -188,8 +151,7 @@ class BlockingChannel:
         return _BlockingWatch(self._name, partial(self._stubs[WATCH], metadata=metadata))
 
     async def close(self) -> None:
-        if self._owned:
-            self._channel.close()
+        """Do nothing, because the channel belongs to the user."""
 
 
 async def _result_of(future: Any, results: AttemptResults) -> Any:
@@ -202,47 +164,22 @@ async def _result_of(future: Any, results: AttemptResults) -> Any:
         future.cancel()
 
 
-async def _exchange(start: Callable[..., Any], request: Any, new_results: NewResults | None) -> Any:
+def _exchange(start: Callable[..., Any], request: Any) -> Any:
     """Send ``request`` on a new stream, and end the stream after its first response."""
     requests: SimpleQueue[Any] = SimpleQueue()
     requests.put(request)
     call = start(iter(requests.get, None))
-
-    def read() -> Any:
-        try:
-            response = next(call, _NO_RESPONSE)
-        except grpc.RpcError as error:
-            return _failure(error)
+    try:
+        response = next(call, _NO_RESPONSE)
         requests.put(None)
         # etcd would count a cancelled call as a failure, so wait briefly for the end.
         ended = threading.Event()
         if call.add_callback(ended.set):
             ended.wait(_END_TIMEOUT)
         return response
-
-    try:
-        return read() if new_results is None else await _in_thread(read, new_results())
     finally:
         requests.put(None)
         call.cancel()
-
-
-async def _in_thread(read: Callable[[], Any], results: AttemptResults) -> Any:
-    """Wait in an attempt for ``read``. grpcio cannot read a stream without blocking."""
-
-    def run() -> None:
-        try:
-            results.put(read())
-        except Exception as error:  # noqa: BLE001  raised in the caller's thread
-            results.put(error)
-
-    try:
-        start_thread(threading.Thread(target=run, name="distjob-etcd-renewal", daemon=True))
-    except RuntimeError:  # without a thread, the other members have to wait
-        run()
-    if isinstance(result := await results.get(None), Exception):
-        raise result
-    return result
 
 
 class _GrpcWatch:
@@ -291,15 +228,11 @@ class _BlockingWatch(_GrpcWatch):
 
 
 class AioChannel:
-    """A `distjob_etcd.client.members.Channel` on a `grpc.aio.Channel`.
+    """A `distjob_etcd.client.members.Channel` on a `grpc.aio.Channel`."""
 
-    `close` leaves ``channel`` open unless it is ``owned``.
-    """
-
-    def __init__(self, name: str, channel: Any, *, owned: bool = True) -> None:
-        self._owned = owned
+    def __init__(self, name: str, channel: Any) -> None:
         self._name = name
-        self._channel = channel
+        self._channel = channel  # the stubs alone do not keep it open
         self._stubs = _stubs(channel)
         self._calls: dict[asyncio.Future[Any], Any] = {}
         """Calls in flight, including cancelled ones that gRPC has not finished yet."""
@@ -340,8 +273,6 @@ class AioChannel:
         for call in self._calls.values():
             call.cancel()
         await self._drain()
-        if self._owned:
-            await self._channel.close()
         if self._calls:
             await asyncio.wait(self._calls, timeout=_CANCEL_TIMEOUT)
 

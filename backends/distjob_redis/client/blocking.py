@@ -248,7 +248,7 @@ class BlockingServer(Server):
                 raise self.to_fault(error) from error
             if connection is not None or not isinstance(error, Exception):
                 raise
-            # The error comes from a user's `RedisRecipe`, for example from a credential provider.
+            # The error comes from the user's code, for example from a credential provider.
             raise self.to_fault(ConnectionError(f"{type(error).__name__}: {error}")) from error
         return connection
 

@@ -63,10 +63,8 @@ class _Connector:
             self._token_receivers = token_relay_of(pool).connections
 
     def _create(self, route: Route) -> Any:
-        # After a failed health check, redis-py would reconnect without our checks of the server.
-        options = {**self._pool.connection_kwargs, **self._login(), "health_check_interval": 0}
-        # Older versions of redis-py have no default for the times. They are not among a recipe's
-        # options, because a recipe that passes its own would then repeat the keyword.
+        options = {**self._pool.connection_kwargs, **self._login()}
+        # Older versions of redis-py have no default for the times.
         if options.get("socket_keepalive") and not options.get("socket_keepalive_options"):
             options["socket_keepalive_options"] = KEEPALIVE_OPTIONS
         connection = with_dialer(self._pool.connection_class)(**options)

@@ -26,7 +26,6 @@ from redis.exceptions import (
 from distjob.backend._dialing import dial, dial_async, enable_keepalive
 from distjob.backend._names import Address, ClientResolver, Host, addresses_of
 from distjob.backend._tls_setup import server_name
-from distjob_redis.client.server import FALLBACK_TIMEOUT
 from distjob_redis.client.tls import AsyncTls, BlockingTls
 
 
@@ -161,4 +160,4 @@ def with_dialer(connection_class: type) -> type:
 
 
 def _timeout_of(connection: Any) -> float:
-    return float(connection.socket_connect_timeout or FALLBACK_TIMEOUT)
+    return float(connection.socket_connect_timeout)

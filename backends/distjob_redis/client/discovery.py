@@ -10,8 +10,11 @@ from typing import Any
 from distjob._util.deadline import left
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime
-from distjob_redis.client.server import FALLBACK_TIMEOUT, Command, Router, Server, primary_lost
+from distjob_redis.client.server import Command, Router, Server, primary_lost
 from distjob_redis.faults import Address, FaultKind
+
+_MAX_WAIT = 3600.0
+"""Seconds for which a caller without a deadline waits for another caller's lookup."""
 
 
 class DiscoveringRouter(Router):
@@ -79,8 +82,7 @@ class DiscoveringRouter(Router):
         Otherwise many concurrent callers would each repeat the discovery in turn.
         """
         attempts = self._attempts
-        # Wait until the caller's deadline, but at most FALLBACK_TIMEOUT seconds.
-        if not await self._lock.take(left(FALLBACK_TIMEOUT)):
+        if not await self._lock.take(left(_MAX_WAIT)):
             raise StoreError(
                 f"Redis {self.name}: timed out waiting for the discovery of the primary"
             )

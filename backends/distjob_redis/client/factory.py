@@ -29,7 +29,7 @@ from distjob_redis.client.diagnosis import diagnose
 from distjob_redis.client.server import ConnectionCheck, Execute, Server, ServerGroup
 from distjob_redis.client.tls import CaFileSetting
 from distjob_redis.faults import Address
-from distjob_redis.settings import RedisRecipe, RedisSettings, SentinelSettings, connection_of
+from distjob_redis.settings import RedisSettings, SentinelSettings, _WithFactory, connection_of
 from distjob_redis.url import Url, parse_url
 
 
@@ -49,7 +49,7 @@ class ServerFactory:
         self._url = connection_of(settings)
         self._login_url = parse_url(settings.url)
         """The last valid content of ``url_file`` that names the same server."""
-        self._make = settings.make if isinstance(settings, RedisRecipe) else None
+        self._make = settings.make if isinstance(settings, _WithFactory) else None
         self._group = ServerGroup(runtime)
         is_asyncio = runtime.kind == "tasks"
         self._module: Any = redis.asyncio if is_asyncio else redis
@@ -61,8 +61,7 @@ class ServerFactory:
     def starting(self) -> Iterator[None]:
         """Check the TLS files, and diagnose connect errors in the block. Raises `ConfigError`.
 
-        Both are skipped if the user's ``RedisRecipe.make`` builds the redis-py client: that
-        function may replace the files, or reach its servers through a tunnel.
+        Both are skipped with ``client=``, whose TLS options may replace those of the settings.
         """
         url, timeout = self._url, self.settings.timeout
         if self._make is None:
@@ -152,13 +151,6 @@ class ServerFactory:
             "protocol": 2,  # sufficient; RESP3 adds push messages and a longer handshake
         }
         client = self._make(self._module, options) if self._make else self._module.Redis(**options)
-        if not isinstance(client, self._module.Redis):
-            kind = type(client)
-            msg = (
-                f"RedisRecipe.make returned a {kind.__module__}.{kind.__name__}; it must return a "
-                f"{self._module.__name__}.Redis, using the module passed as its first argument"
-            )
-            raise ConfigError(msg)
         pool = client.connection_pool
         given = pool.connection_kwargs
         has_own_login = given.get("credential_provider") or any(

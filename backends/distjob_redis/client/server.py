@@ -44,8 +44,6 @@ ConnectionCheck: TypeAlias = Callable[[Address, Execute], Coroutine[Any, Any, No
 """Checks a new connection to an address. If it raises `StoreError`, the connection is closed."""
 
 
-FALLBACK_TIMEOUT = 3600.0
-"""The timeout in seconds for a client from a `RedisRecipe` that has no socket timeout."""
 TOO_LATE = "the call's time ran out while connecting"
 _RENEWING = ContextVar("distjob_redis_renewing", default=False)
 
@@ -182,7 +180,7 @@ class Server(Router):
         options = client.connection_pool.connection_kwargs
         self.address: Address = str(options.get("host", "?")), int(options.get("port") or 0)
         self._tls = "ssl_check_hostname" in options
-        self.timeout: float = options.get("socket_timeout") or FALLBACK_TIMEOUT
+        self.timeout: float = options["socket_timeout"]
         """Seconds to wait for a reply."""
         self.name = str(options.get("path") or f"{self.address[0]}:{options.get('port', '?')}")
         self.reset_count = 0

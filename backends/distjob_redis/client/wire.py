@@ -131,7 +131,7 @@ async def open_wire(
         await pool.disconnect(inuse_connections=False)
         if not isinstance(error, Exception):
             raise
-        # The error comes from a user's `RedisRecipe`, for example from a credential provider.
+        # The error comes from the user's code, for example from a credential provider.
         raise ConnectionError(f"{type(error).__name__}: {error}") from error
 
 

@@ -1,4 +1,4 @@
-"""Creates kazoo clients from the settings, optionally through the user's own factory."""
+"""Creates kazoo clients from the settings, and from the arguments of the user's client."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from kazoo.client import KazooClient
-from kazoo.protocol.states import KeeperState
 from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL
 
@@ -21,8 +20,8 @@ from distjob.errors import ConfigError
 from distjob_zookeeper.client.sockets import KazooLogger, SocketHandler
 from distjob_zookeeper.client.tls import TlsDialer
 from distjob_zookeeper.settings import (
-    ZookeeperRecipe,
     ZookeeperSettings,
+    _WithFactory,
     format_address,
     parse_hosts,
 )
@@ -34,14 +33,14 @@ def client_factory(
     """Return a function that creates an unstarted kazoo client, and the chroot.
 
     Args:
-        settings: The ``zookeeper`` section. A `ZookeeperRecipe` may supply the client's factory.
+        settings: The ``zookeeper`` section.
         session_timeout: The ZooKeeper session timeout to request, in seconds.
         min_timeout: The shortest timeout to accept from a server. Default: ``session_timeout``.
 
     Raises:
         ConfigError: The settings cannot be used. The message never contains the password.
     """
-    make = (isinstance(settings, ZookeeperRecipe) and settings.make) or KazooClient
+    make = settings.make if isinstance(settings, _WithFactory) else KazooClient
     refuse("ZooKeeper", "eventlet")  # raises if eventlet has patched this process
     hosts, chroot = parse_hosts(settings.hosts)
     tls = TlsDialer(settings) if settings.tls else None
@@ -60,13 +59,6 @@ def client_factory(
             connection_retry=backoff,
             **login.options(),
         )
-        if client.handler is not sockets or not isinstance(client.logger, KazooLogger):
-            msg = "ZookeeperRecipe.make must pass handler=... and logger=... on to KazooClient"
-            raise ConfigError(msg)
-        if client.client_state != KeeperState.CLOSED:
-            raise ConfigError("ZookeeperRecipe.make must not start the client")
-        if client.chroot:
-            raise ConfigError("ZookeeperRecipe.make must not set a chroot; use zookeeper.hosts")
         list_addresses = partial(sockets.list_addresses, client)
         client._connection._expand_client_hosts = list_addresses  # noqa: SLF001
         sockets.before_connect = partial(login.refresh, client)
@@ -88,7 +80,7 @@ class _Login:
         self._sasl = {"mechanism": "DIGEST-MD5"}
         """The SASL options. kazoo keeps a reference, and reads them at each login."""
         self._seen: set[tuple[str, str]] = set()
-        """Every digest login that was read, to tell them from those that a recipe has added."""
+        """Every digest login that was read, to tell them from those of the user's client."""
         if settings.auth == "sasl" and importlib.util.find_spec("puresasl") is None:
             raise ConfigError(missing_extra('zookeeper.auth "sasl"', "zookeeper-sasl"))
         self._first = self._latest = self._read()
@@ -104,7 +96,7 @@ class _Login:
     def refresh(self, client: KazooClient) -> None:
         """Read the credentials again, for the next login of ``client``."""
         self._latest = latest = self._read()
-        if self._first in client.auth_data:  # unless a recipe has replaced the credentials
+        if self._first in client.auth_data:  # the settings have a digest login
             client.auth_data = (client.auth_data - self._seen) | {self._first, latest}
 
     def _read(self) -> tuple[str, str]:

@@ -23,8 +23,9 @@ from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
-from distjob_etcd import EtcdRecipe, EtcdSettings, backend
+from distjob_etcd import EtcdSettings, backend
 from distjob_etcd.client import cluster
+from distjob_etcd.settings import _WithClient
 from support.backends.etcd import (
     check_ranges_and_stages,
     commit_waking,
@@ -235,10 +236,10 @@ _SUPPLIED_CLIENT_SCRIPT = """
 import sys
 import pyetcd
 from distjob.config import Settings, open_backend
-from distjob_etcd import EtcdRecipe
+from distjob_etcd.settings import _WithClient
 host, _, port = sys.argv[1].rpartition(":")
 client = pyetcd.client(host=host, port=int(port), user="distjob", password=sys.argv[2])
-section = EtcdRecipe(client=client)
+section = _WithClient(client=client)
 store = open_backend(Settings(backend="etcd", namespace="ns", section=section))
 session = store.open_session(10.0, "me")
 reply = store.commit("vm", 0, b"x", session, (session,))
@@ -295,6 +296,6 @@ def test_tls_verifies_ca_and_server_name_and_accepts_a_supplied_channel(
         *((certificates / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt"))
     )
     with grpc.secure_channel(tls_server.address, credentials) as channel:
-        store = open_etcd(EtcdRecipe(client=channel), "ns", TTL)
+        store = open_etcd(_WithClient(client=channel), "ns", TTL)
         exercise(store)
         store.close()

@@ -23,7 +23,8 @@ import pytest
 import trustme
 
 from distjob.errors import BackendUnavailable, ConfigError
-from distjob_etcd import EtcdRecipe, EtcdSettings
+from distjob_etcd import EtcdSettings
+from support.backends.etcd import store_on_channel
 from support.connect_errors import documented
 from support.servers import EtcdNode
 from support.servers.machine import free_port
@@ -35,17 +36,26 @@ SECRET = "s3cret-p@ss"
 
 
 @pytest.fixture
-def fails(open_store: Any) -> Check:
+def fails(open_store: Any, request: pytest.FixtureRequest) -> Check:
     """Return a function that connects, and asserts the error's class and parts of its message."""
 
-    def fails(kind: type[Exception], words: str, *endpoints: str, **keys: Any) -> None:
-        section = (EtcdRecipe if "make" in keys else EtcdSettings)(
-            endpoints=endpoints, **{"timeout": 20.0, **keys}
-        )
+    api = request.node.callspec.params["open_store"]
+
+    def fails(
+        kind: type[Exception], words: str, *endpoints: str, grpcio: bool = False, **keys: Any
+    ) -> None:
+        section = EtcdSettings(endpoints=endpoints, **{"timeout": 20.0, **keys})
         # The table is for one endpoint.
         check = documented if len(endpoints) == 1 else contextlib.nullcontext
-        with pytest.raises(kind, match=words) as caught, check():
+
+        def connect() -> None:
+            if grpcio:
+                with store_on_channel(api, endpoints[0], "ns", timeout=section.timeout):
+                    return
             open_store(section, "ns", 60.0).close()
+
+        with pytest.raises(kind, match=words) as caught, check():
+            connect()
         # `unanswered` would mean that a write may have been applied.
         assert not getattr(caught.value, "unanswered", False)
         assert SECRET not in str(caught.value)
@@ -210,13 +220,7 @@ def test_tls_failures_of_a_proxy_are_classified(fails: Check, tmp_path: Path) ->
             fails(kind, words, f"https://{address}", ca_file=str(tmp_path / "ca.crt"))
 
 
-def grpcio_channel(module: Any, name: str) -> Any:
-    return module.insecure_channel(name)
-
-
-both_transports = pytest.mark.parametrize(
-    "keys", [{}, {"make": grpcio_channel}], ids=["own", "grpcio"]
-)
+both_transports = pytest.mark.parametrize("keys", [{}, {"grpcio": True}], ids=["own", "grpcio"])
 
 
 @both_transports

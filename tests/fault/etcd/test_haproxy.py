@@ -5,18 +5,21 @@ HAProxy then resets the client's stream with REFUSED_STREAM, although it has for
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
+import grpc
 import pytest
 
 from distjob import Client, Job
 from distjob.testing.sync_adapter import ProxyClient
 from distjob.testing.tcp_proxy import Proxy
-from distjob_etcd import EtcdRecipe
+from distjob_etcd import EtcdSettings
 from support.backends.etcd import open_async_etcd, open_etcd
+from support.backends.own_client import section_with_client
 from support.servers import EtcdNode, proxies
 from support.wait import until
 
@@ -35,20 +38,20 @@ def haproxy(proxy: Proxy) -> Iterator[str]:
         yield front.address
 
 
-def channel_without_retries(module: Any, name: str) -> Any:
-    return module.insecure_channel(name, [("grpc.enable_retries", 0)])
-
-
 @pytest.fixture(params=["blocking", "asyncio", "grpcio"])
 def client(request: pytest.FixtureRequest, haproxy: str, fresh_namespace: str) -> Iterator[Any]:
-    make = channel_without_retries if request.param == "grpcio" else None
-    arguments = EtcdRecipe(endpoints=(haproxy,), make=make), fresh_namespace, TTL
-    if request.param == "asyncio":
-        client: Any = ProxyClient(partial(open_async_etcd, *arguments), ttl=TTL)
-    else:
-        client = Client(open_etcd(*arguments), ttl=TTL)
-    with client:
-        yield client
+    with contextlib.ExitStack() as stack:
+        section = EtcdSettings(endpoints=(haproxy,))
+        if request.param == "grpcio":
+            channel = stack.enter_context(grpc.insecure_channel(haproxy))
+            section = section_with_client("etcd", section, channel)
+        arguments = section, fresh_namespace, TTL
+        if request.param == "asyncio":
+            client: Any = ProxyClient(partial(open_async_etcd, *arguments), ttl=TTL)
+        else:
+            client = Client(open_etcd(*arguments), ttl=TTL)
+        with client:
+            yield client
 
 
 def test_end_succeeds_if_its_reply_is_lost(client: Any, proxy: Proxy) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 import grpc
 
 from distjob.store import ABSENT
-from distjob_etcd import EtcdRecipe, EtcdSettings, backend
-from support.backends.etcd import TTL, commit_waking, open_async_etcd, open_etcd
+from distjob_etcd import EtcdSettings, backend
+from support.backends.etcd import TTL, commit_waking, open_async_etcd, open_etcd, store_on_channel
 from support.servers import EtcdNode
 from support.wait import until
 
@@ -25,11 +25,7 @@ def test_close_frees_the_watch_call_without_garbage_collection(
     before = {id(call) for call in live_grpc_calls()}
     gc.disable()
     try:
-        section = EtcdRecipe(
-            endpoints=(etcd_server.address,),
-            make=lambda module, name: module.insecure_channel(name),
-        )
-        with contextlib.closing(open_etcd(section, fresh_namespace)) as store:
+        with store_on_channel("threads", etcd_server.address, fresh_namespace) as store:
             session = store.open_session(TTL, "me")
             commit_waking(store, session)
             assert store.receive(session, 5.0)

@@ -1,4 +1,4 @@
-"""The extra etcd-slim has everything but grpcio, which only an `EtcdRecipe` needs."""
+"""The extra etcd-slim has everything but grpcio, which only ``client=`` needs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ _PROGRAM = """
 import asyncio, sys
 sys.modules["grpc"] = None
 import distjob, distjob.aio
-from distjob.config import Settings
-from distjob_etcd import EtcdRecipe
 
 endpoint, namespace = sys.argv[1:]
 settings = {"namespace": namespace, "etcd": {"endpoints": [endpoint]}}
@@ -25,7 +23,7 @@ with distjob.connect(settings) as jobs, jobs.begin("vm", "modify"):
     pass
 asyncio.run(on_asyncio())
 try:
-    distjob.connect(Settings(backend="etcd", section=EtcdRecipe(endpoints=(endpoint,), make=print)))
+    distjob.connect(settings, client=object())
 except distjob.ConfigError as error:
     print(error)
 """
@@ -39,7 +37,7 @@ def test_only_the_full_extra_installs_grpcio():
     assert "distjob-vm[etcd-slim]" in extras["etcd"]
 
 
-def test_jobs_work_without_grpcio_and_a_recipe_names_its_extra(etcd_server, fresh_namespace):
+def test_jobs_work_without_grpcio_and_a_client_names_its_extra(etcd_server, fresh_namespace):
     command = [sys.executable, "-c", _PROGRAM, etcd_server.address, fresh_namespace]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert "an EtcdRecipe with make or client needs the extra distjob-vm[etcd]" in output
+    assert "needs the extra distjob-vm[etcd" in output

@@ -21,7 +21,7 @@ from distjob.store import ABSENT, Committed, Store
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.sync_adapter import LoopThread
 from distjob.testing.tcp_proxy import Proxy
-from distjob_etcd import EtcdRecipe, EtcdSettings
+from distjob_etcd import EtcdSettings
 from distjob_etcd.client.channel import Http2Channel
 from distjob_etcd.client.members import AUTHENTICATE, KEEP_ALIVE, RANGE, STATUS, TXN
 from distjob_etcd.faults import Failure
@@ -87,7 +87,7 @@ def release(links: Sequence[Link]) -> None:
 
 
 def settings_for(links: Sequence[Link], timeout: float = TIMEOUT, **keys: Any) -> EtcdSettings:
-    return EtcdRecipe(endpoints=tuple(link.name for link in links), timeout=timeout, **keys)
+    return EtcdSettings(endpoints=tuple(link.name for link in links), timeout=timeout, **keys)
 
 
 class Calls(list[str]):
@@ -149,23 +149,6 @@ def test_late_answer_of_the_first_member_wins_and_keeps_its_connection(
     assert store.keep_alive(session)
     assert connection_of(store).cluster.name == links[0].name
     assert links[0].accepted == 1
-
-
-@pytest.mark.parametrize("winner", [0, 1])
-@pytest.mark.parametrize("operation", ["keep_alive", "settle"])
-def test_supplied_channels_race_too(
-    open_store: Any, links: list[Link], fresh_namespace: str, operation: str, winner: int
-) -> None:
-    section = settings_for(links, make=lambda grpc, name: grpc.insecure_channel(name))
-    store = open_store(section, fresh_namespace, TTL)
-    with contextlib.closing(store), ThreadPoolExecutor(1) as pool:
-        session = store.open_session(TTL, "me")
-        hold(links)
-        request = pool.submit(getattr(store, operation), session)
-        until(lambda: links[1].accepted, WAIT)
-        links[winner].release()
-        request.result()
-        assert connection_of(store).cluster.name == links[winner].name
 
 
 @pytest.mark.second_tier
@@ -311,11 +294,8 @@ def test_late_refusal_of_an_expired_token_leads_to_a_login(
 
 
 @pytest.mark.second_tier
-@pytest.mark.parametrize(
-    "make", [None, lambda grpc, name: grpc.insecure_channel(name)], ids=["own", "supplied"]
-)
 def test_renewals_keep_the_token_valid_on_a_spare_member_while_another_is_frozen(
-    open_store: Any, password_node: EtcdNode, monkeypatch: pytest.MonkeyPatch, make: Any
+    open_store: Any, password_node: EtcdNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     accepted: list[str] = []
     forgotten: list[str] = []
@@ -332,7 +312,7 @@ def test_renewals_keep_the_token_valid_on_a_spare_member_while_another_is_frozen
 
     monkeypatch.setattr("distjob_etcd.client.cluster._REFRESH_INTERVAL", 0.0)
     with links_to([password_node] * 3) as links:
-        section = settings_for(links, 3 * WAIT, user="root", password="x", make=make)
+        section = settings_for(links, 3 * WAIT, user="root", password="x")
         with contextlib.closing(open_store(section, "ns", TTL)) as store:
             session, cluster = store.open_session(TTL, "me"), connection_of(store).cluster
             token, call = cluster._token, cluster.members[2].channel.call

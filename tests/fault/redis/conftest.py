@@ -52,7 +52,7 @@ def connect(redis_server: RedisServer, fresh_namespace: str, api: str) -> Iterat
         url: str = redis_server.url,
         ttl: float = TTL,
         timeout: float = 5.0,
-        kind: type[RedisSettings] = RedisSettings,
+        kind: Callable[..., RedisSettings] = RedisSettings,
         **extra: Any,
     ) -> Store:
         section = kind(url=url, timeout=timeout, **extra)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -19,11 +18,10 @@ import distjob
 from distjob._util import clock, deadline
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT
-from distjob_redis import RedisRecipe, RedisSettings
+from distjob_redis import RedisSettings
 from distjob_redis.layout import Layout
-from support.backends.redis import connection_of, open_store
+from support.backends.redis import connection_of, open_store, with_arguments
 from support.interrupts import interrupt
-from support.servers import free_port
 from support.wait import until
 
 LONG = 300.0
@@ -76,9 +74,6 @@ class SlowProvider(CredentialProvider):
         self.answering, self.calls = threading.Event(), 0
         self.answering.set()
 
-    def make(self, module, options):
-        return module.Redis(**options, credential_provider=self)
-
     def get_credentials(self):
         self.calls += 1
         self.answering.wait()
@@ -93,7 +88,9 @@ def test_deadline_ends_the_wait_for_a_connection_and_the_next_call_gets_it(
     connect, proxy, hung, api
 ):
     provider = SlowProvider()
-    store = connect(f"redis://{proxy.address}", LONG, 60, RedisRecipe, make=provider.make)
+    store = connect(
+        f"redis://{proxy.address}", LONG, 60, with_arguments(api, credential_provider=provider)
+    )
     proxy.cut()
     proxy.stall() if hung == "server" else provider.answering.clear()
     with ThreadPoolExecutor(1) as pool:
@@ -136,27 +133,6 @@ def test_burst_opens_few_connections_and_a_renewal_closes_the_spare_ones(
         monkeypatch.setattr("distjob_redis.client.pool.IDLE_TIMEOUT", 0)
         assert store.keep_alive(session)
         until(lambda: len(admin.client_list()) == before)
-
-
-def test_connection_class_that_opens_its_own_sockets_still_does(connect, redis_server, api):
-    """The name is known only to that class, as behind a tunnel."""
-
-    class Tunnel(redis.Connection):
-        def _connect(self):
-            return socket.create_connection((redis_server.host, redis_server.port))
-
-    class AsyncTunnel(redis.asyncio.Connection):
-        async def _connect(self):
-            streams = await asyncio.open_connection(redis_server.host, redis_server.port)
-            self._reader, self._writer = streams
-
-    def make(module, options):
-        client = module.Redis(**options)
-        client.connection_pool.connection_class = Tunnel if api == "threads" else AsyncTunnel
-        return client
-
-    store = connect(f"redis://127.0.0.1:{free_port()}", kind=RedisRecipe, make=make)
-    assert store.read("vm").version == ABSENT
 
 
 # An exception can come between the creation of a coroutine or a socket and its first use.

@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 import redis
+import redis.asyncio
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
@@ -14,8 +15,9 @@ from redis.retry import Retry
 from distjob.store import ABSENT, Committed, Store
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.tcp_proxy import Proxy
-from distjob_redis import RedisRecipe
+from distjob_redis import RedisSettings
 from distjob_redis.faults import FaultKind, to_fault
+from support.backends.own_client import section_with_client
 from support.backends.redis import TTL, Connect
 
 
@@ -31,12 +33,13 @@ def test_command_is_not_resent_by_a_client_with_retries(
     connect: Connect, proxy: Proxy, api: str
 ) -> None:
     """A user's client may enable retries, but distjob bypasses the redis-py methods that retry."""
+    module, retry = (redis.asyncio, AsyncRetry) if api == "asyncio" else (redis, Retry)
+    client = module.Redis(retry=retry(NoBackoff(), 3))
 
-    def make(module: Any, options: dict[str, Any]) -> Any:
-        kind = AsyncRetry if api == "asyncio" else Retry
-        return module.Redis(**{**options, "retry": kind(NoBackoff(), 3)})
+    def with_client(**keys: Any) -> RedisSettings:
+        return section_with_client("redis", RedisSettings(**keys), client, api=api)
 
-    store = connect(f"redis://{proxy.address}/0", kind=RedisRecipe, make=make)
+    store = connect(f"redis://{proxy.address}/0", kind=with_client)
     session = store.open_session(TTL, "me")
     proxy.drop_next_reply(to=b"EVALSHA")
     # The call raises `BackendUnavailable` with an unknown outcome.

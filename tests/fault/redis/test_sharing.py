@@ -20,8 +20,9 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Missed, Woken
 from distjob.testing.contract import committed, try_until
 from distjob.testing.tcp_proxy import Proxy
-from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
+from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.client import batching
+from distjob_redis.settings import _WithFactory
 from support.backends.redis import (
     commit_and_wake,
     connection_of,
@@ -239,7 +240,7 @@ def test_frozen_sentinel_closes_no_connection_to_other_servers(
 ):
     frozen, *healthy = *redis_sentinel.watchers, redis_sentinel.primary()
     hosts = tuple(node.address for node in redis_sentinel.watchers)
-    section = RedisRecipe(sentinel=SentinelSettings(hosts=hosts), make=named)
+    section = _WithFactory(sentinel=SentinelSettings(hosts=hosts), make=named)
     with closing(open_store(api, section, fresh_namespace, LONG)) as store:
         session = try_until(lambda: store.open_session(LONG, "me"))
         before = [connection_ids(node) for node in healthy]
@@ -259,7 +260,7 @@ def test_node_keeps_its_connections_while_the_cluster_is_down(own, api):
     own.start("--cluster-enabled", "yes", "--cluster-port", str(free_port()))
     run_command(own.server, "CLUSTER", "ADDSLOTS", *range(16384))
     until(lambda: "cluster_state:ok" in own.server.ask("CLUSTER", "INFO"))
-    section = RedisRecipe(cluster=ClusterSettings(hosts=(own.server.address,)), make=named)
+    section = _WithFactory(cluster=ClusterSettings(hosts=(own.server.address,)), make=named)
     with closing(open_store(api, section, "test", LONG)) as store:
         before = connection_ids(own.server)
         run_command(own.server, "CLUSTER", "DELSLOTS", 0)  # as if its node had failed

@@ -16,8 +16,9 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.tcp_proxy import Proxy
-from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings, SentinelSettings
+from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
 from distjob_redis.client import wire
+from distjob_redis.settings import _WithFactory
 from support.backends.redis import TTL, open_async_store
 from support.backends.redis_aio import (
     TASK_COUNT,
@@ -107,7 +108,7 @@ def test_store_works_with_each_protocol_and_parser(
 
     async def test() -> None:
         async with async_store(
-            redis_server.port, fresh_namespace, kind=RedisRecipe, make=make
+            redis_server.port, fresh_namespace, kind=_WithFactory, make=make
         ) as store:
             session = await store.open_session(TTL, "me \N{SNOWMAN}")
             replies = await commit_concurrently(store, session, TASK_COUNT, b"x" * 5000)

@@ -17,9 +17,10 @@ from distjob._util import clock
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.tcp_proxy import Proxy
-from distjob_redis import ClusterSettings, RedisRecipe, RedisSettings
+from distjob_redis import ClusterSettings, RedisSettings
 from distjob_redis.client import aio as aio_client
 from distjob_redis.client.aio import AsyncServer
+from distjob_redis.settings import _WithFactory
 from support.backends.redis import TTL, StreamingProvider, connection_of, open_async_store
 from support.backends.redis_aio import (
     TASK_COUNT,
@@ -98,7 +99,7 @@ def test_credential_provider_error_is_reported_and_recovered_from(
     async def test() -> None:
         provider = _FlakyProvider()
         async with async_store(
-            proxy.port, fresh_namespace, kind=RedisRecipe, make=provider.make
+            proxy.port, fresh_namespace, kind=_WithFactory, make=provider.make
         ) as store:
             session = await store.open_session(TTL, "me")
             provider.error = RuntimeError("token service: 503")
@@ -124,7 +125,7 @@ def test_connection_with_a_cancelled_login_is_not_reused(
     async def test() -> None:
         provider = _FlakyProvider()
         async with async_store(
-            proxy.port, fresh_namespace, kind=RedisRecipe, make=provider.make
+            proxy.port, fresh_namespace, kind=_WithFactory, make=provider.make
         ) as store:
             session = await store.open_session(TTL, "me")
             provider.unblocked.clear()
@@ -162,12 +163,14 @@ def test_connection_that_closes_during_the_login_is_released(
             return clients[-1]
 
         with pytest.raises(BackendUnavailable):
-            async with async_store(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make):
+            async with async_store(
+                redis_server.port, fresh_namespace, kind=_WithFactory, make=make
+            ):
                 pass
         assert not clients[0].connection_pool._in_use_connections
         cut = False
         async with async_store(
-            redis_server.port, fresh_namespace, kind=RedisRecipe, make=make
+            redis_server.port, fresh_namespace, kind=_WithFactory, make=make
         ) as store:
             assert (await store.read("vm")).version == ABSENT
 
@@ -247,7 +250,7 @@ def test_connection_with_old_credentials_is_replaced_after_its_last_reply(
 
     async def test() -> None:
         async with (
-            async_store(redis_server.port, fresh_namespace, kind=RedisRecipe, make=make) as store,
+            async_store(redis_server.port, fresh_namespace, kind=_WithFactory, make=make) as store,
             raw_client(redis_server) as admin,
         ):
             session = await store.open_session(TTL, "me")

@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives import serialization
 from distjob import ConfigError
 from distjob.config import Settings, open_backend, open_backend_async
 from distjob.testing.sync_adapter import OnLoop
-from distjob_redis import RedisRecipe
+from distjob_redis import RedisSettings
+from support.backends.redis import with_arguments
 
 
 @pytest.fixture
@@ -26,18 +27,15 @@ def section(own):
 
 @pytest.fixture
 def attempt(api, section):
-    def attempt(query="", **keys):
-        recipe = RedisRecipe(**section | {"url": f"{section['url']}?{query}"} | keys)
-        settings = Settings(backend="redis", section=recipe)
+    def attempt(query="", client=None, **keys):
+        kind = RedisSettings if client is None else with_arguments(api, ssl=True, **client)
+        combined = kind(**section | {"url": f"{section['url']}?{query}"} | keys)
+        settings = Settings(backend="redis", section=combined)
         on_loop = partial(open_backend_async, settings)
         with closing(OnLoop(on_loop) if api == "asyncio" else open_backend(settings)) as store:
             assert store.read("vm").value is None
 
     return attempt
-
-
-def with_options(**extra):
-    return lambda module, options: module.Redis(**options | extra)
 
 
 def test_ca_in_the_url_is_trusted(attempt, section):
@@ -68,9 +66,9 @@ def test_verify_flags_apply(attempt):
     if "ssl_include_verify_flags" not in inspect.signature(redis.Redis.__init__).parameters:
         pytest.skip("this redis-py has no verify flags")
     flags = [ssl.VERIFY_CRL_CHECK_LEAF]
-    attempt(make=with_options(ssl_include_verify_flags=flags, ssl_exclude_verify_flags=flags))
+    attempt(client={"ssl_include_verify_flags": flags, "ssl_exclude_verify_flags": flags})
     with pytest.raises(ConfigError, match="CRL"):
-        attempt(make=with_options(ssl_include_verify_flags=flags))
+        attempt(client={"ssl_include_verify_flags": flags})
 
 
 def test_only_the_ca_of_a_users_client_adds_to_those_of_the_system(
@@ -78,6 +76,6 @@ def test_only_the_ca_of_a_users_client_adds_to_those_of_the_system(
 ):
     monkeypatch.setenv("SSL_CERT_FILE", section["ca_file"])
     other = str(certificates / "ca.crt")
-    attempt(make=with_options(ssl_ca_certs=other))
+    attempt(client={"ssl_ca_certs": other})
     with pytest.raises(ConfigError, match="to the CA that signed it"):
-        attempt(make=with_options(), ca_file=other)
+        attempt(client={}, ca_file=other)

@@ -19,8 +19,15 @@ from distjob.backend.findings import Finding
 from distjob.store import Store, Void
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.tcp_proxy import Proxy
-from distjob_redis import RedisRecipe, RedisSettings, doctor, safety
-from support.backends.redis import SECRET, TTL, Connect, open_blocking_store, open_store
+from distjob_redis import RedisSettings, doctor, safety
+from support.backends.redis import (
+    SECRET,
+    TTL,
+    Connect,
+    open_blocking_store,
+    open_store,
+    with_arguments,
+)
 from support.servers import RedisClock, RedisServer
 from support.wait import until
 
@@ -201,7 +208,7 @@ def test_unverified_certificate_logs_a_warning(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Only a recipe can turn off the verification."""
+    """Only the user's client can turn off the verification."""
     if not redis_server.tls:
         pytest.skip(f"redis of {redis_server.kind} was built without TLS")
     configure_server(
@@ -213,11 +220,9 @@ def test_unverified_certificate_logs_a_warning(
     )
     monkeypatch.setattr(safety, "stays_here", lambda _: False)
 
-    def make(module: Any, options: dict[str, Any]) -> Any:
-        return module.Redis(**options | {"ssl_cert_reqs": "none", "ssl_check_hostname": False})
-
+    kind = with_arguments("threads", ssl=True, ssl_cert_reqs="none", ssl_check_hostname=False)
     url = f"rediss://{acl_login}127.0.0.1:{redis_server.tls_port}/0"
-    store = open_blocking_store(RedisRecipe(url=url, make=make), fresh_namespace)
+    store = open_blocking_store(kind(url=url), fresh_namespace)
     assert "ssl_cert_reqs" in caplog.text
     assert [finding.level for finding in findings_of(store) if "ssl_cert_reqs" in finding.what] == [
         "warning"

@@ -140,7 +140,7 @@ def test_doctor_reports_one_wrong_acl_until_its_advice_is_followed(
 
 def test_what_doctor_has_not_checked_is_a_note(log_in, monkeypatch):
     monkeypatch.setattr(_access, "MAX_NODES", 1)
-    store = log_in("secret", recipe={"auth_data": [("digest", "distjob:secret")]})
+    store = log_in("secret", client={"auth_data": [("digest", "distjob:secret")]})
     assert problems(store) == []
     assert sum(finding.what.startswith("not checked") for finding in backend.examine(store)) == 2
 

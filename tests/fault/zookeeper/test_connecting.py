@@ -149,7 +149,7 @@ def test_connection_closed_during_the_login_mentions_the_password(open_zookeeper
 
 
 @pytest.mark.third_tier
-def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
+def test_tls_verifies_the_server_and_works_with_settings_or_a_client(
     spawn_zookeeper: Spawn, open_zookeeper: Open, certificates: Path
 ) -> None:
     node = spawn_zookeeper(
@@ -182,14 +182,14 @@ def test_tls_verifies_the_server_and_works_with_settings_or_a_recipe(
     assert_rejected(
         ConfigError, "Hostname mismatch", lambda: open_zookeeper(hosts_by_name, **files)
     )
-    # A recipe can use kazoo's own TLS options instead.
+    # The user's client can use kazoo's own TLS options instead.
     kazoo_options = {
         "use_ssl": True,
         "ca": files["ca_file"],
         "certfile": files["cert_file"],
         "keyfile": files["key_file"],
     }
-    exercise(open_zookeeper(hosts, recipe=kazoo_options))
+    exercise(open_zookeeper(hosts, client=kazoo_options))
 
 
 def test_missing_or_invalid_ca_file_is_rejected(open_zookeeper: Open, tmp_path: Path) -> None:
@@ -211,7 +211,7 @@ def test_unresponsive_server_is_skipped_at_connect(hosts: str, open_zookeeper: O
         silent_address = f"127.0.0.1:{listener.getsockname()[1]}"
         started = clock.monotonic()
         store = open_zookeeper(
-            f"{silent_address},{hosts}", recipe={"randomize_hosts": False}, timeout=1.0
+            f"{silent_address},{hosts}", client={"randomize_hosts": False}, timeout=1.0
         )
         exercise(store)
         assert clock.monotonic() - started < 8

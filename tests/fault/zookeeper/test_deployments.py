@@ -529,7 +529,7 @@ def test_silent_address_of_a_name_is_skipped_at_connect(
 ) -> None:
     proxy.stall()
     names["zk.test"] = [("127.0.0.1", proxy.port), (zookeeper_server.host, zookeeper_server.port)]
-    store = open_zookeeper("zk.test", recipe={"randomize_hosts": False})
+    store = open_zookeeper("zk.test", client={"randomize_hosts": False})
     assert try_until(lambda: store.read("vm")).value is None
 
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, cast
 
 from distjob._util import clock
@@ -14,7 +17,9 @@ from distjob.errors import BackendUnavailable
 from distjob.ranges import Stage
 from distjob.store import AsyncStore, Committed, Ended, Event, Store
 from distjob.testing.contract.ranges import list_all, put, with_ranges
+from distjob.testing.sync_adapter import LoopThread, OnLoop
 from distjob_etcd import EtcdSettings
+from distjob_etcd.settings import _WithClient
 from distjob_etcd.store_connection import EtcdStoreConnection
 from distjob_etcd.subscription import EtcdSubscription
 from support.wait import until
@@ -99,3 +104,31 @@ def received(store: Store, session: str, last: Event, timeout: float = 20.0) -> 
 
     until(has_arrived, timeout)
     return events
+
+
+@contextlib.contextmanager
+def store_on_channel(
+    api: str, address: str, namespace: str, *, timeout: float = 5.0, **options: Any
+) -> Iterator[Store]:
+    """Yield a store on a user's channel to ``address``, which is created with ``options``."""
+    import grpc.aio  # late, because the other helpers work without grpcio
+
+    if api != "asyncio":
+        with grpc.insecure_channel(address, **options) as channel:
+            section = _WithClient(client=channel, timeout=timeout)
+            with contextlib.closing(open_etcd(section, namespace, 60.0)) as store:
+                yield store
+        return
+
+    async def open_channel() -> Any:
+        return grpc.aio.insecure_channel(address, **options)
+
+    with contextlib.closing(LoopThread()) as loop:
+        channel = loop.run(open_channel())
+        section = _WithClient(client=channel, timeout=timeout)
+        try:
+            connect = partial(open_async_etcd, section, namespace, 60.0)
+            with contextlib.closing(OnLoop(connect, loop)) as store:
+                yield store
+        finally:
+            loop.run(channel.close())

@@ -9,6 +9,7 @@ from hashlib import sha256
 from typing import Any, cast
 
 import redis
+import redis.asyncio
 from redis.credentials import StreamingCredentialProvider
 
 from distjob.backend.wrappers import Blocking
@@ -18,6 +19,7 @@ from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import RedisSettings
 from distjob_redis.layout import Layout
 from distjob_redis.store_connection import RedisStoreConnection
+from support.backends.own_client import section_with_client
 from support.servers import DEPLOY, RedisServer, wait_for
 
 TTL = 10.0
@@ -42,6 +44,12 @@ def open_store(api: str, section: RedisSettings, namespace: str, ttl: float = TT
     if api == "asyncio":
         return OnLoop(partial(open_async_store, section, namespace, ttl))
     return open_blocking_store(section, namespace, ttl)
+
+
+def with_arguments(api: str, **arguments: Any) -> Callable[..., RedisSettings]:
+    """Return a replacement for `RedisSettings` that adds a user's client with ``arguments``."""
+    client = partial(redis.asyncio.Redis if api == "asyncio" else redis.Redis, **arguments)
+    return lambda **keys: section_with_client("redis", RedisSettings(**keys), client, api=api)
 
 
 def open_shard(

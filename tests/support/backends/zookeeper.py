@@ -15,9 +15,10 @@ from kazoo.client import KazooClient
 from distjob.backend.wrappers import Blocking
 from distjob.config import backends
 from distjob.testing.tcp_proxy import Proxy
-from distjob_zookeeper import ZookeeperRecipe
+from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.layout import Layout
 from distjob_zookeeper.store_connection import ZookeeperStoreConnection
+from support.backends.own_client import section_with_client
 from support.closing import closing_all
 from support.servers import ZookeeperNode, wait_for
 
@@ -46,18 +47,19 @@ def hosts(zookeeper_server: ZookeeperNode) -> str:
 
 @pytest.fixture
 def open_zookeeper(fresh_namespace: str) -> Iterator[Open]:
-    """Yield ``open_zookeeper(hosts, ttl, recipe, **settings)``, which opens a blocking store.
+    """Yield ``open_zookeeper(hosts, ttl, client, **settings)``, which opens a blocking store.
 
-    All stores share the test's namespace and are closed after the test. ``recipe`` holds extra
-    keyword arguments for `KazooClient`.
+    All stores share the test's namespace and are closed after the test. ``client`` holds the
+    keyword arguments of the user's `KazooClient`.
     """
 
     def open_zookeeper(
-        hosts: str, ttl: float = TTL, recipe: dict[str, Any] | None = None, **settings: Any
+        hosts: str, ttl: float = TTL, client: dict[str, Any] | None = None, **settings: Any
     ) -> Blocking:
-        make = None if recipe is None else partial(KazooClient, **recipe)
         settings = {"timeout": min(2.0, ttl), **settings}
-        section = ZookeeperRecipe(hosts=hosts, make=make, **settings)
+        section = ZookeeperSettings(hosts=hosts, **settings)
+        if client is not None:
+            section = section_with_client("zookeeper", section, partial(KazooClient, **client))
         store = backends.connect("zookeeper", section, fresh_namespace, ttl)
         assert isinstance(store, Blocking)
         return store

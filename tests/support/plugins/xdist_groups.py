@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from xdist.workermanage import WorkerController
 
 LAST = "etcd+asyncio"
-"""After the tests of `EtcdRecipe` have used grpc.aio, a forked child may crash. A worker that ran
+"""After the tests of ``client=`` have used grpc.aio, a forked child may crash. A worker that ran
 this group therefore gets no further group, and every test that forks belongs to a group, `FORKS` if
 to no other.
 """

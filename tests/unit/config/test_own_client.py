@@ -14,10 +14,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from distjob import ConfigError
-from distjob.config import Settings, load
+from distjob._clients.forks import settings_for_children
+from distjob.config import load
 from distjob.config._own_client import with_client
-from distjob_etcd import EtcdRecipe
-from distjob_redis import RedisRecipe
+from distjob_etcd.settings import _WithClient
 from distjob_zookeeper.client.factory import client_factory
 from support import leaks
 
@@ -54,7 +54,6 @@ def redis_options(source, client, **from_settings):
         (REDIS, sentinel, "master_for"),
         (REDIS, f"redis://:{SECRET}@a", "got a builtins.str"),
         (REDIS, lambda _module, _options: None, "called without arguments"),
-        (Settings(backend="redis", section=RedisRecipe(make=print)), redis.Redis, "only one"),
         (REDIS, partial(redis.Redis, "b", 1, password=SECRET), "host or port"),
         (REDIS, partial(redis.Redis, "a", 2), "host or port"),
         (REDIS, partial(redis.Redis, unix_socket_path="/a"), "unix_socket_path"),
@@ -140,10 +139,10 @@ def test_kazoo_timeout_of_a_partial_applies_unless_it_is_the_default(given, requ
     assert make()._session_timeout == requested_ms
 
 
-def test_forked_child_gets_an_etcd_recipe_only_without_grpcio():
-    assert EtcdRecipe(make=print)._for_forked_child() is None
-    assert EtcdRecipe(client=object())._for_forked_child() is None
-    assert EtcdRecipe()._for_forked_child() == EtcdRecipe()
+def test_forked_child_gets_no_settings_with_an_etcd_client():
+    settings = load("etcd://a:1")
+    assert settings_for_children(settings) == settings
+    assert settings_for_children(replace(settings, section=_WithClient(client=object()))) is None
 
 
 def tuning(seconds, *, keepalive):

@@ -12,8 +12,9 @@ import pytest
 from distjob.backend.threads import Threads
 from distjob.config import load
 from distjob.errors import ConfigError
-from distjob_etcd import EtcdRecipe, EtcdSettings
+from distjob_etcd import EtcdSettings
 from distjob_etcd.client.cluster import Cluster
+from distjob_etcd.settings import _WithClient
 from support.backends.etcd import open_etcd
 
 SECRET = "s3cret-p@ss"
@@ -122,14 +123,14 @@ def test_each_client_shuffles_the_members() -> None:
     assert len(orders) > 1
 
 
-def test_recipe_keys_are_rejected_in_a_file_and_repr_hides_the_password(tmp_path: Path) -> None:
+def test_client_key_is_rejected_in_a_file_and_repr_hides_the_password(tmp_path: Path) -> None:
     file = tmp_path / "distjob.yaml"
-    file.write_text("backend: etcd\netcd: {make: x}\n", encoding="utf-8")
-    with pytest.raises(ConfigError, match=r"etcd\.make: unknown key"):
+    file.write_text("backend: etcd\netcd: {client: x}\n", encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"etcd\.client: unknown key"):
         load(file)
-    shown = repr(EtcdRecipe(make=print, password=SECRET, user="u"))
+    shown = repr(_WithClient(client=print, password=SECRET, user="u"))
     assert SECRET not in shown
-    assert "make=" in shown
+    assert "client=" in shown
 
 
 def test_settings_and_promises_load_without_grpcio() -> None:

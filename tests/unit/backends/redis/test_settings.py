@@ -16,7 +16,6 @@ from distjob_redis import backend
 from distjob_redis.layout import Layout
 from distjob_redis.settings import (
     ClusterSettings,
-    RedisRecipe,
     RedisSettings,
     SentinelSettings,
     parse_address,
@@ -287,9 +286,3 @@ def test_only_a_cluster_has_several_shards() -> None:
     assert backend.shards(RedisSettings(sentinel=SentinelSettings(hosts=hosts))) == 1
     assert backend.shards(RedisSettings(cluster=ClusterSettings(hosts=hosts))) == 8
     assert backend.shards(RedisSettings(cluster=ClusterSettings(hosts=hosts, shards=3))) == 3
-
-
-def test_recipe_is_a_settings_section_and_hides_the_password() -> None:
-    recipe = RedisRecipe(url="redis://me:s3cret@r1/0", make=lambda *_: None)
-    assert "s3cret" not in repr(recipe)
-    assert isinstance(recipe, backend.settings)

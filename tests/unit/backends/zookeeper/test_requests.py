@@ -19,7 +19,6 @@ from typing import Any
 
 import kazoo
 import pytest
-from kazoo.client import KazooClient
 from kazoo.exceptions import (
     BadVersionError,
     ConnectionLoss,
@@ -39,8 +38,7 @@ from distjob.backend._names import ClientResolver
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime, run_sync
 from distjob.backend.threads import Threads
-from distjob.errors import ConfigError
-from distjob_zookeeper import ZookeeperRecipe, ZookeeperSettings
+from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.client import requests
 from distjob_zookeeper.client.factory import client_factory
 from distjob_zookeeper.client.requests import (
@@ -403,29 +401,6 @@ def test_kazoo_has_every_attribute_that_the_backend_uses() -> None:
     assert client.client_state == KeeperState.CLOSED
     with pytest.raises(KazooTimeoutError):
         client.handler.async_result().get_nowait()
-
-
-def test_recipe_that_drops_the_handler_or_adds_a_chroot_is_rejected() -> None:
-    received_options: dict[str, Any] = {}
-
-    def passes_options(**options: Any) -> KazooClient:
-        received_options.update(options)
-        return KazooClient(**options, read_only=False)
-
-    make_client, _ = client_factory(ZookeeperRecipe(hosts="a", make=passes_options), 20.0)
-    assert make_client() is not make_client()
-    assert received_options["timeout"] == 20.0
-
-    def drops_options(**_: Any) -> KazooClient:
-        return KazooClient(hosts="a")
-
-    def adds_chroot(**options: Any) -> KazooClient:
-        return KazooClient(**{**options, "hosts": "a/below"})
-
-    for factory, message in ((drops_options, "handler"), (adds_chroot, "chroot")):
-        make_client, _ = client_factory(ZookeeperRecipe(hosts="a", make=factory), 20.0)
-        with pytest.raises(ConfigError, match=message):
-            make_client()
 
 
 def test_limit_leaves_capacity_for_urgent_requests() -> None:

@@ -1,4 +1,4 @@
-"""`EtcdRecipe`: gRPC channels that the application creates or supplies.
+"""gRPC channels that the application supplies with ``client=``.
 
 `received` waits for an event, and fails on a timeout. `failed` asserts `BackendUnavailable` and
 returns the error, which is ``unanswered`` if the request may have been applied.
@@ -20,51 +20,24 @@ import pytest
 
 import distjob.aio
 from distjob import Job
-from distjob.config import Settings
 from distjob.errors import ConfigError
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob.testing.contract import try_until
 from distjob.testing.contract.faults.base import failed
 from distjob.testing.tcp_proxy import Proxy
-from distjob_etcd import EtcdRecipe, EtcdSettings
+from distjob_etcd import EtcdSettings
 from distjob_etcd.client.members import REVOKE
-from support.backends.etcd import TTL, check_ranges_and_stages, commit_waking, open_etcd, received
+from distjob_etcd.settings import _WithClient
+from support.backends.etcd import (
+    TTL,
+    check_ranges_and_stages,
+    commit_waking,
+    open_etcd,
+    received,
+    store_on_channel,
+)
 from support.closing import closing_all
 from support.servers import EtcdNode
-
-Open = Callable[[EtcdSettings, str, float], Store]
-
-
-class RecordingFactory:
-    """A channel factory for `EtcdRecipe.make` that records the channels that it creates."""
-
-    def __init__(self) -> None:
-        self.created: list[tuple[str, str]] = []
-
-    def __call__(self, channels: Any, name: str) -> Any:
-        self.created.append((channels.__name__, name))
-        return channels.insecure_channel(name, [("grpc.enable_retries", 0)])
-
-
-def test_store_creates_one_channel_with_the_recipe(
-    open_store: Open, etcd_server: EtcdNode, fresh_namespace: str
-) -> None:
-    """Requests and the watch share this channel."""
-    recipe = RecordingFactory()
-    section = EtcdRecipe(endpoints=(etcd_server.address,), make=recipe)
-    with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
-        session = store.open_session(TTL, "me")
-        reply = store.commit("vm", ABSENT, b"x", session, (session,))
-        assert isinstance(reply, Committed)
-        assert received(store, session, Woken("vm", reply.version, b"x"))
-        kinds = [kind for kind, name in recipe.created if name == etcd_server.address]
-        assert kinds in (["grpc"], ["grpc.aio"])
-
-
-def test_recipe_that_returns_no_channel_raises_config_error(open_store: Open) -> None:
-    section = EtcdRecipe(make=lambda _channels, name: name)
-    with pytest.raises(ConfigError, match=r"EtcdRecipe\.make.*a str, expected a grpc"):
-        open_store(section, "ns", TTL)
 
 
 class RecordingInterceptor(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamClientInterceptor):
@@ -82,18 +55,17 @@ class RecordingInterceptor(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamCl
         return continuation(details, requests)
 
 
-def test_requests_and_watch_pass_through_the_recipe_interceptors(
+def test_requests_and_watch_pass_through_the_interceptors_of_the_channel(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
     """Uses the ordinary `distjob.connect`, as docs/reference/backends.md describes."""
     interceptor = RecordingInterceptor()
-
-    def make(channels: Any, name: str) -> Any:
-        return grpc.intercept_channel(channels.insecure_channel(name), interceptor)
-
-    section = EtcdRecipe(endpoints=(etcd_server.address,), make=make)
-    settings = Settings(backend="etcd", namespace=fresh_namespace, section=section)
-    with distjob.connect(settings) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
+    settings = {"namespace": fresh_namespace, "etcd": {"endpoints": [etcd_server.address]}}
+    with (
+        grpc.intercept_channel(grpc.insecure_channel(etcd_server.address), interceptor) as channel,
+        distjob.connect(settings, client=channel) as jobs,
+        jobs.begin("vm", Job.MODIFY) as lease,
+    ):
         lease.check()
     assert interceptor.seen >= {"/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"}
 
@@ -109,17 +81,12 @@ class AsyncRecordingInterceptor(grpc.aio.StreamStreamClientInterceptor):
         return await continuation(details, requests)
 
 
-@pytest.mark.parametrize("open_store", ["asyncio"], indirect=True)
+@pytest.mark.parametrize("api", ["asyncio"])  # the id selects the group of workers for grpc.aio
 def test_watch_through_an_interceptor_resumes_after_a_disconnect(
-    open_store: Open, proxy: Proxy, fresh_namespace: str
+    api: str, proxy: Proxy, fresh_namespace: str
 ) -> None:
     interceptor = AsyncRecordingInterceptor()
-
-    def make(channels: Any, name: str) -> Any:
-        return channels.insecure_channel(name, interceptors=[interceptor])
-
-    section = EtcdRecipe(endpoints=(proxy.address,), make=make)
-    with contextlib.closing(open_store(section, fresh_namespace, TTL)) as store:
+    with store_on_channel(api, proxy.address, fresh_namespace, interceptors=[interceptor]) as store:
         session = store.open_session(TTL, "me")
         assert received(store, session, Woken("vm", commit_waking(store, session), b"woken"))
         proxy.cut()
@@ -141,15 +108,12 @@ class DoubleRevokeInterceptor(grpc.UnaryUnaryClientInterceptor):
 def test_connect_succeeds_if_the_minimum_ttl_probe_lease_has_expired(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
-    def make(channels: Any, name: str) -> Any:
-        return grpc.intercept_channel(channels.insecure_channel(name), DoubleRevokeInterceptor())
-
-    section = EtcdRecipe(endpoints=(etcd_server.address,), make=make)
-    with contextlib.closing(open_etcd(section, fresh_namespace)) as store:
+    plain = grpc.insecure_channel(etcd_server.address)
+    with (
+        grpc.intercept_channel(plain, DoubleRevokeInterceptor()) as channel,
+        contextlib.closing(open_etcd(_WithClient(client=channel), fresh_namespace)) as store,
+    ):
         assert store.guarantees.shortest_ttl >= 1
-
-
-# -- channels that the application supplies -----------------------------------------------------
 
 
 @pytest.fixture
@@ -157,7 +121,7 @@ def open_with_client(fresh_namespace: str) -> Iterator[Callable[[Any], Store]]:
     """Yield a function that opens a store on a channel that the test supplies."""
 
     def open_with_client(client: Any) -> Store:
-        return open_etcd(EtcdRecipe(client=client, timeout=5.0), fresh_namespace)
+        return open_etcd(_WithClient(client=client, timeout=5.0), fresh_namespace)
 
     yield from closing_all(open_with_client)
 
@@ -247,17 +211,13 @@ def test_ranges_and_stages_work_on_a_channel_with_a_small_message_limit(
         check_ranges_and_stages(store)
 
 
-def test_client_of_the_wrong_type_raises_config_error(open_store: Open) -> None:
-    with pytest.raises(ConfigError, match=r"EtcdRecipe\.client.*grpc\.Channel"):
-        open_store(EtcdRecipe(client=object()), "ns", TTL)
-
-
 def test_blocking_channel_is_rejected_on_asyncio(etcd_server: EtcdNode) -> None:
     async def steps() -> None:
-        with grpc.insecure_channel(etcd_server.address) as channel:
-            settings = Settings(backend="etcd", section=EtcdRecipe(client=channel))
-            with pytest.raises(ConfigError, match=r"pass a grpc\.aio channel"):
-                await distjob.aio.connect(settings)
+        with (
+            grpc.insecure_channel(etcd_server.address) as channel,
+            pytest.raises(ConfigError, match=r"needs a grpc\.aio channel"),
+        ):
+            await distjob.aio.connect(f"etcd://{etcd_server.address}", client=channel)
 
     asyncio.run(steps())
 
@@ -267,10 +227,10 @@ import sys
 import {first}, {second}
 import pyetcd
 from distjob.config import Settings, open_backend
-from distjob_etcd import EtcdRecipe
+from distjob_etcd.settings import _WithClient
 host, _, port = sys.argv[1].rpartition(":")
 client = pyetcd.client(host=host, port=int(port))
-section = EtcdRecipe(client=client)
+section = _WithClient(client=client)
 store = open_backend(Settings(backend="etcd", namespace=sys.argv[2], section=section))
 session = store.open_session(10.0, "me")
 reply = store.commit("vm", 0, b"x", session, (session,))
