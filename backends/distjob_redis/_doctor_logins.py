@@ -19,7 +19,7 @@ from distjob_redis.client.server import Command, Server, pairs
 from distjob_redis.faults import Redirection
 from distjob_redis.safety import credentials_of, exposure_problem, is_local
 
-_PUBLISHED_PASSWORD = "change-this-password"  # noqa: S105  in the ACL files of 0.6.0 and earlier
+_PUBLISHED_PASSWORD = "change-this-password"  # noqa: S105  a deployed ACL file can have it
 _SAVE = "`ACL SAVE` (without an ACL file, change the configuration file too)"
 _REQUIRE_PASSWORD = (
     f"`ACL SETUSER default resetpass '>PASSWORD'`, {_SAVE} and `CLIENT KILL USER default`"
@@ -102,7 +102,7 @@ def _check_access(name: str, server: Server, read: Command, remedy: str) -> Iter
     for user in sorted(_users_with_published_password(server)):
         word = shlex.quote(user)
         yield warning(
-            f"{name} accepts the example password of earlier releases for {user!r}: {consequence}",
+            f"{name} accepts a published example password for {user!r}: {consequence}",
             f"wherever this user exists, run `ACL SETUSER {word} resetpass '>PASSWORD'` and "
             f"{_SAVE}. Give its clients the new password, and run `CLIENT KILL USER {word}`",
         )

@@ -11,8 +11,8 @@ import msgspec
 FORMAT = 1
 """The version of the JSON format. Increase it when an older reader would misread a new file."""
 JSON_NAMES = {"contention": "play", "burst": "herd", "/ baseline": "/ yardstick"}
-"""The measures and metrics for which the JSON format keeps the names of earlier releases."""
-OLD_NAMES = {old: name for name, old in JSON_NAMES.items()}
+"""The measures and metrics that have another name in the JSON format."""
+NAMES_FROM_JSON = {in_json: name for name, in_json in JSON_NAMES.items()}
 
 
 def quantile(values: Iterable[float], fraction: float) -> float:

@@ -274,7 +274,7 @@ class Builder:
         given, beside = Path(name), self._origin.folder.absolute() / name
         if not name or given.is_absolute() or not os.access(beside, os.F_OK):
             return name
-        # Releases up to 0.6.0 looked only in the working directory, so that file comes first.
+        # A settings file can rely on the working directory, so the file there comes first.
         if os.access(given, os.F_OK) and not given.samefile(beside):
             message = (
                 "exists beside the settings, but the file in the working directory is used;"
@@ -347,8 +347,8 @@ class Builder:
         except ValueError as error:
             raise self._origin.error(path + FILE_SUFFIX, node.line, f"this file {error}") from None
         if is_relative_to_settings(field.type):
-            # Earlier releases kept any further characters, and so opened another file. They are
-            # left in place for `check_stray_characters` to refuse.
+            # Further characters can be part of an existing store's file name, so trimming them
+            # could open another store. They stay for `check_stray_characters` to refuse.
             text = text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
         else:
             text = trimmed(text)

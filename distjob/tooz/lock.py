@@ -1,7 +1,7 @@
 """A tooz lock, implemented with the resource and the VM that have the lock's name.
 
 A shared lock is a permit of the resource. An exclusive lock is the whole resource, and also a
-``modify`` job on the VM, which is all that releases without shared locks take.
+``modify`` job on the VM, so that it also excludes the jobs of distjob's own clients.
 
 The lock has tooz's interface and guarantees, plus `Lock.fence`. distjob's errors are translated to
 tooz's errors here.
@@ -145,7 +145,7 @@ class Lock(locking.Lock):
         )
 
     def _take_shared(self, wait: float) -> Lease:
-        """Take a permit, and wait for a holder of an earlier release, which has only the job."""
+        """Take a permit, and wait for a controller that holds a job on the VM without a permit."""
         client, deadline = self._client(), clock.monotonic() + wait
         lease = client.acquire(self._vm, shared=True, api=API_LABEL, wait=wait)
         try:

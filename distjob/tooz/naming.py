@@ -70,7 +70,7 @@ def settings_from_url(parsed: SplitResult, options: Mapping[str, Any], member: b
                 f"{parsed.scheme}: config= cannot be combined with a host, other options or another"
                 f" store's scheme. Use {PREFIX}{settings.backend}://?config=FILE"
             )
-        # No default is safe: members with a plain URL use "tooz", and members of earlier releases
+        # No default is safe: members with a plain URL use "tooz", and distjob's own clients
         # with such a file use "default".
         if not has_key(file, "namespace"):
             raise ConfigError(

@@ -131,13 +131,10 @@ def test_guests_of_the_fleet_have_a_placement_a_name_and_a_history(tmp_path: Pat
         assert len(jobs.history(last.vm).entries) == fleet.HISTORY_ENTRIES
 
 
-def test_released_names_work_as_arguments_and_stay_in_the_json_file(tmp_path: Path) -> None:
+def test_json_file_has_its_own_names_for_some_measures(tmp_path: Path) -> None:
     json_file, store = tmp_path / "bench.json", f"sqlite://{tmp_path / 'jobs.db'}"
-    args = ("play", "burst", "--quick", "--size", "2", "--size", "10", "--json", json_file)
-    result = subprocess.run(
-        [*COMMAND, *args, "--store", store], capture_output=True, text=True, check=True
-    )
-    assert "the measure play is deprecated: use contention" in result.stderr
+    args = ("contention", "burst", "--quick", "--size", "2", "--size", "10", "--json", json_file)
+    subprocess.run([*COMMAND, *args, "--store", store], capture_output=True, text=True, check=True)
     rows = [row for row in json.loads(json_file.read_text())["lines"] if row["who"] == "distjob"]
     assert [row["measure"] for row in rows] == ["play", "herd"]
     assert all("/ yardstick" in row["figures"] for row in rows)

@@ -212,7 +212,7 @@ def test_each_open_node_of_a_cluster_is_reported(redis_cluster, fresh_namespace,
 
 
 @pytest.mark.parametrize("login", [("distjob", "change-this-password"), ("operator", ADMIN)])
-def test_remedy_revokes_the_password_of_earlier_releases(start, doctor, login):
+def test_remedy_revokes_the_published_example_password(start, doctor, login):
     server = start(*DURABLE, users=shipped_acl(admin=ADMIN, distjob="change-this-password"))
     [finding] = doctor(as_user(server, *login))
     follow(finding, server, password=PASSWORD)

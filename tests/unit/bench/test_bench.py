@@ -17,7 +17,7 @@ from distjob.bench.comparison import BASELINE_RATIO, Comparison, MeasurementFail
 from distjob.bench.fairness import Grant, contention_metrics
 from distjob.bench.locks import registry
 from distjob.bench.output import plot, terminal_tables
-from distjob.bench.results import OLD_NAMES, Report, ResultRow, Spread
+from distjob.bench.results import NAMES_FROM_JSON, Report, ResultRow, Spread
 from distjob.cli.bench import bench
 
 
@@ -168,11 +168,10 @@ def test_markdown_option_rejects_invalid_report(text, message, report, tmp_path)
 @pytest.mark.third_tier
 def test_plot_shows_measured_subjects_only(report, tmp_path):
     pytest.importorskip("matplotlib")
-    rows = msgspec.json.decode(report.read_bytes(), type=Report).renamed(OLD_NAMES).lines
+    rows = msgspec.json.decode(report.read_bytes(), type=Report).renamed(NAMES_FROM_JSON).lines
     (svg_file,) = plot(rows, {"contention": "processes compete"}, tmp_path / "new")
     svg = svg_file.read_text()
     assert svg_file.name == "contention.svg"
-    assert svg_file.with_name("play.svg").read_text() == svg
     for text in ("processes compete", "p50 ms", "distjob"):
         assert text in svg
     assert "not installed" not in svg

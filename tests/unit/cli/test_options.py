@@ -87,12 +87,13 @@ def test_store_conflicts_with_config_but_overrides_the_environment(
     assert "set by DISTJOB_CONFIG" in invoke("config", "path").output
 
 
-def test_command_with_options_requires_the_separator(config: Path) -> None:
+def test_command_requires_the_separator(config: Path) -> None:
     """Without ``--``, distjob would parse the command's options as its own."""
     for command in (("run", "vm", "--job", "modify"), ("adopt", "vm", "backup")):
-        result = invoke("--config", config, *command, "rsync", "-v", "a", "b")
-        assert result.exit_code == 2
-        assert "put -- before the command" in result.stderr
+        for program in (("rsync", "-v", "a", "b"), ("true",)):
+            result = invoke("--config", config, *command, *program)
+            assert result.exit_code == 2
+            assert "put -- before the command" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,8 @@ def test_ttl_limits_are_checked_only_for_the_selected_backend() -> None:
     load({"session": {"ttl": 0.5}, "backend": "sqlite", **unused})
     load({"session": {"ttl": 5}, "backend": "redis", "redis": {"timeout": 5}})
     load({"session": {"ttl": 2}, "backend": "etcd"})
+    with pytest.raises(ConfigError, match=r"session\.ttl: must be at least 2, the minimum"):
+        load({"session": {"ttl": 1}, "backend": "etcd"})
     for name in ("redis", "etcd", "zookeeper"):
         settings = load({"backend": name, name: {"timeout": 9}})
         shorter = msgspec.structs.replace(settings, session=SessionSettings(ttl=8))
