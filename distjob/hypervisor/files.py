@@ -34,24 +34,20 @@ RUN_SETUP = "run distjob libvirt setup"
 _PROGRAM = re.compile(rb'(?m)^([ \t]*Exec\w+ *= *[-+!]*)("[^\n]*?"|\S+)(?= +libvirt )')
 _RELEASED = frozenset(
     (
-        "078748f68ea0f68d",  # the hook of 0.3.0
-        "1cf0f6cad944af49",  # the launcher of 0.4.0
-        "f4add4ac11ab2ed9",  # the service of 0.3.0 and 0.4.0
-        "aa8ffd42102ea128",  # their timer
-        "64addc0e64dc4aea",  # the service of 0.5.0
-        "3d86e26c84cb2f8c",  # its agent
-        "59b5284d2c240848",  # its launcher
-        "a040c5f0dca78306",  # its timer
-        "ddcc93753bb80bdd",  # the service of 0.6.0
-        "2ad886e866770721",  # its agent
-        "77ed8afbdbc8812b",  # its launcher
-        "fddd33d276704dd5",  # its power-off service
-        "7c5b104aa97300b9",  # the service of 0.7.0
-        "c390884663ab0b00",  # its agent
-        "97d834392b5fdd6a",  # its launcher
+        # the launcher
+        *("078748f68ea0f68d", "1cf0f6cad944af49", "59b5284d2c240848", "77ed8afbdbc8812b"),
+        "97d834392b5fdd6a",
+        # the service of sync
+        *("f4add4ac11ab2ed9", "64addc0e64dc4aea", "ddcc93753bb80bdd", "7c5b104aa97300b9"),
+        # its timer
+        *("aa8ffd42102ea128", "a040c5f0dca78306"),
+        # the agent's service
+        *("3d86e26c84cb2f8c", "2ad886e866770721", "c390884663ab0b00"),
+        # the power-off service
+        "fddd33d276704dd5",
     )
 )
-"""The `_digest` of each file of an earlier release. Such a file is replaced, and any other kept."""
+"""The `_digest` of each file that was ever released. setup replaces these, and keeps any other."""
 
 
 def template(path: Path) -> bytes:

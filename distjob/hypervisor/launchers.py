@@ -2,7 +2,7 @@
 
 libvirt runs every executable file in ``qemu.d``, including an editor's backup. Two launchers would
 refuse every incoming migration, because its mark admits only one call. The hook makes the choice,
-so that it also covers the launchers of earlier releases.
+so that it also covers a backup that was never updated.
 """
 
 from __future__ import annotations

@@ -48,6 +48,7 @@ _ENTRY_POINT = re.compile(
     rb"(?:(?:if __name__ .*|.*sys\.argv\[0\].*|)\n)* +sys\.exit\(main\(\)\)\s*"
 )
 """The script that pip, uv and their like write. Any other program is the operator's wrapper."""
+_HOOK_CALL = re.compile(rb"(?mi)^[^#\n]*distjob\S* libvirt hook ")
 _NOT_AT_STARTUP = ". If libvirt's daemon has just restarted, wait first, or it can kill guests"
 _TEMPORARY = "/tmp", "/var/tmp"  # noqa: S108
 _VERSION_SECONDS = 30.0
@@ -182,8 +183,11 @@ class Plan:
             what = f"kept {tree.locate(path)}, which was edited"
             if path == LAUNCHER:
                 advice += _NOT_AT_STARTUP
-            if path == LAUNCHER and b"watchdog=yes" not in old:
-                what += ", and can refuse starts on a busy host"
+            if path == LAUNCHER and _HOOK_CALL.search(old) and b"watchdog=yes" not in old:
+                raise ConfigError(
+                    f"{tree.locate(path)} is outdated and refuses every start, but was edited;"
+                    f" {advice}"
+                )
             if missing := self._missing_lines(path, edited):
                 what += f", and lacks {', '.join(missing)}"
             self.findings.append(warning(what, advice))
@@ -268,7 +272,7 @@ class Plan:
             if launchers.is_spare(file, planned):
                 what = f"{file} is a copy of the hook, which delays each start"
                 self.findings.append(warning(what, advice))
-            elif re.search(rb"(?mi)^[^#\n]*distjob\S* libvirt hook ", file.read_bytes()):
+            elif _HOOK_CALL.search(file.read_bytes()):
                 what = f"{file} is a second hook of distjob, which can refuse incoming migrations"
                 self.findings.append(danger(what, advice))
 
@@ -278,7 +282,7 @@ class Plan:
             what = f"{self._tree.locate(file)} names {program}, which is missing or not executable"
             self._report_missing(what, "correct that file")
         elif self._tree.is_live and (other := _other_version(program, self.settings)):
-            # The tests of setup would pass, although an earlier agent refuses this lock driver.
+            # The tests of setup would pass, although an outdated agent refuses this lock driver.
             what = f"{file} names {program}, which runs distjob {other} and not {__version__}"
             self.findings.append(danger(what, "make that file or program use this installation"))
 

@@ -11,7 +11,6 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -26,17 +25,22 @@ from distjob.placement.host import Host
 # A child's peak memory starts at that of its parent, so a small process starts the command.
 _LAUNCHER = """if True:
     import os, sys, time
+    pids = {"DAEMON_PID": str(os.getppid()), "HOOK_PID": str(os.getpid())}
+    success, *command = (pids.get(word, word) for word in sys.argv[1:])
     start = time.perf_counter()
-    _, status, usage = os.wait4(os.posix_spawn(sys.argv[1], sys.argv[1:], os.environ), 0)
+    _, status, usage = os.wait4(os.posix_spawn(command[0], command, os.environ), 0)
     print("", time.perf_counter() - start, usage.ru_maxrss)
-    sys.exit(status != 0)
+    sys.exit(os.waitstatus_to_exitcode(status) != int(success))
 """
 _DOMAIN = """<domain type='test'><name>{0.name}</name><uuid>{0.vm}</uuid><memory>1024</memory>
 <os><type>hvm</type></os></domain>"""
 _NEW_GUEST = guest(-1)
+_HOOK_CALL = "call", "{}/qemu", "DAEMON_PID", "HOOK_PID", _NEW_GUEST.name, "prepare"
+_HOOK_ALLOWS = 10
+"""The exit code with which the hook admits a start."""
 _COMMANDS = {
     "run NAME": ("run", guest(0).name, "--job", "modify", "--", "true"),
-    "hook": ("libvirt", "hook", "start", _NEW_GUEST.vm, _NEW_GUEST.name),
+    "hook": ("libvirt", "hook", *_HOOK_CALL),
     "ls": ("ls",),
     "sync": ("libvirt", "sync", "--connect=test://{}/node.xml", "--hook-settings={}/hook.conf"),
 }
@@ -78,22 +82,29 @@ def _sample(bench: BenchContext, fleet: Fleet, size: int, name: str) -> dict[str
         Path(folder, "distjob.yaml").write_text(json.dumps(config), encoding="utf-8")
         Path(folder, "node.xml").write_text(f"<node>{domains}</node>", encoding="utf-8")
         Path(folder, "hook.conf").touch()
-        figures = _run([word.format(folder) for word in _COMMANDS[name]], folder)
+        figures = _run(name, folder)
     if name == "hook":
         with connect(settings) as jobs:
             Host(jobs, guest(0).hosts[0]).release(_NEW_GUEST.vm)
     return figures
 
 
-def _run(arguments: Sequence[str], folder: str) -> dict[str, float]:
+def _run(name: str, folder: str) -> dict[str, float]:
     environment = {
         **{k: v for k, v in os.environ.items() if not k.startswith(("DISTJOB_", "LIBVIRT_"))},
         "DISTJOB_CONFIG": f"{folder}/distjob.yaml",
         "DISTJOB_HOST": guest(0).hosts[0],
         "DISTJOB_HOOK_REQUIRE_JOB": "no",
+        "DISTJOB_HOOK_STATE": f"{folder}/state",
+        "DISTJOB_HOOK_DEFINITIONS": folder,
+        "watchdog": "yes",  # as the hook's launcher sets it
     }
-    command = [sys.executable, "-Sc", _LAUNCHER, sys.executable, "-m", "distjob", *arguments]
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    success, xml = (_HOOK_ALLOWS, _DOMAIN.format(_NEW_GUEST)) if name == "hook" else (0, "")
+    command = [sys.executable, "-Sc", _LAUNCHER, str(success), sys.executable, "-m", "distjob"]
+    command += [word.format(folder) for word in _COMMANDS[name]]
+    result = subprocess.run(
+        command, input=xml, env=environment, capture_output=True, text=True, check=False
+    )
     if result.returncode:
         raise MeasurementFailed(result.stderr.strip().rpartition("\n")[2] or "the command failed")
     seconds, kibibytes = map(float, result.stdout.split()[-2:])

@@ -21,6 +21,7 @@ import pytest
 import redis
 
 import distjob
+from compat.releases import LAST_RELEASE
 from distjob.config import load, open_backend
 from distjob.placement.host import Host
 from distjob.placement.rules import PLACEMENT
@@ -317,22 +318,37 @@ def own_redis(tmp_path: Path) -> Iterator[tuple[str, redis.Redis]]:
         server.kill()
 
 
-@pytest.mark.parametrize("file", ["current", "0.3.0"])
 @pytest.mark.parametrize("cause", ["has format 99", "is full", "a host's name"])
 def test_a_refusal_does_not_pass_for_an_unreachable_store(
-    libvirtd, tmp_path, own_redis, file, cause
+    libvirtd, tmp_path, own_redis, cause
 ) -> None:
     config, admin = own_redis
     host = {"DISTJOB_HOST": "a" * 5000 if cause == "a host's name" else "a"}
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED, **host)
-    if file == "0.3.0":
-        hook.file.write_text(released_hook())
     if cause == "has format 99":
         admin.set(*admin.keys("*:format"), 99)
     elif cause == "is full":
         admin.config_set("maxmemory", 1)
     status, stderr = hook.run("prepare begin")
     assert (status, "NO_STORE" in stderr, cause in stderr) == (1, False, True), stderr
+
+
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0"])
+def test_outdated_hook_refuses_every_start_and_kills_no_guest(
+    libvirtd, tmp_path, config, jobs, version
+) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    hook.file.write_text(released_hook(version))
+    status, stderr = hook.run("prepare begin")
+    assert (status, "run distjob libvirt setup" in stderr, jobs.placements()) == (1, True, [])
+    assert hook.run("reconnect begin")[0] == 0
+
+
+def test_launcher_of_the_last_release_works(libvirtd, tmp_path, config, jobs) -> None:
+    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)
+    hook.file.write_text(released_hook(LAST_RELEASE.version))
+    assert (hook.run("prepare begin"), jobs.placement(hook.vm).hosts) == ((0, ""), ("host-b",))
+    assert (hook.run("release end"), jobs.placements()) == ((0, ""), [])
 
 
 def test_settings_from_a_windows_editor_work(libvirtd, tmp_path, config, jobs, monkeypatch) -> None:
@@ -546,7 +562,7 @@ def test_allow_does_not_apply_to_a_store_that_answers_with_an_error(
     assert (status, "NO_STORE" in stderr, cause in stderr) == (1, False, True), stderr
 
 
-def test_a_claim_of_another_daemon_stays_and_one_of_0_4_0_is_released(
+def test_a_claim_of_another_daemon_stays_and_one_without_a_daemon_is_released(
     libvirtd, tmp_path, config, jobs
 ) -> None:
     hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config, **UNCHECKED)

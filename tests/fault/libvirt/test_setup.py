@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlsplit
@@ -14,7 +13,7 @@ import redis
 
 import distjob
 from distjob.placement.host import Host
-from support.fixtures.hosts import guest_xml
+from support.fixtures.hosts import guest_xml, released_hook
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 from support.system_host import ROOT, SystemHost, started_system_host
@@ -143,22 +142,22 @@ def test_setup_refuses_a_host_that_cannot_execute_the_hook(host, mounts) -> None
         host.restart_daemon()
 
 
-def test_the_manual_installation_of_0_4_0_works_and_is_upgraded(host, url) -> None:
-    command = ["git", "-C", ROOT, "show", "0afe7538:deploy/libvirt/distjob-hook"]
-    if (
-        launcher := subprocess.run(command, capture_output=True, text=True, check=False)
-    ).returncode:
-        pytest.skip("needs the git history")
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0"])
+def test_an_outdated_hook_refuses_starts_until_setup_replaces_it(host, url, version) -> None:
+    launcher = released_hook(version)
     settings = "DISTJOB=/usr/local/bin/distjob\nDISTJOB_CONFIG=/etc/distjob/distjob.yaml\n"
     settings += "DISTJOB_HOOK_REQUIRE_JOB=no\nDISTJOB_HOOK_PATIENCE=60\n"
     host.run(
-        f"mkdir -p /etc/libvirt/hooks/qemu.d; printf %s {shlex.quote(launcher.stdout)} >{HOOK};"
+        f"mkdir -p /etc/libvirt/hooks/qemu.d; printf %s {shlex.quote(launcher)} >{HOOK};"
         f" chmod 755 {HOOK}; printf %s '{settings}' >/etc/libvirt/hooks/distjob.conf"
     )
     host.restart_daemon()
-    assert "'host-b'" in host.run(create(guest_of_another_host(url)), check=False).stdout
-    assert "is from an earlier release" in host.run("distjob doctor --host", check=False).stdout
+    start = create(guest_of_another_host(url))
+    assert "run distjob libvirt setup" in host.run(start, check=False).stdout
+    report = " ".join(host.run("distjob doctor --host", check=False).stdout.split())
+    assert f"{HOOK} is outdated" in report
     assert f"wrote {HOOK}" in host.run("distjob libvirt setup").stdout
+    assert "'host-b'" in host.run(start, check=False).stdout
     assert host.run("cat /etc/libvirt/hooks/distjob.conf").stdout == settings
     host.run(f"echo '# mine' >>{HOOK}")
     assert f"kept {HOOK}" in host.run("distjob libvirt setup").stdout
@@ -294,7 +293,7 @@ def test_sync_keeps_the_claims_of_the_hosts_other_daemons(host, url) -> None:
     with distjob.connect({"redis": {"url": url}}) as jobs:
         Host(jobs, "host-a", "/run/user/1234/libvirt").start("of a session", "a")
         Host(jobs, "host-a", "system").start("stale", "b")
-        Host(jobs, "host-a").start("of 0.4.0", "c")
+        Host(jobs, "host-a").start("without a daemon", "c")
         host.run(SETUP)
         claims = {one.name: one.claims[0].daemon for one in jobs.placements(host="host-a")}
         assert claims == {"a": "/run/user/1234/libvirt", "old": "system"}

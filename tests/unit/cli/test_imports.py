@@ -58,6 +58,9 @@ def test_hook_on_redis_does_not_import_opentelemetry(tmp_path) -> None:
     pytest.importorskip("opentelemetry.metrics")
     (config := tmp_path / "distjob.yaml").write_text(f"redis: {{url: 'unix://{tmp_path}/none'}}")
     environment = os.environ | {"DISTJOB_CONFIG": str(config), "PYTHONVERBOSE": "1"}
-    result = process("libvirt", "hook", "start", "vm", "vm", env=environment, capture_output=True)
+    environment |= {"DISTJOB_HOOK_STATE": str(tmp_path), "DISTJOB_HOOK_PATIENCE": "1"}
+    call = "libvirt", "hook", "call", tmp_path / "qemu", os.getppid(), os.getpid(), "vm", "release"
+    xml = "<domain><uuid>00000000-0000-0000-0000-000000000001</uuid></domain>"
+    result = process(*map(str, call), input=xml, env=environment, capture_output=True)
     assert "import 'redis'" in result.stderr
     assert "import 'opentelemetry" not in result.stderr

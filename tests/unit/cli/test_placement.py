@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -114,12 +115,15 @@ def test_a_host_named_localhost_needs_a_name_of_its_own(monkeypatch: pytest.Monk
 
 
 @pytest.mark.second_tier
-def test_the_hooks_command_imports_neither_click_nor_libvirt(monkeypatch) -> None:
+def test_the_hooks_command_imports_neither_click_nor_libvirt(monkeypatch, tmp_path) -> None:
     monkeypatch.setenv("DISTJOB_HOST", "a")
-    command = [sys.executable, "-X", "importtime", "-m", "distjob", "libvirt", "hook", "release"]
-    result = subprocess.run([*command, UUID, "web-1"], capture_output=True, text=True, check=True)
+    monkeypatch.setenv("DISTJOB_HOOK_STATE", str(tmp_path))
+    command = [sys.executable, "-X", "importtime", "-m", "distjob", "libvirt", "hook", "call"]
+    command += [tmp_path / "qemu", str(os.getppid()), str(os.getpid()), "web-1", "release"]
+    xml = f"<domain><uuid>{UUID}</uuid></domain>"
+    result = subprocess.run(command, input=xml, capture_output=True, text=True, check=False)
     imported = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
-    assert (result.stdout, imported & {"click", "rich", "libvirt"}) == ("allow\n", set())
+    assert (result.returncode, imported & {"click", "rich", "libvirt"}) == (10, set())
 
 
 @pytest.mark.parametrize("machines", [("nic:1,os:1", "os:1"), ("", "")])

@@ -266,12 +266,20 @@ def test_program_of_another_release_is_a_danger(image, path, line, version):
 
 
 @pytest.mark.second_tier
-def test_edited_files_of_0_5_0_are_kept_and_their_gaps_are_named(image):
+def test_edited_launcher_that_refuses_every_start_is_a_danger(image):
     image.write(files.LAUNCHER, launcher := released("distjob-hook") + "# mine\n")
+    with pytest.raises(ConfigError, match=r"refuses every start.*delete it and run"):
+        image.install()
+    assert image.read(files.LAUNCHER) == launcher
+
+
+@pytest.mark.second_tier
+def test_edited_files_are_kept_and_their_gaps_are_named(image):
+    image.write(files.LAUNCHER, launcher := files.template(files.LAUNCHER).decode() + "# mine\n")
     image.write(SERVICE, released(SERVICE.name) + "# mine\n")
     said = image.install()
     assert image.read(files.LAUNCHER) == launcher
-    for part in "on a busy host", "LIBVIRT_AUTOSTART=0", "ReadWritePaths=-/run/distjob-agent":
+    for part in "LIBVIRT_AUTOSTART=0", "ReadWritePaths=-/run/distjob-agent":
         assert part in said
     assert "RuntimeDirectory=distjob-hook" in said
     image.write(f"{SERVICE}.d/a.conf", "[Service]\nEnvironment=A=1 LIBVIRT_AUTOSTART=0\n")
