@@ -167,7 +167,7 @@ def _differences(tree: Tree, plan: Plan) -> Iterator[Finding]:
         elif file and file.content == located.read_bytes():
             yield warning(f"{path} should have the mode {file.mode:o}", RUN_SETUP)
         else:
-            yield warning(f"{path} is from an earlier release or another installation", RUN_SETUP)
+            yield warning(f"{path} is outdated or from another installation", RUN_SETUP)
 
 
 def _check_units(plan: Plan) -> Iterator[Finding]:
@@ -216,8 +216,8 @@ def _check_library(tree: Tree, pids: dict[int, str]) -> Iterator[Finding]:
     except OSError as error:
         yield danger(f"the lock driver's library cannot be loaded: {error}", RUN_SETUP)
     except AttributeError:
-        yield warning(
-            "the lock driver is that of 0.5.0, with which an outage can pause or kill a guest",
+        yield danger(
+            "the lock driver is outdated, so no guest can start, resume, reboot or migrate",
             f"{RUN_SETUP}, and then restart libvirtd or virtqemud",
         )
     else:

@@ -22,7 +22,7 @@ QEMU_CONF = LIBVIRT / "qemu.conf"
 DRIVER_CONF = LIBVIRT / "qemu-distjob.conf"
 SOCKET = "/run/distjob-agent/socket"
 STATUS_CHECK = "distjob_knows_status"
-"""A function of the library. The driver of 0.5.0, which keeps no markers, lacks it."""
+"""A function of the library. An outdated one, which keeps no markers, lacks it."""
 _LIBRARY = Path("lock-driver/distjob.so")
 _LINE = f'lock_manager = "{NAME}"\n'.encode()
 _SOCKET_LINE = f'socket = "{SOCKET}"'

@@ -66,7 +66,8 @@ class Image:
         own = None if host.rival(placement) else placement.claim_of(host.name)
         noted = _read(self._note)
         is_unprotected = not (own or self._is_new) and self._has_size_of(noted)
-        # A host of 0.5.0 marks no images. An older claim may be left over from a migration.
+        # A stored image can lack the mark of a later start, but that start's claim shows it. An
+        # older claim may be left over from a migration.
         later = [one.host for one in placement.claims if one != own and one.since > self._time]
 
         def edit(old: Saves) -> Saves:

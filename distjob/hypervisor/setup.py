@@ -93,6 +93,11 @@ class Setup:
         if plan.lock_driver:
             driver_files.plan_library(tree)
         is_active = self._tree.is_live and not self._dry_run
+        if self._is_driver_loaded() and not driver_files.keeps_markers(tree, self._daemons()):
+            self._say(
+                "warning: the daemon's lock driver is outdated, and the new agent refuses it. Until"
+                " you restart libvirt's daemon, do not start, pause, reboot or migrate a guest here"
+            )
         # This connection starts an idle daemon before the hook exists.
         with probe.system_daemon() if is_active else nullcontext() as conn:
             check_mounts(tree, self._daemons())
@@ -192,7 +197,7 @@ class Setup:
         if not (self._tree.is_live and units.has_systemd()) or self._tree.is_masked(AGENT):
             self._say(
                 "warning: start or restart distjob libvirt agent before libvirt's daemon, because"
-                " an agent of an earlier release refuses this lock driver"
+                " an outdated agent refuses this lock driver"
             )
         self._say(
             f"the {'new ' * is_loaded}lock driver takes effect when you restart libvirtd or"
@@ -271,7 +276,7 @@ class Setup:
         tree, library = self._tree, driver_files.library(self._tree)
         if LAUNCHER in tree.changes:  # the rollback below may delete it
             self._await_startup()
-        # A daemon can restart at any time, and an earlier agent would refuse the new driver. So a
+        # A daemon can restart at any time, and an outdated agent can refuse the new driver. So a
         # library is replaced after the agent's restart. A first one must precede qemu.conf.
         last = [path for path in tree.changes if path == library and tree.locate(path).exists()]
         if plan.lock_driver and not driver_files.keeps_markers(tree, self._daemons()):
@@ -333,7 +338,7 @@ class Setup:
         units.systemctl(
             "reset-failed", *(unit.name for unit in plan.units)
         )  # and their start limits
-        if AGENT in plan.units:  # a running one may have an earlier release
+        if AGENT in plan.units:  # a running one may be outdated
             self._systemctl("restart", AGENT.name)
         if plan.lock_driver:
             self._await_agent()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
@@ -11,7 +12,7 @@ import msgspec
 import pytest
 
 import distjob
-from compat.data.controller import CHILDREN, EXPORTS, AgentHost
+from compat.data.controller import CHILDREN, EXPORTS, GUESTS, AgentHost
 from compat.data.stores import Settings
 from compat.data.support import HISTORY, check_jobs, each_recording, load_recording
 from compat.releases import (
@@ -26,6 +27,8 @@ from distjob import worker
 from distjob._clients.internal import run_on_shard_of
 from distjob.config import load, open_backend_async
 from distjob.fencing import Fence, Guard
+from distjob.hypervisor.copies import Copies
+from distjob.hypervisor.markers import Markers
 from distjob.testing.sync_adapter import ProxyClient
 from distjob.worker.retry import retry
 from support.fixtures.stores import settings_of
@@ -269,9 +272,12 @@ def test_recorded_resume_tokens_let_only_one_copy_run(
         source, target = hosts = [AgentHost(stack, name) for name in ("source", "target")]
         for host in hosts:
             host.restore_state(recorded["agents"][host.name])
+            with closing(Copies(Markers(host.socket), pytest.fail)) as copies:
+                for file in host.state.glob("*.json"):
+                    assert_same(json.loads(file.read_text()), copies.get(file.stem))
             host.start_agent(settings)
         assert target.call("resume", "migrating", recorded["carried"]["migrating"])[0] == "+"
         for guest, token in recorded["carried"].items():
-            assert source.call("pause", guest) == f"+{token}"
             assert "is outdated" in source.call("resume", guest, token)
-            assert target.call("resume", guest, target.call("pause", guest)[1:])[0] == "+"
+            state = client.placement(GUESTS[guest]).token.id  # as libvirt has kept it at a pause
+            assert target.call("resume", guest, state)[0] == "+"

@@ -732,8 +732,11 @@ class AgentHost:
         threading.Thread(target=agent.serve, daemon=True).start()
 
     def call(self, verb, guest, presented=""):
-        """Send a request of 0.5.0's lock driver. Return "+" and the state, or "-" and the error."""
-        fields = ("distjob/1", verb, GUESTS[guest], str(self.pid), presented, guest, "")
+        """Send a request of the lock driver. Return "+" and the state, or "-" and the error."""
+        # The releases that understand the driver of 0.5.0 are recorded with its requests.
+        is_old = tuple(map(int, distjob.__version__.split(".")[:2])) <= (0, 10)
+        protocol = "distjob/1" if is_old else "distjob/2"
+        fields = (protocol, verb, GUESTS[guest], str(self.pid), presented, guest, "")
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
             connection.connect(str(self.socket))
             connection.send("\0".join(fields).encode())

@@ -140,7 +140,7 @@ def test_a_permission_that_the_driver_no_longer_awaits_is_given_back(
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as driver:
         monkeypatch.setattr(tokens, "take", lambda *a, **k: (driver.close(), take(*a, **k))[1])
         driver.connect(str(call.socket))
-        driver.send(f"distjob/1\0resume\0{VM}\0{pid}\0ta\0web\0".encode())
+        driver.send(f"distjob/2\0resume\0{VM}\0{pid}\0ta\0web\0".encode())
         until(lambda: rig.holder() is None, WAIT)
 
 
@@ -150,7 +150,7 @@ def test_a_resume_waits_for_a_store_that_comes_back(rig: Rig, call: Caller) -> N
     pid = rig.migration_from_a()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as driver:
         driver.connect(str(call.socket))
-        driver.send(f"distjob/1\0resume\0{VM}\0{pid}\0ta\0web\0".encode())
+        driver.send(f"distjob/2\0resume\0{VM}\0{pid}\0ta\0web\0".encode())
         assert [driver.recv(99) for _ in range(4)] == [b"."] * 4
         rig.link.accept()
         assert (
@@ -212,7 +212,7 @@ def test_a_client_that_connects_after_the_agent_has_stopped_is_closed(rig, monke
 
 
 def test_allow_does_not_cover_a_copy_that_the_store_has_refused(rig: Rig, call: Caller) -> None:
-    """The old driver has paused it, with the token's id as its state."""
+    """libvirt has kept the token's id as its state."""
     pid = rig.qemu().pid
     assert call("acquire", VM, pid) == "+"
     state = rig.client.placement(VM).token.id
@@ -260,7 +260,7 @@ def test_the_files_of_ended_processes_and_damaged_files_are_deleted(rig: Rig, ca
     [
         b"\xff",
         b"distjob/3\0resume\0%s\x001\0\0web\0" % VM.encode(),
-        b"distjob/1\0resume\0../x\x001\0\0web\0",
+        b"distjob/2\0resume\0../x\x001\0\0web\0",
     ],
 )
 def test_an_unknown_request_is_refused(rig: Rig, call: Caller, packet: bytes) -> None:

@@ -84,7 +84,7 @@ RESUMES = {
     "target with an unknown state": ("new", ARRIVING, "unknown", "", "run"),
     "target": ("offer.1", ARRIVING, "offer.1", "", "run"),
     "target of another offer": ("offer.1", ARRIVING, "offer.2", "resume", "run"),
-    "target of the old driver": ("new", ARRIVING, "0123-abc", "resume", "run"),
+    "target with a token's id": ("new", ARRIVING, "0123-abc", "resume", "run"),
     "target of a host without the driver": ("new", ARRIVING, "", "", "run"),
     "target with a leftover state": ("new", ARRIVING, "pause.1", "", "run"),
     "target of a paused guest": ("new", PAUSED, "pause.1", "resume", "run"),

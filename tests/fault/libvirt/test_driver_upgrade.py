@@ -1,4 +1,7 @@
-"""Hosts are upgraded from each release. The lock driver of 0.5.0 asks the agent at every resume."""
+"""A host of the last release works beside this one, and the guests of any release get upgraded.
+
+The agent refuses the lock driver of 0.5.0, which a daemon keeps until it restarts.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from compat.releases import WITH_WORKERS, Release
+from compat.releases import LAST_RELEASE, WITH_WORKERS, Release
 from support import driver_lab
 from support.driver_lab import LOST_CALL, LOST_REPLY, OFF, PAUSED, RUNNING, WAIT, Lab
 from support.fixtures.hosts import HookedHost
@@ -17,6 +20,7 @@ from support.wait import until
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
 shared_lab, lab = driver_lab.shared_lab, driver_lab.lab
 
+ADVICE = "Run distjob libvirt setup --lock-driver, and restart libvirt's daemon"
 Ends = tuple[HookedHost, HookedHost]
 
 
@@ -26,9 +30,9 @@ def release(request) -> Release:
 
 
 @pytest.fixture(scope="class", params=["old-host", "old-driver-with-new-agent"])
-def old(request, shared_lab: Lab, release: Release) -> Iterator[HookedHost]:
+def old(request, shared_lab: Lab) -> Iterator[HookedHost]:
     """Provide host b before its upgrade, or in the middle of it."""
-    fleet, host = shared_lab.fleet, shared_lab.b
+    fleet, host, release = shared_lab.fleet, shared_lab.b, released(LAST_RELEASE.version)
     with ExitStack() as stack:
         stack.enter_context(fleet.driver_of(release, host))
         if request.param == "old-host":
@@ -76,7 +80,7 @@ class TestMixedHosts:
         with lab.refused():
             lab.migrate(*ends, interruption=LOST_REPLY)
         assert lab.states() == (PAUSED, PAUSED)
-        for host in reversed(ends):  # a new source would resume without asking
+        for host in reversed(ends):  # the source would resume without asking
             with lab.patience(3), suppress(lab.libvirt.libvirtError):
                 lab.on(host).resume()
         assert sorted(lab.states()) == [PAUSED, RUNNING]
@@ -86,14 +90,8 @@ class TestMixedHosts:
 
 
 def test_a_running_guest_needs_no_store_after_its_hosts_upgrade(lab: Lab, release: Release) -> None:
-    with lab.fleet.driver_of(release, lab.a):
-        with lab.fleet.agent_of(release, lab.a):
-            lab.on(lab.a).create()
-        lab.on(lab.a).attachDevice(disk := lab.disk("sda"))
-        lab.on(lab.a).detachDevice(disk)
-        lab.on(lab.a).suspend()
-        lab.on(lab.a).resume()
-        lab.reboot()
+    with lab.fleet.driver_of(release, lab.a), lab.fleet.agent_of(release, lab.a):
+        lab.on(lab.a).create()
     with lab.without_store():
         lab.reboot()
         lab.on(lab.a).suspend()
@@ -130,3 +128,33 @@ def test_an_outdated_copy_stays_outdated_during_its_hosts_upgrade(
         lab.check_cannot_resume(lab.a)
     lab.check_cannot_resume(lab.a)
     assert lab.states() == (PAUSED, RUNNING)
+
+
+def test_an_outdated_driver_is_refused_and_its_guest_survives(lab: Lab) -> None:
+    release = released("0.5.0")
+    with lab.fleet.driver_of(release, lab.a):
+        with lab.fleet.agent_of(release, lab.a):
+            lab.on(lab.a).create()
+            lab.on(lab.a).attachDevice(disk := lab.disk("sda"))
+        lab.a.restart()
+        lab.on(lab.a).detachDevice(disk)
+        with lab.refused(ADVICE):
+            lab.on(lab.a).attachDevice(lab.disk("sdb"))
+        with lab.refused(ADVICE):
+            lab.migrate(lab.a, lab.b)
+        assert lab.states() == (RUNNING, OFF)
+        lab.on(lab.a).suspend()
+        with lab.patience(3, "allow"), lab.refused(ADVICE):
+            lab.on(lab.a).resume()
+    lab.on(lab.a).resume()
+    assert lab.states() == (RUNNING, OFF)
+
+
+def test_a_host_with_an_outdated_driver_starts_no_guest_and_receives_none(lab: Lab) -> None:
+    with lab.fleet.driver_of(released("0.5.0"), lab.b):
+        with lab.patience(60, "allow"), lab.refused(ADVICE):
+            lab.on(lab.b).create()
+        lab.on(lab.a).create()
+        with lab.refused(ADVICE):
+            lab.migrate(lab.a, lab.b)
+        lab.sync_until_alone_on(lab.a)

@@ -10,12 +10,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from compat.releases import ROOT, WITH_WORKERS
+from compat.releases import ROOT, WITH_FEATURES, WITH_WORKERS
 from distjob import ConfigError
 from distjob.hypervisor import doctor, driver_files, files, plan, probe, setup, units
 from support.lock_driver import SETTING, SOURCE, compile_c
 
-OLD, NEW = "0.5.0", driver_files.STATUS_CHECK
+OLD, NEW = "outdated", driver_files.STATUS_CHECK
 ACTIVE = "LoadState=loaded\nActiveState=active"
 STATUS = "<domstatus state='running' reason='booted' pid='7'>\n<domain type='qemu'>\n"
 
@@ -75,6 +75,12 @@ def test_library_is_replaced_only_after_the_agent_has_restarted(host):
     host.agent.side_effect = lambda: seen.append(host.library.read_text())
     assert "the new lock driver takes effect when you restart" in install(host)
     assert (seen, host.library.read_text()) == ([OLD], NEW)
+
+
+def test_setup_warns_while_the_daemon_has_a_driver_that_the_agent_refuses(host):
+    host.library.write_text(OLD)
+    assert "the new agent refuses it" in install(host)
+    assert "the new agent refuses it" not in install(host)
 
 
 def test_first_library_is_written_with_the_line_that_selects_it(host):
@@ -139,6 +145,17 @@ def test_units_of_a_release_do_not_count_as_edited(release):
         assert not files.is_edited(unit, subprocess.check_output(command, cwd=ROOT))
 
 
+@pytest.mark.second_tier
+@pytest.mark.parametrize("release", WITH_FEATURES[:2], ids=lambda release: release.version)
+def test_files_of_a_manual_installation_do_not_count_as_edited(release):
+    if not release.is_in_clone():
+        pytest.skip("the clone lacks the release")
+    for unit in files.LAUNCHER, files.SERVICE, files.TIMER:
+        name = "libvirt/distjob-hook" if unit == files.LAUNCHER else f"systemd/{unit.name}"
+        command = ["git", "show", f"{release.commit}:deploy/{name}"]
+        assert not files.is_edited(unit, subprocess.check_output(command, cwd=ROOT))
+
+
 def test_doctor_reports_a_replaced_or_broken_library_only_if_it_is_selected(host):
     host.replaced = True
     replaced, broken = host.check()
@@ -151,7 +168,7 @@ def test_doctor_reports_a_replaced_or_broken_library_only_if_it_is_selected(host
 def test_doctor_reports_a_library_without_the_check(host):
     compile_c("-shared", "-fPIC", "-o", host.library, host.write("old.c", "int driver;\n"))
     [finding] = host.check()
-    assert "that of 0.5.0" in finding
+    assert "is outdated, so no guest can start" in finding
 
 
 @pytest.mark.second_tier

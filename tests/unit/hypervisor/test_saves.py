@@ -91,7 +91,7 @@ def test_unchecked_start_outdates_the_image_when_it_is_claimed(a, b):
         a.start()
 
 
-def test_later_claim_of_an_older_release_outdates_the_image(a, b):
+def test_later_claim_without_a_mark_outdates_the_image(a, b):
     a.stop(), b.host.start("vm", "web"), a.image().record(a.host), b.stop()
     with pytest.raises(WrongHost, match="host 'b' has started it"):
         a.start()
