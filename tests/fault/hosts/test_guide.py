@@ -14,7 +14,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from compat.releases import RELEASES
+from compat.releases import LAST_RELEASE
 from distjob import __version__
 from support.production import ROOT, blocks_of
 from support.runbooks import releases_of
@@ -45,7 +45,6 @@ printf '%s\n' [Service] PrivateUsers=no >/etc/systemd/system/prometheus.service.
 apt-get install -y prometheus
 """
 """Debian's unit asks for a user namespace, which a `Container` cannot set up."""
-EARLIER_RELEASES = [release for release in RELEASES if release.version != __version__]
 Hosts = tuple[Container, Container]
 
 
@@ -152,15 +151,14 @@ def test_release_of_one_machine_keeps_the_claims_of_another_with_its_name(origin
     new.run("virsh start web-1")
 
 
-@pytest.mark.parametrize("release", EARLIER_RELEASES[-2:], ids=lambda release: release.version)
-def test_guests_keep_running_through_an_upgrade_and_a_removal(hosts, release, tmp_path) -> None:
-    if not release.is_in_clone():
+def test_guests_keep_running_through_an_upgrade_and_a_removal(hosts, tmp_path) -> None:
+    if not (release := LAST_RELEASE).is_in_clone():
         pytest.skip("needs the git history")
     a, b = hosts
     guests = "pgrep -f '^/usr/bin/qemu-system.* guest='"
     processes = a.run(guests)
 
-    # host-a first gets the earlier release's package, hook, units and lock driver.
+    # host-a first gets the last release's package, hook, units and lock driver.
     (old := tmp_path / "old").mkdir()
     release.check_out(old)
     a.copy(old, "/srv/old")

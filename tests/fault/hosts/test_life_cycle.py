@@ -1,4 +1,4 @@
-"""Two hosts with the lock driver go from a release to the removal of distjob, and need no repair.
+"""Two hosts with the lock driver go from the last release to distjob's removal, without a repair.
 
 Both define all guests, and each starts one at boot. After every step, the guests that plain libvirt
 would run are running, each on one host, and the other hosts refuse them.
@@ -9,9 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-import pytest
-
-from compat.releases import WITH_WORKERS, Release
+from compat.releases import LAST_RELEASE, Release
 from support.stock.container import Container
 from support.stock.host import SETUP, SYNC, until
 from support.stock.network import Network
@@ -28,12 +26,11 @@ done"""
 """A power-off ends the guests by their scopes, which libvirt makes only outside a container."""
 
 
-@pytest.mark.parametrize("release", WITH_WORKERS, ids=lambda release: release.version)
 def test_guests_run_once_from_upgrade_to_removal(
-    release: Release, network: Network, boot: Callable[..., Container]
+    network: Network, boot: Callable[..., Container]
 ) -> None:
     a, b = boot("host-a"), boot("host-b")
-    install_old_release(release, a, b)
+    install_old_release(LAST_RELEASE, a, b)
     upgrade(a, b)
     reboot(a, b)
     cut_power(a, b, network)

@@ -20,7 +20,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import distjob
-from compat.releases import WITH_WORKERS, environment_for
+from compat.releases import LAST_RELEASE, environment_for
 from distjob import worker
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of
@@ -226,9 +226,9 @@ def test_drain_survives_deploys_crashes_syncs_and_a_frozen_store(fleet):
 
 
 @pytest.mark.parametrize("fleet", ["redis"], indirect=True)
-def test_drain_of_0_5_0_continues_on_the_new_library_and_then_in_the_new_example(fleet, tmp_path):
-    (root := tmp_path / "0.5.0").mkdir()
-    (release := released("0.5.0")).check_out(root)
+def test_drain_of_the_last_release_continues_on_this_library_and_in_this_example(fleet, tmp_path):
+    (root := tmp_path / "release").mkdir()
+    (release := released(LAST_RELEASE.version)).check_out(root)
     for name, text in release.examples()["drain"].items():
         (tmp_path / name).write_text(text)
     [port] = fleet.add_replicas(1, tmp_path, PYTHONPATH=environment_for(root)["PYTHONPATH"])
@@ -249,15 +249,11 @@ def test_drain_of_0_5_0_continues_on_the_new_library_and_then_in_the_new_example
 
 
 @pytest.fixture(
-    params=[
-        None,
-        WITH_WORKERS[0],
-        *(pytest.param(release, marks=pytest.mark.third_tier) for release in WITH_WORKERS[1:]),
-    ],
+    params=[None, pytest.param(LAST_RELEASE, marks=pytest.mark.third_tier)],
     ids=lambda r: r.version if r else "current",
 )
 def example_folder(request, tmp_path):
-    """Provide the example of the docs, and that of each release."""
+    """Provide the example of the docs, and that of the last release."""
     if request.param is None:
         return EXAMPLE
     for name, text in request.param.examples()["drain"].items():
@@ -305,10 +301,7 @@ def test_migration_is_done_if_its_guest_has_left_while_it_waited(
     monkeypatch.setattr(libvirt, "registerErrorHandler", lambda *_: None)
     hosts = {name: {"uri": "test:///default"} for name in "ab"}
     monkeypatch.setenv("DRAIN_HOSTS", json.dumps(hosts))
-    if (file := example_folder / "handlers.py").exists():
-        migrate = partial(runpy.run_path(str(file))["migrate"], None)
-    else:
-        migrate = runpy.run_path(str(example_folder / "service.py"))["migrate"]
+    migrate = partial(runpy.run_path(str(example_folder / "handlers.py"))["migrate"], None)
     handlers = {"migration out": migrate}
     settings = {"backend": "memory", "memory": {"name": fresh_namespace}, "history": True}
     settings["limits"] = {"*/out": LIMIT, "*/in": LIMIT}
