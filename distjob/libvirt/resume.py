@@ -154,9 +154,9 @@ async def _judge_effect(
 def _is_same(own: Mapping[str, str], new: Mapping[str, str], *, at_source: bool) -> bool:
     """Return whether the labels ``own`` record the call that ``new`` describes."""
     if CALL_ID in own:
-        # Earlier releases recorded no arguments.
+        # A stored call can lack its arguments.
         return own[CALL_ID] == new[CALL_ID] and evidence_in(own)[0] in ("", evidence_in(new)[0])
-    # 0.4.0 recorded only the name of the call, and one of two names of its target.
+    # A stored call without an id has only its name, and one of two names of its target.
     return own.get(CALL) == new[CALL] and (at_source or own.get(TARGET) == new.get(TARGET))
 
 

@@ -4,7 +4,7 @@ Claims and tokens name a host, but two machines can have one name, and a machine
 So a claim also has the machine's *fingerprint*, such as ``board:1f…,nic:0a…,nic:77…,os:c3…``.
 Two fingerprints belong to different machines if both have a kind of part, and share no part of that
 kind. A missing part proves nothing: only root can read the board's UUID, a network card can be
-passed to a guest, and 0.5.0 drops all fingerprints of a placement that it changes.
+passed to a guest, and a stored claim can lack its fingerprint.
 """
 
 from __future__ import annotations

@@ -221,7 +221,7 @@ def test_index_of_the_hosts_claims_is_repaired(env, host, sync):
     assert repaired == [env.jobs.placement(env.vm)]
 
 
-def test_claim_of_an_older_release_gets_the_fingerprint(env, host, sync):
+def test_claim_without_a_fingerprint_gets_one(env, host, sync):
     host.start(env.vm, "test")
     host.identity = Identity("a", "os:1")
     assert (sync(), env.jobs.placement(env.vm).claims[0].machine) == ([], "os:1")
