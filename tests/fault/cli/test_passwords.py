@@ -59,7 +59,7 @@ ARGUMENTS = {
     "hold": "held --reason test --wait 0",
     "libvirt agent": f"--socket agent {_HOST}",
     "libvirt exec": "-- true",
-    "libvirt hook": f"release {UUID} guest",
+    "libvirt hook": f"call qemu {os.getppid()} {os.getpid()} guest release",
     "libvirt setup": "--root root",
     "libvirt sync": f"--connect test:///default {_HOST}",
     "placement release": "--all --host test-host --powered-off",
@@ -175,10 +175,12 @@ def run(name: str, options: list[str]) -> tuple[int, str]:
 
 
 def run_process(words: list[str], ready: str | None) -> tuple[int, str]:
+    Path("guest.xml").write_text(f"<domain><uuid>{UUID}</uuid></domain>")  # for the hook
     with (
+        Path("guest.xml").open() as xml,
         subprocess.Popen(
             [sys.executable, "-m", "distjob", *words],
-            stdin=subprocess.DEVNULL,
+            stdin=xml,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env=os.environ | {"PYTHONUNBUFFERED": "1"},

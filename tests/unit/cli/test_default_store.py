@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -26,6 +27,7 @@ import pathlib, distjob.cli, distjob.hypervisor.settings as host, distjob_sqlite
 paths.ROOT_DIRECTORY = here = pathlib.Path.cwd()
 host.SETTINGS_FILE = here / "distjob.conf"
 import distjob.hypervisor.identity as identity
+import os; os.environ["DISTJOB_HOOK_STATE"] = str(here / "state")
 identity.NAMES = here / "names"
 identity.fingerprint = lambda *_: ""
 host.HostSettings.host_name = lambda _: "host-a"
@@ -45,7 +47,7 @@ COMMANDS = {
     "placement show": ("vm", 0, WARNING),
     "libvirt agent": ("--socket socket", 78, REFUSAL),
     "libvirt exec": ("-- /bin/sh -c :", 0, WARNING),
-    "libvirt hook": (f"start {uuid.UUID(int=1)} web-1", 1, REFUSAL),
+    "libvirt hook": (f"call qemu {os.getppid()} {os.getpid()} web-1 release", 11, REFUSAL),
     "libvirt setup": ("--root image --dry-run", 0, "did not check the store"),
     "libvirt sync": ("--connect test:///default", 78, REFUSAL),
     "guard admit": ("marks.db", 2, None),
@@ -80,7 +82,7 @@ def test_every_subcommand_in_an_empty_environment_says_that_it_has_no_store(name
             [sys.executable, "-W", "error", "-c", ISOLATED, *line.split()],
             env={"HOME": str(tmp_path)},
             cwd=tmp_path,
-            stdin=subprocess.DEVNULL,
+            input=f"<domain><uuid>{uuid.UUID(int=1)}</uuid></domain>",  # for the hook
             capture_output=True,
             text=True,
             check=False,
