@@ -35,14 +35,23 @@ _PROGRAM = re.compile(rb'(?m)^([ \t]*Exec\w+ *= *[-+!]*)("[^\n]*?"|\S+)(?= +libv
 _RELEASED = frozenset(
     (
         # the launcher
-        *("078748f68ea0f68d", "1cf0f6cad944af49", "59b5284d2c240848", "77ed8afbdbc8812b"),
+        "078748f68ea0f68d",
+        "1cf0f6cad944af49",
+        "59b5284d2c240848",
+        "77ed8afbdbc8812b",
         "97d834392b5fdd6a",
         # the service of sync
-        *("f4add4ac11ab2ed9", "64addc0e64dc4aea", "ddcc93753bb80bdd", "7c5b104aa97300b9"),
+        "f4add4ac11ab2ed9",
+        "64addc0e64dc4aea",
+        "ddcc93753bb80bdd",
+        "7c5b104aa97300b9",
         # its timer
-        *("aa8ffd42102ea128", "a040c5f0dca78306"),
+        "aa8ffd42102ea128",
+        "a040c5f0dca78306",
         # the agent's service
-        *("3d86e26c84cb2f8c", "2ad886e866770721", "c390884663ab0b00"),
+        "3d86e26c84cb2f8c",
+        "2ad886e866770721",
+        "c390884663ab0b00",
         # the power-off service
         "fddd33d276704dd5",
     )

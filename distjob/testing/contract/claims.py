@@ -71,7 +71,6 @@ TESTED_BY = {
 """The main test of each field of `Guarantees`."""
 NOT_TESTED = {
     "durable_with": "it is text for operators; the fixture `restart` must apply that setting",
-    "keeps_entries": "it has no effect",
 }
 """The reason for each other field."""
 

@@ -17,9 +17,9 @@ def test_every_guarantee_has_an_existing_test_or_a_reason():
 
 def test_guarantee_without_a_test_is_skipped_with_its_reason():
     with pytest.raises(
-        pytest.skip.Exception, match="`keeps_entries` has no test: it has no effect"
+        pytest.skip.Exception, match="`durable_with` has no test: it is text for operators"
     ):
-        StoreContract().test_guarantee_without_a_test_is_reported("keeps_entries")
+        StoreContract().test_guarantee_without_a_test_is_reported("durable_with")
 
 
 def test_default_methods_for_stages_pass_the_contract(monkeypatch):
