@@ -15,7 +15,7 @@ The rules of `distjob.store` apply here too, and also these:
   sees every commit and every change of the stage that has returned before the read began.
 - No operation outside a range, and no connect, does work that grows with the number of values in
   ranges. No operation on one range does work that grows with another. This includes the server.
-- Ranges can be used at every `Stage`. The client decides where a value belongs.
+- Ranges can be used at every `Stage`. The migration writes to them before the last one.
 """
 
 from __future__ import annotations
@@ -34,15 +34,17 @@ RangeReply = Committed | Stale | Gone | Settled
 class Stage(IntEnum):
     """Where a namespace keeps its placements and histories. Each shard has its own stage.
 
-    The stage only rises. It can fall only with a loss of data that also ends all sessions.
+    The stage only rises. It can fall only with a loss of data that also ends all sessions. A client
+    works only at the last stage; `distjob.migrations` leads there. An *older controller* is a
+    client that knows only the first stage.
     """
 
     RESERVED_NAMES = 0
-    """Among the VMs. Releases before 0.4.0 can use the namespace, and one of them created it."""
+    """Among the VMs. Older controllers can use the namespace."""
     MOVING = 1
-    """In either place, because ``distjob migrate`` has begun. Older releases are locked out."""
+    """In either place, because ``distjob migrate`` has begun. Older controllers are locked out."""
     RANGES = 2
-    """In ranges. Older releases are locked out. A new namespace begins at this stage."""
+    """In ranges. Older controllers are locked out. A new namespace begins at this stage."""
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -94,16 +96,16 @@ class Ranges(Protocol):
         """Read the stage from the server, in constant time. The result is never cached."""
 
     def older_controllers(self) -> Collection[str]:
-        """Return the owners of the live sessions that releases before 0.4.0 have opened."""
+        """Return the owners of the live sessions that older controllers have opened."""
 
     def advance_stage(self, stage: Stage) -> Collection[str]:
         """Raise the stage by one step to ``stage``. Do nothing if it is there or higher already.
 
         The change is as durable as a `Marked.replicated` commit, and the call is safe to repeat
-        after any error. Clients of this release keep their sessions, jobs and connections.
+        after any error. Clients that know ranges keep their sessions, jobs and connections.
 
         From the moment at which `read_stage` can return a stage above `Stage.RESERVED_NAMES`, older
-        releases are *locked out*: they are refused when they connect, and a client of 0.3.0 that is
+        controllers are *locked out*: they are refused when they connect, and one that is
         already connected can never again commit under a reserved name, whenever it has opened its
         session or tries to open one.
 

@@ -42,7 +42,7 @@ _MOD, _VERSION, _LESS = rpc.Compare.MOD, rpc.Compare.VERSION, rpc.Compare.LESS
 
 
 class OldKeyExists(Exception):
-    """A commit could not create a record, because the VM has a key in distjob 0.1.0's layout."""
+    """A commit could not create a record, because the VM has a key of layout 1."""
 
 
 class Commit(NamedTuple):
@@ -137,7 +137,7 @@ class Commit(NamedTuple):
     def _update_placeholder(self, txn: rpc.TxnRequest) -> None:
         """Create or delete the placeholder with the record; see `distjob_etcd.migration`.
 
-        The placeholder occupies the key that distjob 0.1.0 uses for the VM.
+        The placeholder occupies the key that the VM has in layout 1.
         """
         old_key = self.layout.old_key(self.vm)
         if self.expected == ABSENT and self.value is not None:
@@ -153,7 +153,7 @@ class Commit(NamedTuple):
         author has settled, the version is stale, a session to wake has ended.
 
         Raises:
-            OldKeyExists: distjob 0.1.0 has written a record for this VM.
+            OldKeyExists: The VM has a record of layout 1.
             RecordError: The response shows no cause for the failure.
         """
         if response.succeeded:

@@ -48,7 +48,7 @@ async def connected(
 ) -> EtcdStoreConnection:
     """Connect to the cluster, check it, and return its connection, which has the store operations.
 
-    A namespace of distjob 0.1.0 is migrated first. After an error, all channels that distjob
+    A namespace of layout 1 is migrated first. After an error, all channels that distjob
     created are closed. Each request has its own timeout, so a slow link or login that is good
     enough for jobs is good enough for connecting.
 

@@ -32,7 +32,7 @@ if not digits then
 end
 local entry = '\n' .. committed .. ' ' .. ARGV[1]
 -- Modify the value in place: with a thousand waiters it is large, and copying it blocks the server.
--- The ACL of 0.1.0 allows neither APPEND nor SETRANGE: then the whole value is written instead.
+-- An ACL may allow neither APPEND nor SETRANGE: then the whole value is written instead.
 -- A full server refuses both, too.
 local in_place = #digits == #current
   and type(redis.pcall('APPEND', KEYS[2], entry)) == 'number'

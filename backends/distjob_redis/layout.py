@@ -21,7 +21,7 @@ The fields of a session:
 
 - *number* is the settle number. Settling increases it, and commits with an older one are rejected.
 - *secret* authenticates the session's wake-ups, because publishing needs no access to any key.
-  It is hexadecimal. From 0.4.0 on it starts with a capital "F"; older releases use lower case.
+  It is hexadecimal. It starts with a capital "F", which shows that its client knows ranges.
 - *ttl*, in milliseconds, lets others detect a session that the server's clock keeps alive too long.
 
 A VM's key and a member of the sorted set are deleted with their value. The epoch drops a TTL that
@@ -64,7 +64,7 @@ from distjob.store import (
 )
 
 FORMATS = {Stage.RESERVED_NAMES: 2, Stage.MOVING: 3, Stage.RANGES: 4}
-"""The number of the layout at each stage. Add one when older releases could not read the keys."""
+"""The number of the layout at each stage. A client refuses a number that it does not know."""
 SECRET_PREFIX = "F"  # noqa: S105
 _END_OF_NAME = b"\xff"
 _NO_VALUE = Versioned(version=ABSENT, value=None)

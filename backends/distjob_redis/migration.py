@@ -34,7 +34,7 @@ import re
 import zlib
 
 from distjob.backend.connection import StoreError
-from distjob.backend.migration import PendingMigration
+from distjob.backend.migration import PendingMigration, must_move
 from distjob.ranges import Stage
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.server import Command, Router, Server, raise_on_fault
@@ -74,8 +74,27 @@ def stage_of(stored: bytes) -> Stage:
 
 async def older_controllers(router: Router, layout: Layout) -> set[str]:
     """Return the owners of the shard's sessions that releases before 0.4.0 have opened."""
+    return await _older_owners(router, layout.prefix)
+
+
+async def shards_need_migration(router: Router, layout: Layout) -> bool:
+    """Return whether any of several shards has a value to move, or a session of an older release.
+
+    Raising the stage of one shard makes those releases refuse the whole namespace.
+    """
+    name, colon, _ = layout.prefix.removeprefix(b"distjob:").removesuffix(b"}:").partition(b":")
+    if not colon:  # the only shard; a namespace's own colons are quoted
+        return False
+    prefix = b"distjob:%b:*}:" % name
+    keys = (key.partition(b"}:vm:")[2] for key in await _scan(router, prefix + b"vm:*"))
+    if any(must_move(key.decode(errors="replace")) for key in keys):
+        return True
+    return bool(await _older_owners(router, prefix))
+
+
+async def _older_owners(router: Router, prefix: bytes) -> set[str]:
     owners = set()
-    for value in await _session_values(router, layout.prefix):
+    for value in await _session_values(router, prefix):
         text = value.decode(errors="replace")
         secret, owner = match.groups() if (match := _SESSION.fullmatch(text)) else ("", text)
         # Every release tests its commands at connect with a session whose secret is "0".

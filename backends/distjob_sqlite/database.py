@@ -21,8 +21,8 @@ from distjob.backend.connection import StoreError
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.faults import corruption_error, translate_fault
-from distjob_sqlite.migration import migrating
-from distjob_sqlite.ranges import LOCK_OUT, SCHEMA, SHARED_SCHEMA, TABLES
+from distjob_sqlite.migration import REQUIRE_RANGES, migrating
+from distjob_sqlite.ranges import SCHEMA, SHARED_SCHEMA, TABLES
 
 # WITHOUT ROWID: each row is written to only one b-tree. VM names are BLOBs, because they may
 # contain NUL. The table "mail" holds each session's pending wake-ups (notices that a record has
@@ -52,7 +52,7 @@ _LAYOUT = (
         version INTEGER NOT NULL CHECK (typeof(version) = 'integer'),
         PRIMARY KEY (session, vm)) WITHOUT ROWID""",
     f"INSERT INTO meta VALUES (1, {SCHEMA}, 0)",  # noqa: S608  a constant
-    LOCK_OUT,
+    REQUIRE_RANGES,
 )
 
 
@@ -114,7 +114,7 @@ class Database(SqliteFile):
             )
             raise StoreError(detail, permanent=True)
         with migrating(self.path, conn):
-            for table in (ForeignSessions.table, *TABLES):  # files of earlier releases lack them
+            for table in (ForeignSessions.table, *TABLES):  # an existing file can lack them
                 conn.execute(table)
             self.check_identity(conn)
 

@@ -42,7 +42,7 @@ from distjob.store import (
     Unreadable,
     Versioned,
 )
-from distjob_sqlite import notify, ranges
+from distjob_sqlite import migration, notify, ranges
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.database import Database
 from distjob_sqlite.faults import corruption_error
@@ -367,23 +367,38 @@ class SqliteStoreConnection:
 
     async def older_controllers(self) -> Collection[str]:
         def query() -> Collection[str]:
-            return self._purge_and_write(lambda conn, _: ranges.older_controllers(conn))
+            return self._purge_and_write(lambda conn, _: migration.older_controllers(conn))
+
+        return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
+
+    async def _neighbors_need_migration(self) -> bool:
+        def query() -> bool:
+            return self.database.write(migration.file_needs_migration)
 
         return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
 
     async def advance_stage(self, stage: Stage) -> Collection[str]:
         def advance() -> Collection[str]:
             return self._purge_and_write(
-                lambda conn, _: ranges.advance(conn, self._namespace, stage)
+                lambda conn, _: migration.advance(conn, self._namespace, stage)
             )
 
         return await self._runtime.run_blocking(advance, lane=_VALUES_LANE)
 
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of a SELECT whose first parameter is the namespace."""
-        return await self._runtime.run_blocking(
-            lambda: self.database.query(statement, (self._namespace, *values)), lane=_VALUES_LANE
-        )
+
+        def query() -> list[Any]:
+            try:
+                return self.database.query(statement, (self._namespace, *values))
+            except RecordError as error:
+                if "no such table" not in str(error) or not self.database.write(
+                    migration.add_tables_after_restore
+                ):
+                    raise
+            return self.database.query(statement, (self._namespace, *values))
+
+        return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
 
     async def feeds(self) -> Collection[Subscription]:
         return (self._subscription,)

@@ -1,10 +1,10 @@
 """Creates and deletes the buckets of ranges; see `distjob_zookeeper.layout`.
 
 A listing reads every bucket of its range, so an empty bucket is deleted: by the client that has
-deleted its last value, or else by the next listing. Older releases delete none. The nodes
-above the buckets stay: at most two for each range, and there is one range for each host.
+deleted its last value, or else by the next listing. The nodes above the buckets stay: at most two
+for each range, and there is one range for each host.
 
-ZooKeeper refuses to delete a node that has children, so no value is lost. In every release, a
+ZooKeeper refuses to delete a node that has children, so no value is lost. A
 reader takes a missing bucket for an empty one, and a writer creates it and commits again. A bucket
 that has never had a child is left to that writer. If the bucket is used and deleted even before the
 second commit, that commit fails without a change, and the protocol retries it.

@@ -140,7 +140,8 @@ class Commit:
         """Delete the VM's node and its children, if they still have the version ``old``."""
         self._build_set(txn, b"", old.data_version, old.entry_nodes)
         txn.delete(f"{self.path}/{old.incarnation}", old.entry_count)
-        # 0.9.0 can leave the data version -1, which the set cannot compare. Only -1 turns into 0.
+        # A stored node can have the data version -1, which the set cannot compare.
+        # Only -1 turns into 0.
         txn.delete(self.path, 0 if old.data_version == ANY_VERSION else ANY_VERSION)
 
     def _build_set(

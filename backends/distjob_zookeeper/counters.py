@@ -16,10 +16,7 @@ from typing import Any
 ANY_VERSION = -1
 """The expected version that matches any data version."""
 _MAX_COUNT = 2**29
-"""The count at which a node is replaced.
-
-distjob 0.9.0 replaces no node, and fails at 2**30 log entries. The margin lets it share a record.
-"""
+"""The count at which a node is replaced. It leaves a wide margin before a counter wraps."""
 
 
 def needs_new_node(*counts: int) -> bool:

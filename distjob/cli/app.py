@@ -41,7 +41,7 @@ _GROUPS = {
         "config": "Check the settings, or show which are used and why.",
         "init": "Create or restore the identity of a namespace.",
         "doctor": "Check the store for safety and latency problems.",
-        "migrate": "Convert a namespace of an earlier release.",
+        "migrate": "Convert a namespace that has an old layout.",
         "bench": "Benchmark distjob on the store.",
         "schema": "Print a JSON Schema.",
         "completion": "Print a shell completion script.",

@@ -17,6 +17,7 @@ from distjob._util import clock, timeouts
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ClientClosed, RecordError
+from distjob.migrations.errors import NeedsMigration
 from distjob.serve.guests import Guests
 from distjob.serve.snapshot import NamespaceSnapshot
 
@@ -131,7 +132,7 @@ class Poller:
         try:
             statuses, resources = await overview_async(client)
             await self._guests.update(client, statuses)
-        except (BackendUnavailable, RecordError) as error:
+        except (BackendUnavailable, NeedsMigration, RecordError) as error:
             self._record_failure(str(error))
         else:
             if self.snapshot.error:

@@ -55,7 +55,7 @@ class RangeValues:
 
     @pytest.fixture
     def make_unmigrated(self) -> Callable[[], None] | None:
-        """Return a function that creates this test's namespace as distjob 0.3.0 does.
+        """Return a function that creates this test's namespace at the first `Stage`.
 
         It is called before the first ``connect``.
         """

@@ -33,6 +33,25 @@ def restore(settings: Settings, data: Any) -> None:
     globals()[f"_restore_{backend}"](settings[backend], settings["namespace"], data)
 
 
+def wipe(settings: Settings) -> None:
+    """Delete the namespace with its sessions. On SQLite, empty the whole file in place."""
+    backend, namespace = settings["backend"], settings["namespace"]
+    section = settings[backend]
+    if backend == "sqlite":
+        with closing(sqlite3.connect(section["path"], timeout=60)) as sql:
+            tables = sql.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+            sql.executescript("".join(f'DROP TABLE "{name}";' for (name,) in tables))
+    elif backend == "redis":
+        with redis.Redis.from_url(section["url"]) as client:
+            client.delete(*client.keys(f"distjob:{{{namespace}}}:*"))
+    elif backend == "etcd":
+        prefix = f"distjob/{namespace}"
+        etcd_request(section, "deleterange", key=f"{prefix}/", range_end=f"{prefix}0")
+    else:
+        with _kazoo(section) as client:
+            client.delete(f"/distjob/{namespace}", recursive=True)
+
+
 def dump_file(path: Path | str) -> list[str]:
     """Return the SQL statements that recreate an SQLite file."""
     with closing(sqlite3.connect(path)) as sql:

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-import distjob
 from compat.releases import WITH_FEATURES
-from distjob._clients.migration import migrate
+from distjob.config import load
+from distjob.migrations.move import migrate, open_shards
 from support.cli import invoke
 from support.fixtures.hosts import guest_xml
 from support.fixtures.stores import settings_of
@@ -59,18 +59,18 @@ def test_no_second_copy_starts_before_during_or_after_the_migration(
 
     with old.running(RELEASE):
         on_old.create()  # first, so that 0.3.0 creates the namespace
-        on_new.create()
-        assert f"is on host {old.name!r}" in refusal(copy_on_new)
-        assert f"is on host {new.name!r}" in refusal(copy_on_old)
+        for guest in (on_new, copy_on_new):
+            assert "run 'distjob migrate'" in refusal(guest)
 
-        with distjob.connect(store) as client, pytest.raises(Interrupted):
-            migrate(client, interrupt)
+        with open_shards(load(store)) as shards, pytest.raises(Interrupted):
+            migrate(shards, interrupt)
         assert "a migration is unfinished" in invoke("doctor", "--config", config).stdout
-        assert f"is on host {old.name!r}" in refusal(copy_on_new)
+        assert "run 'distjob migrate'" in refusal(copy_on_new)
         assert "has format" in refusal(copy_on_old)
 
         result = invoke("migrate", "--config", config)
         assert (result.exit_code, "migrated 1 placements" in result.stdout) == (0, True)
+        on_new.create()
         assert f"is on host {old.name!r}" in refusal(copy_on_new)
         assert "has format" in refusal(copy_on_old)
         assert (on_new.isActive(), on_old.isActive()) == (1, 1)

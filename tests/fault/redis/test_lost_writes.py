@@ -17,9 +17,9 @@ import pytest
 from redis.crc import key_slot
 
 from distjob import AsyncJob, Client, Job, OnOwnerLoss
-from distjob._clients.migration import migrate
 from distjob._util import clock
-from distjob.errors import BackendUnavailable, JobTimeout, OutcomeUnknown
+from distjob.errors import BackendUnavailable, ConfigError, JobTimeout, OutcomeUnknown
+from distjob.migrations import move
 from distjob.placement.host import Host
 from distjob.ranges import Stage
 from distjob.store import ABSENT, Committed, Marked, Paused, Recovered
@@ -38,6 +38,7 @@ from support.backends.redis import (
     wait_for_replication,
 )
 from support.leases import keep
+from support.old_layout import WithoutRanges
 from support.servers import wait_for
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -404,9 +405,12 @@ def test_a_restart_that_undoes_the_moves_prevents_the_last_stage(
 ):
     with raw_client(server) as admin:
         create_unmigrated(admin, fresh_namespace)
-    opened = open_blocking_store(RedisSettings(url=server.url), fresh_namespace, LONG_TTL)
-    jobs, advance = stack.enter_context(Client(opened, ttl=LONG_TTL)), opened.advance_stage
-    Host(jobs, "a").start("vm", "web-1")
+    reopen = partial(open_blocking_store, RedisSettings(url=server.url), fresh_namespace, LONG_TTL)
+    with Client(WithoutRanges(reopen()), ttl=LONG_TTL) as old:
+        Host(old, "a").start("vm", "web-1")
+    opened = reopen()
+    shard = stack.enter_context(contextlib.closing(move.connect_any_layout(opened, ttl=LONG_TTL)))
+    advance = opened.advance_stage
     advance(Stage.MOVING)
     server.ask("SAVE")
 
@@ -420,9 +424,11 @@ def test_a_restart_that_undoes_the_moves_prevents_the_last_stage(
     with monkeypatch.context() as patch:
         patch.setattr(opened, "advance_stage", restart_before_the_last_stage)
         with pytest.raises(BackendUnavailable, match="may have lost data"):
-            migrate(jobs)
-    assert jobs.placement("vm").hosts == ("a",)
-    assert migrate(jobs) == 1
+            move.migrate([shard])
+    with pytest.raises(ConfigError, match="distjob migrate"):
+        Client(reopen(), ttl=LONG_TTL)
+    assert move.migrate([shard]) == 1
+    jobs = stack.enter_context(Client(reopen(), ttl=LONG_TTL))
     assert [one.vm for one in jobs.placements(host="a")] == ["vm"]
 
 
@@ -449,13 +455,9 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
 def test_a_claim_on_a_vm_needs_the_replicas(
     stack, server, replica, stall_replica, fresh_namespace, ranges
 ):
-    if not ranges:
-        with raw_client(server) as admin:
-            create_unmigrated(admin, fresh_namespace)
-
     def connect(url):
         store = open_blocking_store(RedisSettings(url=url, timeout=4.0), fresh_namespace, LONG_TTL)
-        return stack.enter_context(Client(store, ttl=LONG_TTL))
+        return stack.enter_context(Client(store if ranges else WithoutRanges(store), ttl=LONG_TTL))
 
     # `start` claims the VM: it records, without expiry, that the guest runs on this host.
     host = Host(connect(server.url), "a")

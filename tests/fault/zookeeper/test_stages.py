@@ -22,6 +22,7 @@ from distjob.testing.contract.ranges import put
 from distjob_zookeeper import ZookeeperSettings, restore
 from scripts import pausing_zookeeper_controller
 from support.backends.zookeeper import TTL
+from support.old_layout import WithoutRanges
 from support.wait import until
 
 CLAIM = PLACEMENTS.key_of("vm")
@@ -65,16 +66,17 @@ def test_only_sessions_of_older_releases_prevent_the_advance(
 ):
     assert old("connect", settings) is None
     store = open_zookeeper(hosts)
-    with distjob.connect(settings) as jobs, jobs.begin("ours", "modify"):
-        assert not store.older_controllers()
-        assert (old("try_begin", "ours"), old("try_begin", "theirs")) == (False, True)
-        assert jobs.try_begin("theirs", "modify") is None
-        before = admin.get(layout.format)
-        (owner,) = store.older_controllers()
-        assert owner.startswith("old ")
-        assert list(store.advance_stage(Stage.MOVING)) == [owner]
-        assert admin.get(layout.format) == before
-        assert old("try_begin", "another") is True
+    store.open_session(TTL, "ours")
+    assert not store.older_controllers()
+    assert old("try_begin", "theirs") is True
+    before = admin.get(layout.format)
+    (owner,) = store.older_controllers()
+    assert owner.startswith("old ")
+    assert list(store.advance_stage(Stage.MOVING)) == [owner]
+    with pytest.raises(distjob.ConfigError, match=r"in use by 'old .*distjob migrate"):
+        distjob.connect(settings)
+    assert admin.get(layout.format) == before
+    assert old("try_begin", "another") is True
 
 
 def test_older_release_is_refused_in_a_new_namespace(old, settings, open_zookeeper, hosts):
@@ -137,10 +139,12 @@ def test_session_opened_while_the_advance_is_in_transit_prevents_it(
 @pytest.mark.usefixtures("unmigrated")
 @pytest.mark.parametrize("fault", ["drop_next_request", "drop_next_reply"])
 def test_interrupted_advance_is_repeated_while_jobs_and_waiters_go_on(
-    settings, open_zookeeper, proxy, proxy_hosts, pool, fault
+    hosts, open_zookeeper, proxy, proxy_hosts, pool, fault
 ):
     store = open_zookeeper(proxy_hosts)
-    with distjob.connect(settings) as first, distjob.connect(settings) as second:
+    # These clients leave the stage as it is.
+    first, second = (distjob.Client(WithoutRanges(open_zookeeper(hosts)), ttl=TTL) for _ in "12")
+    with first, second:
         for stage, data in ((Stage.MOVING, b"\x125 1"), (Stage.RANGES, b"\x126 1")):
             held = first.begin("vm", "modify")
             waiter = pool.submit(second.begin, "vm", "modify", wait=60)
@@ -181,7 +185,7 @@ def test_raising_the_base_does_not_undo_a_concurrent_advance(open_zookeeper, hos
         ("advanced", "vm", "new", Stage.MOVING),
         ("old", "vm", "new", Stage.RESERVED_NAMES),
         ("old", "session", "new", Stage.RESERVED_NAMES),
-        ("old", "none", "connected", Stage.RESERVED_NAMES),
+        ("old", "none", "connected", Stage.RANGES),
         ("old", "none", "new", Stage.RANGES),
     ],
 )

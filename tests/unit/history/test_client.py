@@ -40,13 +40,13 @@ from distjob.hooks import HistoryDropped
 from distjob.hooks.logs import LogHook
 from distjob.protocol import sweep
 from distjob.protocol.effects import Wait
-from distjob.ranges import Stage
 from distjob.rules.jobs import Job
 from distjob.rules.shards import shard_of
 from distjob.rules.ticket import Ticket
 from distjob.store import ABSENT
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.listeners import Listener
+from support.old_layout import WithoutRanges
 from support.sessions import shorten_intervals
 from support.shards import VMS, Shards, async_sharded_client, sharded_client
 from support.state import KEY
@@ -302,15 +302,14 @@ def test_an_orphan_that_was_discarded_without_a_report_is_no_longer_present(serv
         assert (outcomes(operator, at="now"), outcomes(operator)) == ([], [("backup", "detached")])
 
 
-@pytest.mark.parametrize("stage", Stage)
+@pytest.mark.parametrize("wrap", [WithoutRanges, lambda store: store], ids=["names", "ranges"])
 @pytest.mark.second_tier
-def test_a_client_without_the_setting_expires_entries_unasked(server, monkeypatch, stage) -> None:
-    server.stage = stage
-    with Client(MemoryStore(server), history=HistorySettings(max_age=1)) as jobs:
+def test_a_client_without_the_setting_expires_entries_unasked(server, monkeypatch, wrap) -> None:
+    with Client(wrap(MemoryStore(server)), history=HistorySettings(max_age=1)) as jobs:
         jobs.begin("vm", "modify").end()
     monkeypatch.setattr(sweep, "PERIOD", 0.05)
     monkeypatch.setattr(sweep, "PERIOD_IN_TTLS", 0)
-    with Client(MemoryStore(server)):
+    with Client(wrap(MemoryStore(server))):
         until(
             lambda: (
                 not vms_with_history(server)

@@ -13,8 +13,8 @@ from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings
 from distjob.history import codec as history_codec
 from distjob.history.rules import merge
-from distjob.ranges import Stage
 from distjob.testing.memory import MemoryStore
+from support.old_layout import WithoutRanges
 from support.wait import until
 
 DAY = 86_400.0
@@ -34,16 +34,15 @@ def stored_histories(server):
     return {vm: history_codec.decode(vm, stored.value) for vm, stored in found.items() if vm}
 
 
-@pytest.mark.parametrize("stage", Stage)
-def test_sweep_removes_the_entry_after_30_days_without_the_setting(server, monkeypatch, stage):
-    server.stage = stage
-    with Client(MemoryStore(server)) as jobs:
+@pytest.mark.parametrize("wrap", [WithoutRanges, lambda store: store], ids=["names", "ranges"])
+def test_sweep_removes_the_entry_after_30_days_without_the_setting(server, monkeypatch, wrap):
+    with Client(wrap(MemoryStore(server))) as jobs:
         run_operation(jobs)
     wall, monotonic = clock.wall, clock.monotonic
     for days, vms in (29, ["vm"]), (31, []):
         monkeypatch.setattr(clock, "wall", lambda days=days: wall() + days * DAY)
         monkeypatch.setattr(clock, "monotonic", lambda days=days: monotonic() + days * DAY)
-        with Client(MemoryStore(server)) as jobs:
+        with Client(wrap(MemoryStore(server))) as jobs:
             jobs.sweep()
         assert list(stored_histories(server)) == vms
 
