@@ -16,8 +16,7 @@ from distjob._clients.internal import overview_async
 from distjob._util import clock, timeouts
 from distjob.aio import AsyncClient, connect
 from distjob.config import Settings
-from distjob.errors import BackendUnavailable, ClientClosed, RecordError
-from distjob.migrations.errors import NeedsMigration
+from distjob.errors import BackendUnavailable, ClientClosed, ConfigError, RecordError
 from distjob.serve.guests import Guests
 from distjob.serve.snapshot import NamespaceSnapshot
 
@@ -132,7 +131,10 @@ class Poller:
         try:
             statuses, resources = await overview_async(client)
             await self._guests.update(client, statuses)
-        except (BackendUnavailable, NeedsMigration, RecordError) as error:
+        except (BackendUnavailable, ConfigError, RecordError) as error:
+            # Settings that have worked are refused after a restore, until `distjob migrate` ends.
+            if isinstance(error, ConfigError) and self.snapshot.last_read is None:
+                raise
             self._record_failure(str(error))
         else:
             if self.snapshot.error:

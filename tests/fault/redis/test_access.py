@@ -80,7 +80,7 @@ def test_a_missing_permission_is_found_at_connect(
     connect: Connect, redis_server: RedisServer, admin: redis.Redis, acl_login: str, missing: str
 ) -> None:
     if missing.startswith("z"):
-        connect()  # without these commands, a new namespace would get the layout of 0.3.0
+        connect()  # the namespace exists, so the test of all commands must find the missing one
     acl: Callable[..., object] = admin.execute_command
     acl("ACL", "SETUSER", "distjob", f"-{missing}")
     with pytest.raises(ConfigError, match=r"users\.acl") as caught:
