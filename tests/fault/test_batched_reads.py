@@ -59,7 +59,10 @@ def test_sync_sends_no_request_for_each_guest_and_no_scan(settings, monkeypatch)
             [statuses] = run_with_vms_of_shard(client, VMS, find)
         assert placements == {vm: client.placement(vm) for vm in (*VMS, "unclaimed", "new")}
     assert [status.vm for status in statuses] == ["vanished", VMS[3]]
-    assert sorted(requests) == ["list_range"] + 2 * ["read"] + 2 * ["read_range"]
+    # The stage is read before and after each of the two reads of many placements.
+    assert sorted(requests) == ["list_range"] + 2 * ["read"] + 2 * ["read_range"] + 4 * [
+        "read_stage"
+    ]
 
 
 def test_unreadable_placement_hides_no_other_in_either_api(settings):
