@@ -22,7 +22,7 @@ from distjob_sqlite.settings import SqliteSettings
 from distjob_sqlite.store_connection import SqliteStoreConnection
 from distjob_sqlite.subscription import SqliteSubscription
 
-# Not part of the numbered layout: releases without identities ignore the table.
+# Not part of the numbered layout: a stored file can lack this table.
 _IDENTITY_TABLE = """CREATE TABLE IF NOT EXISTS identity (
     namespace TEXT PRIMARY KEY, id TEXT NOT NULL) WITHOUT ROWID"""
 _CREATE_IDENTITY = "INSERT OR IGNORE INTO identity VALUES (?, ?)"

@@ -4,8 +4,8 @@ A permit that is *bound* to a job stays taken while its owner's session lives or
 two are in different records, and possibly in different stores, so each names the other:
 
 - The permit has the job's VM and id in `Permit.bound`.
-- The job has a `Binding` in its holder's extension data, as ``{"limits": {...}}``. Earlier releases
-  preserve that data without reading it, also when they adopt the job.
+- The job has a `Binding` in its holder's extension data, as ``{"limits": {...}}``. An adoption
+  preserves that data.
 
 A job's *id* is the ticket id of its first owner. So the job is found by that id even before its
 `Binding` is written, and that write comes before the job can get another owner.

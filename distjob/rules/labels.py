@@ -1,8 +1,7 @@
 """Labels: short texts that describe a job, such as the name of its domain.
 
 They are stored as ``{"labels": {KEY: VALUE}}`` in the extension data (``more``) of a *ticket*, the
-stored request for the job. Earlier releases preserve that data without reading it. A ticket without
-labels does not have this key.
+stored request for the job. A ticket without labels does not have this key.
 """
 
 from __future__ import annotations

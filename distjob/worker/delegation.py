@@ -237,7 +237,7 @@ class Delegation:
             key += f"\n{call.step}"  # no name has a line break
         if call.cleanup > 1:  # a retry needs new jobs in place of the failed ones
             key += f"\n{call.cleanup}"
-        # The workers of every release abort a job whose parent was asked to abort.
+        # Workers abort a job whose parent was asked to abort.
         link = None if call.cleanup else parent
         name = call.name or None
         return protocol.request_for(vm, call.kind, labels, key, "", name=name, parent=link)
