@@ -46,7 +46,9 @@ def test_request_on_cancelled_connection_gets_no_reply_from_the_next() -> None:
     """Loop shutdown cancels the reader task, and a new request arrives at that moment."""
 
     async def main() -> None:
-        pool = SimpleNamespace(connection_kwargs={}, disconnect=lambda **_: asyncio.sleep(0))
+        pool = SimpleNamespace(
+            connection_kwargs={"socket_timeout": 3600.0}, disconnect=lambda **_: asyncio.sleep(0)
+        )
         server = AsyncServer(SimpleNamespace(connection_pool=pool))
         second_requests: list[asyncio.Task[Any]] = []
 
@@ -83,7 +85,9 @@ def test_only_a_busy_connection_keeps_its_timer_after_the_last_reply(
     monkeypatch.setattr("distjob_redis.client.pipeline.QUIET_PERIOD", math.inf)
 
     async def main() -> None:
-        pool = SimpleNamespace(connection_kwargs={}, disconnect=lambda **_: asyncio.sleep(0))
+        pool = SimpleNamespace(
+            connection_kwargs={"socket_timeout": 3600.0}, disconnect=lambda **_: asyncio.sleep(0)
+        )
         server, wire = AsyncServer(SimpleNamespace(connection_pool=pool)), FakeWire(lambda: None)
         server.open_connection = lambda: asyncio.sleep(0, wire)  # type: ignore[method-assign]
         for _ in range(requests):
