@@ -117,6 +117,7 @@ def test_full_store_with_the_old_layout_is_refused(server, monkeypatch):
         lambda client: run_on_shard_of(client, "vm", find_conflicts),
         lambda client: Host(client, "b").start("vm", "web"),
         lambda client: Host(client, "a").release("vm"),
+        lambda client: client.history("vm"),
         lambda client: client.begin("vm", "modify", wait=600),
     ],
 )
