@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -60,9 +61,7 @@ def test_sync_sends_no_request_for_each_guest_and_no_scan(settings, monkeypatch)
         assert placements == {vm: client.placement(vm) for vm in (*VMS, "unclaimed", "new")}
     assert [status.vm for status in statuses] == ["vanished", VMS[3]]
     # The stage is read before and after each of the two reads of many placements.
-    assert sorted(requests) == ["list_range"] + 2 * ["read"] + 2 * ["read_range"] + 4 * [
-        "read_stage"
-    ]
+    assert Counter(requests) == {"list_range": 1, "read": 2, "read_range": 2, "read_stage": 4}
 
 
 def test_unreadable_placement_hides_no_other_in_either_api(settings):

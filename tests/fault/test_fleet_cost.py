@@ -26,6 +26,8 @@ SIZES = 30, 240
 TTL = 40
 PLACEMENT_BYTES = 350
 """The most that one placement adds to a listing."""
+LAYOUT_CHECKS = 2
+"""A listing of placements reads the stage before and afterwards, so no restore hides a claim."""
 MAX_CALLS = {
     "begin and end": 2,
     "hook start": 8,
@@ -37,10 +39,11 @@ MAX_CALLS = {
     "background sweep": 7,  # the first makes the client the sweeper
     "name lookup": 4,  # the first two are a status, which finds that no VM of this name is busy
     "history": 4,  # its own, the common gaps, the jobs, and the requests that wait for permits
-    "placements of a host": 1 + GUESTS_PER_HOST,
-    "sync": 3 + 2 * GUESTS_PER_HOST,  # two of them read the conflicts and their timestamp
-    "release_claims": 3 + 10 * GUESTS_PER_HOST,  # two of them list the jobs
-    "placements": 2,
+    "placements of a host": 1 + GUESTS_PER_HOST + LAYOUT_CHECKS,
+    # two of them read the conflicts and their timestamp
+    "sync": 3 + 2 * GUESTS_PER_HOST + LAYOUT_CHECKS,
+    "release_claims": 3 + 10 * GUESTS_PER_HOST + LAYOUT_CHECKS,  # two of them list the jobs
+    "placements": 1 + LAYOUT_CHECKS,
 }
 """The most calls of store methods that each operation may make."""
 

@@ -101,7 +101,7 @@ def test_entries_outlast_an_outage_and_those_without_room_leave_a_gap(
             may_write.set()
             listener.wait(
                 lambda: (
-                    {"read_stage", "commit_range"} & {e.verb for e in listener.of_type(StoreFailed)}
+                    {"read_range", "commit_range"} & {e.verb for e in listener.of_type(StoreFailed)}
                 )
             )
             assert apis(reader) == []
