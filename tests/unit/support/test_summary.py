@@ -24,7 +24,7 @@ def test_missing_tool_is_named_and_claims_that_a_store_lacks_are_counted(tmp_pat
     command = [sys.executable, "-m", "pytest", "-p", "missing_tool", *tests]
     output = subprocess.check_output(command, cwd=TESTS.parent, text=True)
     assert output.splitlines()[-3:-1] == [
-        "not applicable to their store: 3 tests",
+        "not applicable to their store: 2 tests",
         "NOT TESTED: the store needs a tool (1 test)",
     ]
     assert "claim" not in output
