@@ -10,7 +10,7 @@ _UNLOCK_WORDS = "unlock force-unlock break break-lock free unhold clear remove r
 _UNLOCK = """\
 first run "distjob status VM" to see who holds the VM.
   A manual hold:     "distjob discard VM" releases it.
-  An orphaned job:   "distjob discard VM" ends it. Check that its work is over.
+  An orphaned job:   check the VM, and then end it with "distjob discard VM".
   A live async job:  "distjob abort VM" asks it to stop.
   Another live job:  wait for its end, or stop its process.
 "distjob evict" is the last resort, because the holder may still change the VM."""

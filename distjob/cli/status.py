@@ -22,6 +22,8 @@ from distjob.cli.output.jobs import exit_if_unreadable, print_jobs, shows_table
 from distjob.cli.output.rows import describe_subject, name_of, table_key
 from distjob.client import connect
 from distjob.config import load
+from distjob.limits.status import ResourceStatus
+from distjob.rules.status import VMStatus
 
 
 @click.command()
@@ -50,8 +52,8 @@ def status(
 
     This command is read-only. "session ended" means that the controller is dead: its job blocks
     nothing, and the next request removes it. "detached" and "orphaned" mean that an async job has
-    no owner: it remains until it is adopted or discarded. "waiting for a step" is normal for a
-    reserved job.
+    no owner: it remains until it is adopted or discarded. Check the VM before you discard it.
+    "waiting for a step" is normal for a reserved job.
 
     A guest that two hosts claim outside a migration is reported on stderr, with the remedy.
 
@@ -86,6 +88,18 @@ def status(
         for each in statuses:
             if name_of(each) not in busy:
                 print_note(f"{describe_subject(each)} is idle{location}{hint}")
+        if any(map(_has_abandoned_job, statuses)):
+            print_note(
+                "A job without an owner may have left its VM half changed, and its work may"
+                ' continue. Check the VM before you run "distjob discard"'
+            )
         for conflict in conflicts:
             print_message(conflict.message)
     exit_if_unreadable(statuses)
+
+
+def _has_abandoned_job(status: VMStatus | ResourceStatus) -> bool:
+    """Return whether a VM's job has no owner, and waits for neither a worker nor an engine."""
+    if not isinstance(status, VMStatus) or (job := status.long) is None:
+        return False
+    return job.left is not None and not (job.on_hold or job.accepted or job.reservation)

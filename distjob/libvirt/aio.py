@@ -186,7 +186,7 @@ class AsyncDomain(AsyncPart):
         wait: Seconds | None = ...,
         limits: Limits | None = ...,
         labels: Mapping[str, str] | None = ...,
-        on_error: Literal["end", "detach"] = ...,
+        on_error: Literal["end", "detach"] | None = ...,
         hold: Seconds | None = ...,
     ) -> AbstractAsyncContextManager[Held[AsyncJobLease, AsyncJobLease]]: ...
 
@@ -202,7 +202,7 @@ class AsyncDomain(AsyncPart):
         wait: Seconds | None = ...,
         limits: Limits | None = ...,
         labels: Mapping[str, str] | None = ...,
-        on_error: Literal["end", "detach"] = ...,
+        on_error: Literal["end", "detach"] | None = ...,
         hold: Seconds | None = ...,
     ) -> AbstractAsyncContextManager[Held[Lease, AsyncJobLease | None]]: ...
 
@@ -218,7 +218,7 @@ class AsyncDomain(AsyncPart):
         wait: Seconds | None = None,
         limits: Limits | None = None,
         labels: Mapping[str, str] | None = None,
-        on_error: Literal["end", "detach"] = "end",
+        on_error: Literal["end", "detach"] | None = None,
         hold: Seconds | None = None,
     ) -> AbstractAsyncContextManager[Held]:
         return open_block(
@@ -244,7 +244,7 @@ class AsyncDomain(AsyncPart):
         *,
         api: str = "",
         ticket: str | None = None,
-        on_error: Literal["end", "detach"] = "end",
+        on_error: Literal["end", "detach"] | None = None,
         hold: Seconds | None = None,
     ) -> AsyncIterator[Held[AsyncJobLease, AsyncJobLease]]:
         options = {"ticket": ticket, "on_error": on_error, "hold": hold}

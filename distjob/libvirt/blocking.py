@@ -341,7 +341,7 @@ class Domain(Part):
         wait: Seconds | None = ...,
         limits: Limits | None = ...,
         labels: Mapping[str, str] | None = ...,
-        on_error: Literal["end", "detach"] = ...,
+        on_error: Literal["end", "detach"] | None = ...,
         hold: Seconds | None = ...,
         cancel: threading.Event | None = ...,
     ) -> AbstractContextManager[Held[AsyncJobLease, AsyncJobLease]]: ...
@@ -358,7 +358,7 @@ class Domain(Part):
         wait: Seconds | None = ...,
         limits: Limits | None = ...,
         labels: Mapping[str, str] | None = ...,
-        on_error: Literal["end", "detach"] = ...,
+        on_error: Literal["end", "detach"] | None = ...,
         hold: Seconds | None = ...,
         cancel: threading.Event | None = ...,
     ) -> AbstractContextManager[Held[Lease, AsyncJobLease | None]]: ...
@@ -374,7 +374,7 @@ class Domain(Part):
         wait: Seconds | None = None,
         limits: Limits | None = None,
         labels: Mapping[str, str] | None = None,
-        on_error: Literal["end", "detach"] = "end",
+        on_error: Literal["end", "detach"] | None = None,
         hold: Seconds | None = None,
         cancel: threading.Event | None = None,
     ) -> AbstractContextManager[Held]:
@@ -391,8 +391,9 @@ class Domain(Part):
         A task that is started in the block, or a thread with a copy of its context, shares the
         job. The block's exit waits for their calls in progress; later calls take their own jobs.
 
-        If the block's async job is detached, as after Ctrl-C, libvirt's work continues. If an
-        exception ends the job, that work is aborted first.
+        An exception detaches the block's async job once a call has changed the guest, or as
+        `AsyncJobLease` describes. libvirt's work then continues, and the job stays until `adopt`
+        or a discard, as after a crash. If an exception ends the job, that work is aborted first.
 
         With the lease of an async job in place of a type, the block runs under that job, and
         neither ends nor detaches it. Its first long call is resumed as after `adopt`. Only
@@ -410,8 +411,8 @@ class Domain(Part):
             wait: The timeout in seconds. Default: the ``wait`` of the `Domains` object.
             limits: The resources in which the job needs a permit, as for `Client.begin`.
             labels: Texts that describe the job, as for `Client.begin`.
-            on_error: "detach" detaches an async job if any exception leaves the block. The job is
-                then meant for `adopt`, and `Domains.reconcile` never ends it.
+            on_error: As for `Client.begin_async`. With "end", `Domains.reconcile` can also end the
+                job's orphan once libvirt is idle.
             hold: The time limit of the lease, as for `Client.begin`.
             cancel: An event that cancels the wait. Only the blocking API has this argument.
 
@@ -453,7 +454,7 @@ class Domain(Part):
         *,
         api: str = "",
         ticket: str | None = None,
-        on_error: Literal["end", "detach"] = "end",
+        on_error: Literal["end", "detach"] | None = None,
         hold: Seconds | None = None,
     ) -> Iterator[Held[AsyncJobLease, AsyncJobLease]]:
         """Adopt a detached or orphaned async job, and hold it for a block as `job` does.
@@ -487,8 +488,8 @@ class Domain(Part):
         is new.
 
         The same rules apply if the owner died just after its call had returned, provided that the
-        job is a worker's or has ``on_error="detach"``. Calls other than migrations and saves must
-        have been made in a block.
+        job is a worker's, or that of a block without ``on_error="end"``. Calls other than
+        migrations and saves must have been made in a block.
 
         distjob sees the effect of a call, but not who caused it. If your start fails and an
         operator runs ``virsh start``, the repeated call returns as a success. If the target file
@@ -503,7 +504,7 @@ class Domain(Part):
             kind: The expected type of the async job.
             api: A label that other clients see.
             ticket: The expected ticket of the job, as for `Client.adopt`.
-            on_error: "detach" detaches the job if any exception leaves the block.
+            on_error: As for `Client.adopt`. By default, any exception detaches the job.
             hold: The time limit of the lease, as for `Client.adopt`.
 
         Returns:

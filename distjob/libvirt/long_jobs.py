@@ -40,6 +40,7 @@ from distjob.libvirt.native import Direct
 from distjob.libvirt.plan import Held, LongHeld, LongLease, abort_of
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
+from distjob.protocol.state.held import OnError
 from distjob.rules.optional_formats.work_labels import CALL, evidence_in, has_call, own_labels
 
 _CAPTURES = ("virDomainSnapshotCreate", "virDomainBackupBegin")
@@ -142,7 +143,7 @@ class LongJob:
                 is_over = not is_open and await self.is_over(held)
             finally:
                 if not is_over and has_call(lease.labels):
-                    lease._held.detaches_on_error = True  # noqa: SLF001
+                    lease._held.on_error = OnError.DETACH  # noqa: SLF001
             if is_over and isinstance(error, libvirt.libvirtError) and (request := abort_of(lease)):
                 raise JobEvicted(
                     f"VM {self.vm!r}: {lease.job} was aborted",
@@ -202,10 +203,7 @@ class LongJob:
     @staticmethod
     def _detaches(held: LongHeld, error: BaseException) -> bool:
         """Return whether the block of the job's lease detaches the job after ``error``."""
-        job = held.long._held  # noqa: SLF001
-        if job.detaches_on_error is not None:
-            return bool(job.detaches_on_error)
-        return bool(job.may_orphan or job.detaches) and is_interruption(error)
+        return held.long._held.is_detached_by(interruption=is_interruption(error))  # noqa: SLF001
 
     def stop(self, error: BaseException | None = None) -> bool:
         """Abort or leave the work of this block's own job, because ``error`` leaves the block.

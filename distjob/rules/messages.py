@@ -114,7 +114,7 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
         if operation := operation_text(holder, wall):
             text += f", {operation}"
         elif holder.owner_gone:
-            text += f", {holder.owner_gone}: adopt or discard it"
+            text += f", {holder.owner_gone}: adopt it, or check the VM and then discard it"
     return text
 
 

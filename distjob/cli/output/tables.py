@@ -223,7 +223,7 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
         yield "session ended"
     # The API name defaults to the job's name, and then adds nothing.
     hidden = set() if api and not row["job"].endswith(row["api"]) else {"api"}
-    if is_hold or row["on_owner_loss"] == OnOwnerLoss.RELEASE:  # omit the default
+    if is_hold or row["on_owner_loss"] == OnOwnerLoss.ORPHAN:  # omit the default
         hidden.add("on_owner_loss")
     for label, name in _NOTES:
         if row[name] != "-" and name not in hidden:

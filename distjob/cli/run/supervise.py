@@ -68,8 +68,8 @@ class Outcome(NamedTuple):
     """The command was stopped because of a request to abort the job."""
     background_stopped: bool = False
     """The command's background processes were stopped after a signal."""
-    signalled: bool = False
-    """This process has received a signal that asks the command to stop."""
+    unfinished: bool = False
+    """A stop came after the command's exit, and reached only its background processes."""
     overdue: bool = False
     """The command could not be stopped before the lease's local deadline."""
     watchdog_killed: bool = False
@@ -202,8 +202,6 @@ class _Supervision:
                 self.send_message("resume 0")
             elif number in FORWARDED_SIGNALS:
                 self.send_message(f"signal {number}")
-                if number not in (signal.SIGUSR1, signal.SIGUSR2):
-                    self.outcome = self.outcome._replace(signalled=True)
         return True
 
     def receive(self) -> bool:
@@ -223,8 +221,8 @@ class _Supervision:
                 self.outcome = self.outcome._replace(exec_errno=number)
             case "late":
                 self.outcome = self.outcome._replace(not_started=True)
-            case "overdue":
-                self.outcome = self.outcome._replace(overdue=True)
+            case "overdue" | "unfinished":
+                self.outcome = self.outcome._replace(**{kind: True})
             case "hold":
                 self.outcome = self.outcome._replace(timed_out=True)
                 self._report("the command has reached the --hold limit: stopping it")

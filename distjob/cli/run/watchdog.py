@@ -228,6 +228,8 @@ class Watchdog:
         self.kill_at = _NEVER
         self.reasons: set[str] = set()
         """Why the command is being stopped; empty while it may run."""
+        self.exited_first = False
+        """The command has exited before any stop, and has left work to background processes."""
         self.interrupted = False
         """Whether the parent has forwarded a signal that requests termination."""
         self.to_forward: list[tuple[float, int]] = []
@@ -388,9 +390,12 @@ class Watchdog:
         """
         if self.interrupted or (os.WIFSIGNALED(status) and not self.reasons):
             self.stop("left", self.grace)
-        elif not self.reasons and (self.policy.leave_running or self.only_daemons_remain()):
-            return False
-        elif now() >= self.report_at:
+            return True
+        if not self.reasons:
+            if self.policy.leave_running or self.only_daemons_remain():
+                return False
+            self.exited_first = True
+        if now() >= self.report_at:
             self.report_at = _NEVER
             # Signal 0 is not delivered; the call only counts the processes.
             self.report("waiting", signal_descendants(0))
@@ -421,6 +426,8 @@ class Watchdog:
         self.reasons.add(reason)
         self.kill_at = min(self.kill_at, now() + grace)
         self.report(reason, count)
+        if self.exited_first:
+            self.report("unfinished", 0)
 
     def reap(self) -> bool:
         """Handle children that have exited or stopped. Return False when no child is left."""
