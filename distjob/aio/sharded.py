@@ -15,7 +15,7 @@ from typing import Any
 
 from distjob._util import clock, deadline
 from distjob._util.validation import Seconds, check_vm, check_wait
-from distjob.drivers.aio import NOT_OPEN, AsyncConnection, current_caller
+from distjob.drivers.aio import NOT_OPEN, AsyncConnection, TaskCaller
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed
 from distjob.protocol.effects import Op
@@ -53,7 +53,7 @@ class AsyncSingleRouter:
         return [self.first]
 
     async def close(self) -> None:
-        await self.first.close(current_caller())
+        await self.first.close(TaskCaller.current())
 
     def describe(self) -> str:
         return self.first.describe()
@@ -140,7 +140,7 @@ class AsyncShardRouter:
             return
         self._closed = True
         # Use shielded tasks, so that closing continues if the caller is cancelled.
-        shards, closer = range(len(self._openers)), current_caller()
+        shards, closer = range(len(self._openers)), TaskCaller.current()
         tasks = [asyncio.create_task(self._close_shard(shard, closer)) for shard in shards]
         self._closing = asyncio.gather(*tasks, return_exceptions=True)
         for error in await asyncio.shield(self._closing):
@@ -207,7 +207,7 @@ class AsyncShardRouter:
         await connection.open()
         return connection
 
-    async def _close_shard(self, shard: int, closer: object) -> None:
+    async def _close_shard(self, shard: int, closer: TaskCaller) -> None:
         async with self._locks[shard]:  # wait for a shard that is being opened
             connection = self._connections.get(shard)
         if connection is not None:

@@ -188,7 +188,9 @@ class PermitSet:
             for held in holdings.by_key.get(job.key, ()):
                 if held.dependency is self and not held.ended:
                     # As at a hold limit, the job ends a little later, so that its holder can stop.
-                    holdings.set_hold_limit(held, now)
+                    # If the client closes, the close of the job's own shard decides instead.
+                    if permit.loss_cause != "closed":
+                        holdings.set_hold_limit(held, now)
                     reason = f"its permit in {permit.key} was lost"
                     holdings.mark_lost(held, reason, permit.loss_cause or "session")
         is_over = job in self._interrupted or holdings.find(job.key, job.ticket.id) is None
