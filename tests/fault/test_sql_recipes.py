@@ -20,9 +20,9 @@ from psycopg.errors import SerializationFailure
 from pymysql import OperationalError
 
 import distjob
-from distjob import Fence, Slot, StaleToken
+from distjob import BadRequest, Fence, Slot, StaleToken
 from distjob.rules.fence import MAX_TOKEN
-from support.guards import Guard, sync
+from support.guards import Guard, granted, sync
 from support.servers import sql
 from support.sql_recipes import PAGE, recipe
 from support.wait import until
@@ -100,30 +100,43 @@ def refusal(admit, *arguments):
     return None
 
 
-def random_fence(rng, now):
-    """Return the kind and the fence of a grant around the token ``now``."""
+def random_fence(rng, now, name):
+    """Return the fence of a grant on ``name`` around the token ``now``."""
     token, *others = (now - rng.randrange(150) for _ in range(4))
     if rng.random() < 0.3:
-        return "resource", Fence((Slot.SYNC,), token, token, token, "resource")
+        return granted(token, "resource", name)
     own = rng.choice([*((slot,) for slot in Slot), (Slot.SYNC, Slot.AGENT)])
     floors = (token if slot in own else rng.choice([token, *others]) for slot in Slot)
-    return "vm", Fence(own, *floors)
+    return Fence(own, *floors, "vm", name)
 
 
 @pytest.mark.parametrize("first", [1000, MAX_TOKEN - 2000], ids=["small", "largest"])
 def test_recipe_and_guard_agree_on_random_fences(resource, tmp_path, first):
     rng, outcomes = random.Random(first), Counter()
     with (
-        Guard(tmp_path / "marks.db", separate_resources=True) as guard,
+        Guard(tmp_path / "marks.db") as guard,
         resource.database.connect() as connection,
     ):
         for now in range(first, first + 600):
-            name, (kind, fence) = rng.choice(NAMES), random_fence(rng, now)
+            fence = random_fence(rng, now, name := rng.choice(NAMES))
             expected = refusal(guard.admit, name, fence)
             for _ in range(2):  # the second call changes no row
-                assert refusal(resource.admit, connection, name, fence, kind) == expected
+                assert refusal(resource.admit, connection, name, fence, fence.kind) == expected
             outcomes[expected and expected[1]] += 1
     assert min(outcomes[slot] for slot in (None, "sync", "agent", "async")) > 10
+
+
+@pytest.mark.parametrize("form", [lambda fence: fence, str], ids=["object", "text"])
+def test_fence_of_another_name_or_kind_is_refused_and_changes_no_mark(resource, form):
+    with resource.database.connect() as connection:
+        for name in NAMES:
+            resource.admit(connection, name, form(granted(5, "vm", name)))
+            others = [granted(9, "vm", other) for other in NAMES if other != name]
+            for fence in (*others, granted(9, "resource", name)):
+                with pytest.raises(BadRequest, match="the fence belongs to"):
+                    resource.admit(connection, name, form(fence))
+                connection.commit()
+    assert resource.database.query("SELECT sync_mark FROM marks") == [(5,)] * len(NAMES)
 
 
 def test_real_holders_are_admitted_until_a_later_grant_supersedes_them(resource, tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from distjob import fencing
-from distjob.rules.fence import Fence
+from distjob.rules.fence import Fence, Origin
 from distjob.rules.jobs import Slot
 
 Guard = partial(fencing.Guard, volatile=True)  # the temporary directory may be on tmpfs
@@ -20,6 +20,11 @@ def fence(token: int, slot: Slot) -> Fence:
 def sync(token: int) -> Fence:
     """Return the fence of a sync job with ``token``."""
     return fence(token, Slot.SYNC)
+
+
+def granted(token: int, kind: Origin | None, name: str) -> Fence:
+    """Return the fence of the only job on a VM or a resource. Without a kind, it has no name."""
+    return Fence((Slot.SYNC,), token, token, token, kind, kind and name)
 
 
 def marks_of(guard: fencing.Guard, vm: str = "vm") -> list[int]:

@@ -37,6 +37,7 @@ def controller(guard: Guard) -> None:
         with jobs.begin("vm-42", Job.MODIFY, agent=AgentJob.QUERY, wait=5) as lease:
             assert_type(lease, Lease)
             guard.admit(lease.vm, lease.fence)
+            guard.admit(lease.vm, str(lease.fence))
             with guard.exclusively(lease.vm, assert_type(lease.fence, Fence)):
                 lease.check()
         if optional_lease := jobs.try_begin("vm-42", "query"):

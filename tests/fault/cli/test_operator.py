@@ -316,7 +316,7 @@ def test_adopt_runs_a_command_as_the_owner(config: Path, holder: Any, jobs: Clie
         token, fence, *rest = out.split()
         # The phase and progress that the previous owner had set.
         assert rest == ["copying", "3"]
-        assert Fence.parse(fence) == Fence((Slot.ASYNC,), *[int(token)] * 3)
+        assert Fence.parse(fence) == Fence((Slot.ASYNC,), *[int(token)] * 3, "vm", "vm")
         tokens.append(int(token))
         assert message in err
         assert jobs.status("vm").idle == (exit_code == 0)

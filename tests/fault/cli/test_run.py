@@ -111,7 +111,7 @@ def test_environment_describes_the_job(
     assert not adopt_variables & env.keys()
     assert (env["DISTJOB_VM"], env["DISTJOB_JOB"]) == ("vm", job)
     token = int(env["DISTJOB_TOKEN"])
-    assert Fence.parse(env["DISTJOB_FENCE"]) == Fence(slots, token, token, token)
+    assert Fence.parse(env["DISTJOB_FENCE"]) == Fence(slots, token, token, token, "vm", "vm")
     with harness.client() as client, client.begin("vm", "modify") as lease:
         assert 0 < token < lease.token
 

@@ -37,10 +37,10 @@ def test_inherited_fence_is_rejected_for_another_vm(
 ) -> None:
     """Otherwise a script could change a second VM on which it holds no job."""
     monkeypatch.setenv("DISTJOB_VM", "vm-42")
-    monkeypatch.setenv("DISTJOB_FENCE", "sync:sync=7,agent=7,async=7")
+    monkeypatch.setenv("DISTJOB_FENCE", "sync:sync=7,agent=7,async=7,vm=vm-42")
     result = invoke("guard", "admit", "--volatile", tmp_path / "marks.db", "--vm", "vm-43")
     assert result.exit_code == 2
-    assert "DISTJOB_FENCE belongs to VM 'vm-42'" in result.stderr
+    assert "the fence belongs to 'vm-42', not to 'vm-43'" in result.stderr
     assert invoke("guard", "admit", "--volatile", tmp_path / "marks.db").exit_code == 0
 
 

@@ -19,7 +19,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from distjob import connect, fencing
+from distjob import fencing
 from distjob.errors import BackendUnavailable, BadRequest, ClientClosed, StaleToken
 from distjob.rules.fence import MAX_TOKEN, Fence
 from distjob.rules.jobs import Slot
@@ -59,17 +59,6 @@ def test_slots_and_vms_have_independent_marks(guard: fencing.Guard) -> None:
     guard.admit("vm\x00", sync(1))
     guard.admit("VM", sync(1))
     assert marks_of(guard) == [12, 1, 10]
-
-
-def test_fence_of_another_vm_is_admitted_and_the_valid_holder_needs_a_new_job(guard, tmp_path):
-    """docs/explanation/fencing.md warns of this mistake."""
-    with connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs:
-        with jobs.begin("vm-42", "modify") as valid, jobs.begin("vm-7", "modify") as other:
-            guard.admit("vm-42", other.fence)
-            with pytest.raises(StaleToken):
-                guard.admit(valid.vm, valid.fence)
-        with jobs.begin("vm-42", "modify") as new:
-            guard.admit(new.vm, new.fence)
 
 
 @pytest.mark.parametrize("value", [7, "sync", None, ("sync", 1, 1, 1)])

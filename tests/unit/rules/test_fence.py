@@ -2,22 +2,23 @@
 
 A VM has three slots (sync, agent, async), each for one job. A token is the record version at a
 grant. A fence has one floor per slot: the smallest token of that slot that was valid at the grant.
-It is written ``Fence(own slots, sync floor, agent floor, async floor)``. ``fence.passed(floors)``
-returns an own slot in which the fence is stale, or None if it is valid.
+It is written ``vm_fence(own slots, sync floor, agent floor, async floor)``.
+``fence.passed(floors)`` returns an own slot in which the fence is stale, or None if it is valid.
 """
 
 from __future__ import annotations
 
 import copy
 import pickle
+import re
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from distjob.errors import BadRequest
 from distjob.rules.async_job import adopt, confirm
-from distjob.rules.fence import MAX_TOKEN, Fence, fence_of
+from distjob.rules.fence import KINDS, MAX_TOKEN, Fence, Origin, fence_of
 from distjob.rules.jobs import AgentJob, AsyncJob, Job, OnOwnerLoss, Slot
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import Owner, Ticket, Verdict
@@ -45,6 +46,10 @@ def step_of(parent: Ticket) -> Ticket:
     return ticket("step", job=Job.ASYNC_NESTED, kind=MIGRATION_OUT, parent=parent.id)
 
 
+def vm_fence(own: tuple[Slot, ...], *floors: int) -> Fence:
+    return Fence(own, *floors, "vm", "vm-42")
+
+
 class History:
     """A VM's record. Each commit raises its version by 10."""
 
@@ -61,7 +66,7 @@ class History:
         assert verdict is Verdict.GRANTED
         self.commit(record)
         self.record = confirm(self.record, ticket.id)
-        return fence_of(self.record, ticket.id)
+        return fence_of(self.record, ticket.id, "vm", "vm-42")
 
     def end(self, ticket: Ticket) -> None:
         self.commit(self.record.end(ticket.id, wall=0.0))
@@ -70,7 +75,7 @@ class History:
         verdict, record = adopt(self.record, ticket)
         assert verdict is Verdict.GRANTED
         self.commit(record)
-        return fence_of(self.record, ticket.id)
+        return fence_of(self.record, ticket.id, "vm", "vm-42")
 
 
 @pytest.fixture
@@ -90,18 +95,18 @@ def test_fence_of_the_only_job_has_its_token_as_every_floor(vm: History) -> None
         (SYNC_AND_AGENT, (SYNC, AGENT)),
     ):
         token = vm.version + 10
-        assert vm.begin(item) == Fence(own, token, token, token)
+        assert vm.begin(item) == vm_fence(own, token, token, token)
         vm.end(item)
 
 
 def test_async_floor_is_the_token_of_the_running_async_job(vm: History) -> None:
     vm.begin(MIGRATION)
-    assert vm.begin(QUERY) == Fence((SYNC,), 20, 20, 10)
+    assert vm.begin(QUERY) == vm_fence((SYNC,), 20, 20, 10)
     vm.end(QUERY)
-    assert vm.begin(SYNC_AND_AGENT) == Fence((SYNC, AGENT), 40, 40, 10)
+    assert vm.begin(SYNC_AND_AGENT) == vm_fence((SYNC, AGENT), 40, 40, 10)
     vm.end(SYNC_AND_AGENT)
-    assert vm.begin(step_of(MIGRATION)) == Fence((SYNC,), 60, 60, 10)
-    assert vm.begin(AGENT_ONLY) == Fence((AGENT,), 60, 70, 10)
+    assert vm.begin(step_of(MIGRATION)) == vm_fence((SYNC,), 60, 60, 10)
+    assert vm.begin(AGENT_ONLY) == vm_fence((AGENT,), 60, 70, 10)
 
 
 def test_two_grants_of_one_commit_do_not_invalidate_each_other(vm: History) -> None:
@@ -110,8 +115,8 @@ def test_two_grants_of_one_commit_do_not_invalidate_each_other(vm: History) -> N
     for item in (ticket("abort", job=Job.ABORT), MIGRATION):
         vm.commit(vm.record.request(item, wall=0.0)[1])
     vm.end(ticket("first"))
-    sync, async_fence = (fence_of(vm.record, name) for name in ("abort", "long"))
-    assert (sync, async_fence) == (Fence((SYNC,), 40, 40, 40), Fence((ASYNC,), 40, 40, 40))
+    sync, async_fence = (fence_of(vm.record, name, "vm", "vm-42") for name in ("abort", "long"))
+    assert (sync, async_fence) == (vm_fence((SYNC,), 40, 40, 40), vm_fence((ASYNC,), 40, 40, 40))
     assert sync.passed(async_fence.floors) is None is async_fence.passed(sync.floors)
 
 
@@ -119,7 +124,7 @@ def test_adoption_invalidates_the_expired_owner_and_its_step(vm: History) -> Non
     owner, step = vm.begin(ORPHANABLE), vm.begin(step_of(ORPHANABLE))
     vm.commit(vm.record.evict(["s"], wall=0.0))
     adopter = vm.adopt(ADOPTER)
-    assert adopter == Fence((ASYNC,), 40, 40, 40)
+    assert adopter == vm_fence((ASYNC,), 40, 40, 40)
     assert (owner.passed(adopter.floors), step.passed(adopter.floors)) == (ASYNC, SYNC)
 
 
@@ -127,14 +132,14 @@ def test_adoption_does_not_invalidate_a_running_step(vm: History) -> None:
     owner, step = vm.begin(MIGRATION), vm.begin(step_of(MIGRATION))
     vm.commit(vm.record.detach(MIGRATION.id, wall=0.0) or vm.record)
     adopter = vm.adopt(ADOPTER)
-    assert adopter == Fence((ASYNC,), 20, 40, 40)
+    assert adopter == vm_fence((ASYNC,), 20, 40, 40)
     assert (owner.passed(adopter.floors), step.passed(adopter.floors)) == (ASYNC, None)
 
 
 def test_ownerless_async_job_does_not_lower_the_async_floor(vm: History) -> None:
     vm.begin(ORPHANABLE)
     vm.commit(vm.record.evict(["s"], wall=0.0))
-    assert vm.begin(ticket("q", "other", job=Job.QUERY)) == Fence((SYNC,), 30, 30, 30)
+    assert vm.begin(ticket("q", "other", job=Job.QUERY)) == vm_fence((SYNC,), 30, 30, 30)
 
 
 def test_fence_computed_from_a_later_record_keeps_its_token_and_raises_other_floors(
@@ -143,9 +148,9 @@ def test_fence_computed_from_a_later_record_keeps_its_token_and_raises_other_flo
     vm.begin(MIGRATION)
     vm.begin(QUERY)
     vm.end(MIGRATION)
-    assert fence_of(vm.record, QUERY.id) == Fence((SYNC,), 20, 20, 20)
+    assert fence_of(vm.record, QUERY.id, "vm", "vm-42") == vm_fence((SYNC,), 20, 20, 20)
     vm.begin(AGENT_ONLY)
-    assert fence_of(vm.record, QUERY.id) == Fence((SYNC,), 20, 40, 20)
+    assert fence_of(vm.record, QUERY.id, "vm", "vm-42") == vm_fence((SYNC,), 20, 40, 20)
 
 
 # -- string form and validation -------------------------------------------------------------------
@@ -157,6 +162,11 @@ def test_fence_computed_from_a_later_record_keeps_its_token_and_raises_other_flo
         (Fence((SYNC,), 12, 12, 10), "sync:sync=12,agent=12,async=10"),
         (Fence((SYNC, AGENT), 7, 7, MAX_TOKEN), f"sync+agent:sync=7,agent=7,async={MAX_TOKEN}"),
         (Fence((AGENT, ASYNC), 1, 3, 3), "agent+async:sync=1,agent=3,async=3"),
+        (vm_fence((SYNC,), 12, 12, 10), "sync:sync=12,agent=12,async=10,vm=vm-42"),
+        (
+            Fence((SYNC,), 7, 7, 7, "resource", "~a/é $(b),vm=%41"),
+            "sync:sync=7,agent=7,async=7,resource=%7Ea%2F%C3%A9%20%24%28b%29%2Cvm%3D%2541",
+        ),
     ],
 )
 def test_fence_round_trips_as_a_shell_safe_string_and_through_pickle(
@@ -167,6 +177,22 @@ def test_fence_round_trips_as_a_shell_safe_string_and_through_pickle(
     assert pickle.loads(pickle.dumps(fence)) == copy.deepcopy(fence) == fence
     assert text.isprintable()
     assert not set(text) & set(" \t\"'\\$`&|;<>()*?[]{}~!#"), "contains a shell metacharacter"
+
+
+@given(st.sampled_from(KINDS), st.text(min_size=1, max_size=63))
+@example("vm", "€" * 85)
+def test_any_name_round_trips_as_one_word(kind: Origin, name: str) -> None:
+    fence = Fence((SYNC,), 7, 7, 7, kind, name)
+    assert re.fullmatch(r"[\w%,.:=-]+", str(fence), re.ASCII)
+    assert Fence.parse(str(fence)) == pickle.loads(pickle.dumps(fence)) == fence
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [("vm", None), (None, "a"), ("disk", "a"), ("vm", ""), ("vm", b"a")]
+)
+def test_fence_rejects_an_invalid_kind_or_name(kind: object, name: object) -> None:
+    with pytest.raises(BadRequest, match="together with a name"):
+        Fence((SYNC,), 1, 1, 1, kind, name)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -184,6 +210,10 @@ def test_fence_round_trips_as_a_shell_safe_string_and_through_pickle(
         ),
         *("sync+sync:sync=1,agent=1,async=1", "agent+sync:sync=1,agent=1,async=1"),
         *("sync+agent:sync=1,agent=2,async=1", "SYNC:sync=1,agent=1,async=1"),
+        *(
+            f"sync:sync=1,agent=1,async=1,{name}"
+            for name in ("", "vm=", "disk=a", "vm=a b", "vm=é", "vm=a%2", "vm=%FF", "vm=a,vm=b")
+        ),
     ],
     ids=lambda text: text[:40],
 )
@@ -242,10 +272,13 @@ class RandomHistory(History):
         for holder in self.record.owners():
             name = holder.ticket.id
             if holder.token == self.version:
-                self.fences[name] = fence_of(self.record, name)
+                self.fences[name] = fence_of(self.record, name, "vm", "vm-42")
                 self.held_at_grant[name] = self.owners()
             else:  # a fence computed from a later record never has lower floors
-                later, first = fence_of(self.record, name).floors, self.fences[name].floors
+                later, first = (
+                    fence_of(self.record, name, "vm", "vm-42").floors,
+                    self.fences[name].floors,
+                )
                 assert all(later[slot] >= first[slot] for slot in Slot)
 
     def owners(self) -> set[str]:
