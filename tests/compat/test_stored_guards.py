@@ -1,0 +1,119 @@
+"""Guard files, fences and pickles that earlier releases have written are still checked."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from compat.releases import RELEASES, environment_for
+from distjob import Fence, StaleToken
+from support.guards import Guard, granted
+
+pytestmark = pytest.mark.second_tier
+
+WRITE_MARKS = """
+import json, sys
+import distjob
+from distjob.fencing import Fence, Guard
+
+separate, as_text, kinds = json.loads(sys.argv[1])
+fences = {}
+with distjob.connect({"sqlite": {"path": "jobs.db"}}) as jobs:
+    with Guard("marks.db", volatile=True, separate_resources=separate) as guard:
+        for kind in kinds:
+            for _ in "stale", "newest":
+                lease = jobs.begin("name", "modify") if kind == "vm" else jobs.acquire("name")
+                with lease:
+                    guard.admit("name", Fence.parse(str(lease.fence)) if as_text else lease.fence)
+                    fences.setdefault(kind, []).append(str(lease.fence))
+print(json.dumps(fences))
+"""
+ADMIT = """
+import json, sys
+from distjob import DistjobError
+from distjob.fencing import Fence, Guard
+
+def result(text):
+    try:
+        guard.admit("name", Fence.parse(text))
+    except DistjobError as error:
+        return type(error).__name__
+
+with Guard("marks.db", volatile=True) as guard:
+    print(json.dumps([result(text) for text in json.loads(sys.argv[1])]))
+"""
+PICKLE = """
+import json, pickle, sys
+from distjob.fencing import Fence
+
+print(json.dumps([pickle.dumps(Fence.parse(text)).hex() for text in json.loads(sys.argv[1])]))
+"""
+
+
+@pytest.fixture(scope="module")
+def tree_of(tmp_path_factory):
+    @cache
+    def tree_of(version: str) -> Path:
+        [release] = [release for release in RELEASES if release.version == version]
+        if not release.is_in_clone():
+            pytest.skip(f"this clone lacks the commit of {version}")
+        release.check_out(root := tmp_path_factory.mktemp("release"))
+        return root
+
+    return tree_of
+
+
+@pytest.fixture
+def run(tree_of, tmp_path):
+    """Return a function that runs a program on a release. Its input and output are JSON."""
+
+    def run(version: str, program: str, argument: object) -> Any:
+        command = [sys.executable, "-P", "-c", program, json.dumps(argument)]
+        environment = environment_for(tree_of(version))
+        return json.loads(subprocess.check_output(command, env=environment, cwd=tmp_path))
+
+    return run
+
+
+@pytest.mark.parametrize("kinds", [("vm", "resource"), ("resource", "vm")], ids="-".join)
+@pytest.mark.parametrize("as_text", [False, True], ids=["objects", "text"])
+@pytest.mark.parametrize("separate", [False, True], ids=["default", "separate_resources"])
+def test_marks_of_either_setting_refuse_stale_holders(run, tmp_path, separate, as_text, kinds):
+    fences = run("0.10.0", WRITE_MARKS, [separate, as_text, kinds])
+    # With the default setting, the text of a VM's fence has raised the resource's marks too.
+    valid = ["vm"] if as_text and not separate and kinds[-1] == "vm" else kinds
+    with Guard(tmp_path / "marks.db") as guard:
+        for kind, (stale, _) in fences.items():
+            for fence in stale, granted(Fence.parse(stale).token, kind, "name"):
+                with pytest.raises(StaleToken):
+                    guard.admit("name", fence)
+        for kind in valid:
+            guard.admit("name", granted(Fence.parse(fences[kind][1]).token, kind, "name"))
+        guard.admit("name", fences[kinds[-1]][1])
+
+
+def test_guard_of_0_10_0_shares_the_file_but_refuses_a_fence_with_a_name(run, tmp_path):
+    with Guard(tmp_path / "marks.db") as guard:
+        guard.admit("name", granted(5, "vm", "name"))
+        fences = granted(4, None, ""), granted(9, "vm", "name"), granted(7, None, "")
+        assert run("0.10.0", ADMIT, [*map(str, fences)]) == ["StaleToken", "BadRequest", None]
+        with pytest.raises(StaleToken):
+            guard.admit("name", granted(6, "vm", "name"))
+        guard.admit("name", granted(7, "vm", "name"))
+
+
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0", "0.10.0"])
+def test_pickled_fences_are_checked(run, tmp_path, version):
+    texts = ["sync:sync=4,agent=4,async=04", "sync:sync=5,agent=5,async=5"]
+    stale, newest = (pickle.loads(bytes.fromhex(data)) for data in run(version, PICKLE, texts))
+    with Guard(tmp_path / "marks.db") as guard:
+        guard.admit("name", newest)
+        with pytest.raises(StaleToken):
+            guard.admit("name", stale)
