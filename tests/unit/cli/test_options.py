@@ -125,6 +125,13 @@ def test_job_type_ignores_case_and_separators(config: Path, text: str) -> None:
         assert "there is no async job to adopt" in result.stderr
 
 
+def test_deletion_is_advised_to_use_modify_and_not_destroy() -> None:
+    result = invoke("run", "vm", "--job", "delete", "--", "true")
+    assert result.exit_code != 0
+    assert "use 'modify' for a deletion" in result.stderr
+    assert "destroy" not in result.stderr
+
+
 def test_invalid_argument_is_reported_by_its_name() -> None:
     result = invoke("adopt", "vm", "frob", "--", "true")
     assert result.exit_code == 2

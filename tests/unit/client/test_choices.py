@@ -178,6 +178,21 @@ def test_typo_is_rejected_with_a_suggestion(
         CALLS[call](client, typo)
 
 
+@pytest.mark.parametrize("word", ["delete", "DELETE", "remove-disk", "undefine"])
+@pytest.mark.parametrize("call", ["begin", "try_begin"])
+def test_deletion_is_advised_to_use_modify_and_not_destroy(
+    client: Any, call: str, word: str
+) -> None:
+    with pytest.raises(BadRequest, match="use 'modify' for a deletion") as error:
+        CALLS[call](client, word)
+    assert "destroy" not in str(error.value)
+
+
+def test_deletion_is_not_advised_to_use_modify_as_an_async_job(client: Any) -> None:
+    with pytest.raises(BadRequest, match="'delete' is not an async job"):
+        CALLS["begin_async"](client, "delete")
+
+
 def test_hint_for_another_call_ignores_case_and_separators(client: Any) -> None:
     for text in ("migration out", "migration_out", "MIGRATION-OUT"):
         with pytest.raises(

@@ -133,6 +133,7 @@ def test_call_that_the_block_does_not_cover_is_refused(
     ("block", "message"),
     [
         ({"job": "modfy"}, "did you mean 'modify'"),
+        ({"job": "delete"}, "use 'modify' for a deletion$"),
         ({}, "needs a job type"),
         ({"job": "modify", "mask": ["query"]}, "only an async job has a mask"),
         ({"job": "async nested"}, "unknown job 'async nested'"),
