@@ -218,8 +218,7 @@ def _possible_expiries(calls: list[Entry], ops: list[Op]) -> Iterator[Op]:
     """Yield a "void" operation for each job that was not ended normally and may have expired.
 
     When its session ends, a job is removed (``gone``) or remains as an orphan, an async job without
-    an owner (``left``). It remains if it was detached or its begin has ``stays`` set. An adopted
-    job may do either: it keeps its original policy, which the adopt call does not record.
+    an owner (``left``). It remains if it was detached or adopted, or its begin has ``stays`` set.
     """
     ended = {(op.slots, op.token) for op in ops if op.what in ("end", "detach")}
     end_attempted = {
@@ -236,7 +235,7 @@ def _possible_expiries(calls: list[Entry], ops: list[Op]) -> Iterator[Op]:
             or (op.slots == ("async",) and op.token in orphan_policy_tokens)
             or (op.slots, op.token) in detached
         )
-        may_be_removed = adopted or not may_be_orphaned or (op.slots, op.token) in end_attempted
+        may_be_removed = not may_be_orphaned or (op.slots, op.token) in end_attempted
         expiry = Expiry(gone=may_be_removed, left=may_be_orphaned)
         for slot in op.slots:
             yield Op("void", op.began, slots=(slot,), token=op.token, more=expiry)

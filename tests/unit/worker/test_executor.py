@@ -11,7 +11,7 @@ import pytest
 
 import distjob
 from distjob import JobFailed, worker
-from distjob.worker import aio, loop
+from distjob.worker import aio, blocking, loop
 from support.store_requests import raises
 from support.wait import until
 from support.workers import TIMEOUT, ending, nothing
@@ -60,7 +60,7 @@ def test_stop_keeps_the_job_until_its_thread_has_ended(
     assert "still work on" not in caplog.text
 
 
-def test_close_after_a_second_cancellation_names_the_vm_of_a_running_handler(
+def test_close_after_a_second_cancellation_keeps_the_job_of_a_running_handler(
     jobs, settings, monkeypatch, caplog
 ):
     monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
@@ -70,6 +70,13 @@ def test_close_after_a_second_cancellation_names_the_vm_of_a_running_handler(
     def step():
         started.set()
         may_return.wait(TIMEOUT)
+
+    def finish():
+        def look_and_finish():
+            states.append(jobs.status("vm").long.awaits_worker)
+            may_return.set()
+
+        threading.Thread(target=look_and_finish).start()
 
     async def main():
         async with distjob.aio.connect(settings) as client:
@@ -81,10 +88,39 @@ def test_close_after_a_second_cancellation_names_the_vm_of_a_running_handler(
             await asyncio.to_thread(until, lambda: "stops once" in caplog.text)
             work.cancel()
             await asyncio.wait([work])
-        may_return.set()
+        await client.close()
+        states.append(await asyncio.to_thread(lambda: jobs.status("vm").long.awaits_worker))
 
-    asyncio.run(main())
+    states = []
+    with asyncio.Runner() as runner:
+        runner.run(main())
+        runner.get_loop().call_later(0.1, finish)  # after the runner has cancelled all tasks
+    assert states == [False, False]
+    assert jobs.status("vm").long.awaits_worker
     assert "other threads or tasks still work on VM 'vm'" in caplog.text
+
+
+def test_close_after_a_second_ctrl_c_keeps_the_job_of_a_running_handler(
+    jobs, settings, monkeypatch
+):
+    worker.accept(jobs, "vm", "backup")
+    started, may_return = threading.Event(), threading.Event()
+
+    def handler(_job):
+        started.set()
+        may_return.wait(TIMEOUT)
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(blocking._Threads, "_join", interrupt)
+    with pytest.raises(KeyboardInterrupt), distjob.connect(settings) as client:
+        worker.run(client, {"backup": handler}, stop=started)
+    client.close()
+    assert not jobs.status("vm").long.awaits_worker
+    may_return.set()
+    until(lambda: jobs.status("vm").long.awaits_worker)
+    until(lambda: client._state.store_closed)
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)

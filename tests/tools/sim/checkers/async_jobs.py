@@ -126,11 +126,11 @@ class AsyncJobChecker(BaseChecker):
         if not old.owner_gone and not old.outlives:
             self.fail("owner loss", f"{vm}: {old_job['id']} was adopted but ends with its owner")
         # ``left`` says why the job has no owner, so the adoption must clear it.
-        expected = {**old.async_state, "left": "", "outlives": may_outlive(new_job)}
+        expected = {**old.async_state, "left": "", "outlives": True}
         if (
             new.async_state != expected
             or old_job["kind"] != new_job["kind"]
-            or old_job.get("on_owner_loss", "release") != new_job.get("on_owner_loss", "release")
+            or not may_outlive(new_job)
         ):
             self.fail("async job state", f"{vm}: the adoption changed {old} to {new}")
         abort_reason = (new.async_state["abort"] or {}).get("reason", "")

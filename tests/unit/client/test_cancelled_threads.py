@@ -1,0 +1,189 @@
+"""On asyncio, a call in a thread keeps its job if, and only if, its wait was cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from distjob.aio import AsyncClient, connect
+from distjob.backend.tasks import Tasks
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer
+from support.wait import until_async
+from tools.replay import EVENT_TIMEOUT
+
+
+class Change:
+    """A blocking call that runs until `finish` is set."""
+
+    def __init__(self):
+        self.started, self.finish = threading.Event(), threading.Event()
+
+    def __call__(self):
+        self.started.set()
+        assert self.finish.wait(EVENT_TIMEOUT)
+
+
+@asynccontextmanager
+async def nested(jobs, **options):
+    async with jobs.begin_async("vm", "backup", **options) as job, job.nested():
+        yield
+
+
+BLOCKS = {
+    "sync": lambda jobs: jobs.begin("vm", "modify"),
+    "limits": lambda jobs: jobs.begin("vm", "modify", limits={"pool": 1}),
+    "many": lambda jobs: jobs.begin_many({"vm": "modify", "vm-2": "modify"}),
+    "resource": lambda jobs: jobs.acquire("pool"),
+    "nested": lambda jobs: nested(jobs, on_owner_loss="release"),
+}
+
+
+async def holders(jobs):
+    statuses = [*await jobs.list(), *await jobs.resources()]
+    return sorted((job.job, job.left or "") for status in statuses for job in status.holders)
+
+
+async def until_holders(jobs, expected):
+    async with asyncio.timeout(EVENT_TIMEOUT):
+        while await holders(jobs) != expected:
+            await asyncio.sleep(0.005)
+
+
+async def cancelled_from_outside(block, change):
+    async def work():
+        async with block:
+            await asyncio.to_thread(change)
+
+    task = asyncio.create_task(work())
+    await until_async(change.started.is_set)
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+async def timed_out_inside(block, change):
+    with suppress(TimeoutError):
+        async with block, asyncio.timeout(None) as timeout:
+            call = asyncio.get_running_loop().run_in_executor(None, change)
+            await until_async(change.started.is_set)
+            timeout.reschedule(0)
+            await call
+
+
+async def cancelled_in_a_child_task(block, change):
+    async with block:
+        child = asyncio.create_task(asyncio.to_thread(change))
+        await until_async(change.started.is_set)
+        child.cancel()
+
+
+def run(scenario):
+    async def main():
+        server = MemoryServer()
+        async with (
+            AsyncClient(AsyncMemoryStore(server)) as jobs,
+            AsyncClient(AsyncMemoryStore(server)) as other,
+        ):
+            change = Change()
+            try:
+                await scenario(jobs, other, change)
+            finally:
+                change.finish.set()
+        assert "run_in_executor" not in vars(asyncio.get_running_loop())
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("closes", [False, True], ids=["open", "closed"])
+@pytest.mark.parametrize(
+    "cancel", [cancelled_from_outside, timed_out_inside, cancelled_in_a_child_task]
+)
+@pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
+def test_job_stays_until_the_thread_of_a_cancelled_wait_returns(block, cancel, closes):
+    async def scenario(jobs, other, change):
+        async with block(jobs):
+            held = await holders(other)
+        await cancel(block(jobs), change)
+        if closes:
+            await jobs.close()
+        assert await holders(other) == held
+
+        change.finish.set()
+        await until_holders(other, [])
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("cancel", [cancelled_from_outside, timed_out_inside])
+def test_async_job_is_detached_after_the_thread_of_its_first_change(cancel):
+    """That change was not refused, and its commit has not run."""
+
+    async def scenario(jobs, other, change):
+        await cancel(nested(jobs), change)
+        assert await other.orphans() == []
+        change.finish.set()
+        await until_holders(other, [("async backup", "detached")])
+
+    run(scenario)
+
+
+def test_call_that_is_still_awaited_or_has_returned_keeps_no_job():
+    async def scenario(jobs, other, change):
+        with suppress(ValueError):
+            async with jobs.begin("vm", "modify"):
+                await asyncio.to_thread(int)
+                reader = asyncio.create_task(asyncio.to_thread(change))
+                await until_async(change.started.is_set)
+                raise ValueError
+        assert await holders(other) == []
+        reader.cancel()
+
+    run(scenario)
+
+
+def test_cancelled_call_of_another_task_keeps_no_job():
+    async def scenario(jobs, other, change):
+        stranger = asyncio.create_task(asyncio.to_thread(change))
+        async with jobs.begin("vm", "modify"):
+            await until_async(change.started.is_set)
+            stranger.cancel()
+        assert await holders(other) == []
+
+    run(scenario)
+
+
+def test_cancelled_call_that_has_not_started_never_starts():
+    async def scenario(jobs, other, change):
+        loop, queued = asyncio.get_running_loop(), Change()
+        with ThreadPoolExecutor(1) as pool:
+            busy = loop.run_in_executor(pool, change)
+            async with jobs.begin("vm", "modify"):
+                loop.run_in_executor(pool, queued).cancel()
+            assert await holders(other) == []
+            change.finish.set()
+            await busy
+        assert not queued.started.is_set()
+
+    run(scenario)
+
+
+def test_cancelled_request_to_the_store_keeps_no_job(tmp_path):
+    """SQLite's requests run in threads too."""
+
+    async def main():
+        change = Change()
+        async with connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs:
+            runtime = Tasks()
+            async with jobs.begin("vm", "modify") as lease:
+                request = asyncio.create_task(runtime.run_blocking(change, "requests"))
+                await until_async(change.started.is_set)
+                request.cancel()
+            change.finish.set()
+            runtime.close()
+            assert lease.ended
+
+    asyncio.run(main())
