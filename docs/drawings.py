@@ -235,16 +235,16 @@ def job_states() -> Drawing:
     )
     drawing.box(20, 20, 130, 240, GREEN, "running")
     drawing.box(620, 20, 120, 240, FAINT, "ended")
-    drawing.arrow(152, 616, 46, "end(), distjob evict, or by default the owner's death")
+    drawing.arrow(152, 616, 46, "end(), the end of the block, or distjob evict")
     for y, state, cause in (
-        (80, "detached", "detach()"),
-        (180, "orphaned", "the owner dies *"),
+        (80, "detached", "detach(), or an error *"),
+        (180, "orphaned", "the owner dies"),
     ):
         drawing.box(340, y, 130, 70, AMBER, state)
         drawing.arrow(152, 336, y + 18, cause)
         drawing.arrow(338, 154, y + 56, "adopt()")
         drawing.arrow(472, 616, y + 38, "distjob discard")
-    drawing.text(170, 274, '* with on_owner_loss="orphan"', FAINT)
+    drawing.text(170, 274, "* once the work has begun", FAINT)
     return drawing
 
 

@@ -89,7 +89,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} async jobs have no owner"
-          what_to_do: List them with distjob ls --orphans, then adopt or discard them. For a job that is given up, use distjob retry.
+          what_to_do: List them with distjob ls --orphans. Adopt each job, or check its VM and then discard it. For a job that is given up, use distjob retry.
           runbook: docs/howto/runbooks.md#a-job-is-orphaned
       - alert: DistjobAbandonedReservation
         # Raise the threshold if a healthy operation can wait longer between two steps.
@@ -148,7 +148,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.type }} jobs have lost their owner"
-          what_to_do: Workers continue accepted jobs, and engines continue reserved jobs. List the others with distjob ls --orphans, then adopt or discard them.
+          what_to_do: Workers continue accepted jobs, and engines continue reserved jobs. List the others with distjob ls --orphans. Adopt each job, or check its VM and then discard it.
           runbook: docs/howto/runbooks.md#a-job-is-orphaned
       - alert: DistjobRenewalsLate
         expr: >-

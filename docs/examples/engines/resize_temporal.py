@@ -3,9 +3,6 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from contextvars import copy_context
 from datetime import timedelta
 
 from temporalio import activity, workflow
@@ -24,18 +21,6 @@ WAIT, HOLD = TIMEOUT / 4, TIMEOUT * 3 / 4
 RETRY = RetryPolicy(maximum_attempts=10, non_retryable_error_types=["NoMemory", "StepRefused"])
 
 
-async def in_thread(function: Callable, *args: object) -> None:
-    """Call the function in a thread, and wait for it even if the activity is cancelled."""
-    with ThreadPoolExecutor(1) as pool:  # in a shared pool, the call could start after a delay
-        call = asyncio.wrap_future(pool.submit(copy_context().run, function, *args))
-        try:
-            await asyncio.shield(call)
-        finally:
-            while not call.done():
-                with suppress(asyncio.CancelledError):
-                    await asyncio.wait([call])
-
-
 @activity.defn
 async def reserve(vm: str, operation: str) -> None:
     await jobs.reserve(vm, "maintenance", operation=operation, api="resize", wait=WAIT)
@@ -46,7 +31,7 @@ async def step(vm: str, operation: str, number: int, action: str, memory: int) -
     async with jobs.begin_step(vm, operation=operation, step=number, wait=WAIT, hold=HOLD) as lease:
         if lease.abort_requested and action != "restore":
             raise ApplicationError("the resize was aborted", non_retryable=True)
-        await in_thread(hypervisor.call, vm, action, memory, lease.fence)
+        await asyncio.to_thread(hypervisor.call, vm, action, memory, lease.fence)
 
 
 @activity.defn
