@@ -50,11 +50,11 @@ def test_each_job_of_the_example_blocks_what_its_output_says(settings):
     with distjob.connect(settings) as other:
         exec(first_block("python"), {"print": try_jobs})
         assert other.status("vm-42").idle
-    assert allowed == [[], ["query"], []]
+    assert allowed == [[], [], ["query"], []]
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, OSError])
-@pytest.mark.parametrize("interrupted", ["attach", "copy", "switch"])
+@pytest.mark.parametrize("interrupted", ["attach", "start", "copy", "switch"])
 def test_interrupted_example_keeps_only_a_half_migrated_vm(settings, interrupted, error):
     def work(text, *_):
         if text.startswith(interrupted):
@@ -64,7 +64,9 @@ def test_interrupted_example_keeps_only_a_half_migrated_vm(settings, interrupted
         exec(first_block("python"), {"print": work})
     with distjob.connect(settings) as jobs:
         left = [(job.job, job.alive) for job in jobs.status("vm-42").holders]
-    assert left == ([] if interrupted == "attach" else [("async migration out", False)])
+    is_refused = (interrupted, error) == ("start", OSError)
+    is_free = interrupted == "attach" or is_refused
+    assert left == ([] if is_free else [("async migration out", False)])
 
 
 def test_blocked_example_raises_the_error_shown(settings):

@@ -271,26 +271,22 @@ def test_cancelled_workflow_is_rolled_back_after_its_running_step(prepare):
 
 
 @third_tier
-@pytest.mark.parametrize("waits_for_thread", [True, False])
-def test_ctrl_c_of_the_worker_ends_no_step_before_its_thread(prepare, waits_for_thread):
+def test_ctrl_c_of_the_worker_ends_no_step_before_its_thread(prepare):
     engine = prepare(Temporal, "cancel")
     replace_in(engine.program, "TIMEOUT = 60", "TIMEOUT = 600")
     handler = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)"
     replace_in(engine.program, "    asyncio.run(", f"    {handler}; asyncio.run(")
-    if not waits_for_thread:
-        replace_in(engine.program, "await in_thread(", "await asyncio.to_thread(")
     start_with_rival(engine)
     engine.await_event("in resize")
     repeat = partial(engine.jobs.begin_step, VM, operation=engine.operation, step=2)
 
     engine.worker.send_signal(signal.SIGINT)
-    if waits_for_thread:
-        with pytest.raises(distjob.JobTimeout):
-            repeat(wait=3)
-        engine.note("disturbed")
+    with pytest.raises(distjob.JobTimeout):
+        repeat(wait=3)
+    engine.note("disturbed")
 
     with repeat(wait=PATIENCE):
-        assert engine.landed == (["stop", "resize"] if waits_for_thread else ["stop"])
+        assert engine.landed == ["stop", "resize"]
 
 
 @third_tier

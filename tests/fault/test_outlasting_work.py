@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 import distjob
+import distjob.aio
 from support import outlasting
 from support.outlasting.cases import CASES, CTRL_C, EVICTION, NORMAL, PATIENCE
+from support.recipes.program import replaced
 from support.services_guide import example
 from support.wait import until
 
@@ -21,7 +23,7 @@ pytestmark = pytest.mark.timeout(300)
 EARLY_GRANT = 1.0
 """Seconds in which a safe example gets the chance to end its job too early.
 
-No event marks a grant that rightly does not come. An unsafe form has as much time as it needs.
+No event marks a grant that rightly does not come. An unsafe one has as much time as it needs.
 """
 
 
@@ -81,22 +83,47 @@ def test_nothing_of_the_work_happens_after_the_next_grant(run, how):
 
 @pytest.mark.third_tier
 @pytest.mark.parametrize(("case", "how"), list(table()))
-def test_unsafe_form_goes_on_after_the_next_grant(run):
+def test_careless_form_goes_on_after_the_next_grant_unless_distjob_keeps_its_job(run, how):
     run, pool = run
-    at_grant, at_end = states_of_the_work(run, pool, run.made_unsafe(run.code()), PATIENCE)
-    assert at_grant != at_end
+    is_safe = how in run.kept_by_distjob
+    code = run.made_careless(run.code())
+    at_grant, at_end = states_of_the_work(run, pool, code, EARLY_GRANT if is_safe else PATIENCE)
+    assert (at_grant == at_end) == is_safe
 
 
-def test_thread_of_the_asyncio_guide_does_not_wait_for_the_default_executor():
-    """A call in that queue would start later, even after its job was lost."""
-    exec(example("asyncio", "def in_thread"), names := {"asyncio": asyncio})
-    is_called = threading.Event()
+@pytest.mark.parametrize("is_shielded", [True, False])
+def test_cancelled_caller_of_the_asyncio_example_commits_only_with_the_shield(
+    is_shielded, tmp_path
+):
+    code = example("asyncio", "def grow")
+    code = code if is_shielded else replaced(code, "asyncio.shield(task)", "task")
+    exec(code, names := {"asyncio": asyncio})
+    has_begun, may_finish, events = threading.Event(), threading.Event(), []
+
+    def grow_disk(_vm, _fence):
+        has_begun.set()
+        assert may_finish.wait(PATIENCE)
+        events.append("grown")
+        return 20
+
+    async def commit(vm, size):
+        await asyncio.sleep(0.05)
+        events.append(f"{vm} has {size} GiB")
 
     async def main():
-        loop = asyncio.get_running_loop()
-        loop.set_default_executor(ThreadPoolExecutor(1))
-        busy = loop.run_in_executor(None, is_called.wait, PATIENCE)
-        await names["in_thread"](is_called.set)
-        assert await busy
+        async with distjob.aio.connect({"sqlite": {"path": str(tmp_path / "jobs.db")}}) as jobs:
+            caller = asyncio.create_task(names["grow"](jobs, "vm-42", grow_disk, commit))
+            assert await asyncio.to_thread(has_begun.wait, PATIENCE)
+            caller.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await caller
+            assert await jobs.try_begin("vm-42", "modify") is None
+            may_finish.set()
+            async with jobs.begin("vm-42", "modify", wait=PATIENCE):
+                events.append("next job")
 
     asyncio.run(main())
+
+    committed = ["vm-42 has 20 GiB"] if is_shielded else []
+    assert events == ["grown", *committed, "next job"]
+    assert not names["running"]

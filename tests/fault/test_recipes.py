@@ -180,7 +180,7 @@ pool = ThreadPoolExecutor()
 
 
 def back_up(vm):
-    with jobs.begin_async(vm, "backup", on_owner_loss="orphan", on_error="detach"):
+    with jobs.begin_async(vm, "backup"):
         while not os.path.exists("copied"):
             time.sleep(0.01)
 

@@ -31,7 +31,7 @@ jobs = distjob.connect(sys.argv[1])
 HANGS = "with jobs.begin('web-1', 'modify', api='resize'): time.sleep(600)"
 WAITS = "jobs.begin('web-1', 'modify', api='attach-disk', wait=600).end()"
 BACKS_UP = """
-with jobs.begin_async('web-1', 'backup', api='nightly', on_owner_loss='orphan') as job:
+with jobs.begin_async('web-1', 'backup', api='nightly') as job:
     while not job.abort_requested:
         time.sleep(0.05)
 """

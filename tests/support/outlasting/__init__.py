@@ -6,7 +6,7 @@ The example runs in its own process, and its work pauses inside the job. A secon
 for the VM, and the example is interrupted. The second controller looks at the work as soon as it
 has its job. The test looks again when the work has certainly ended, and the two must be equal.
 
-Each case also has an unsafe form, for which they must differ.
+Each case also has a careless form. The two must differ for it, unless distjob itself keeps the job.
 
     probe.py   pauses the work, in the example's process
     cases.py   the table: one class for each example

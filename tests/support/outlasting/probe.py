@@ -94,6 +94,10 @@ async def interrupted(work):
         await work
 
 
+async def commit(*_):
+    note("committed")
+
+
 async def fail():
     await async_wait_for("interrupt")
     raise RuntimeError("another task has failed")

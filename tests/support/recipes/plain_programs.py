@@ -20,10 +20,22 @@ class PrintedSteps(Program):
     vm = "vm-1"
     steps: tuple[tuple[str, str], ...]
     """The name of each step, and words of the example's line before which it is done."""
+    sets_phase_first = False
 
     def __init__(self, scene):
         super().__init__(scene)
         self.log = scene.folder / "steps.log"
+
+    @classmethod
+    def points_for(cls, how, points):
+        """Without a phase, an error in the first nested job must be a refusal, as the guide says.
+
+        `BackupWithPhase` follows the guide's advice for a step that can fail after its change.
+        """
+        points = super().points_for(how, points)
+        if how == FAILURE and not cls.sets_phase_first:
+            return [point for point in points if point != f"after {cls.steps[0][0]}"]
+        return points
 
     def code(self):
         self.log.write_text("")
@@ -51,7 +63,11 @@ class ReadmeMigration(PrintedSteps):
     name = "README migration"
     sources = (("README.md", "copy the memory"),)
     vm = "vm-42"
-    steps = (("copy", 'print("copy the memory'), ("switch over", 'print("switch over'))
+    steps = (
+        ("start", 'print("start the migration'),
+        ("copy", 'print("copy the memory'),
+        ("switch over", 'print("switch over'),
+    )
 
 
 class SnapshotAndCopy(PrintedSteps):
@@ -60,10 +76,23 @@ class SnapshotAndCopy(PrintedSteps):
     steps = (("snapshot", 'print("snapshot:'), ("copy", "# Copy the snapshot here"))
 
 
+class BackupWithPhase(SnapshotAndCopy):
+    name = "async-jobs backup with a phase"
+    sets_phase_first = True
+
+    def code(self):
+        step = "instruments.step('snapshot')"
+        return replaced(super().code(), step, f"backup.set_phase('snapshot'); {step}")
+
+
 class MigrationWithMask(PrintedSteps):
     name = "async-jobs mask"
     sources = ((ASYNC_JOBS, "mask=mask"),)
-    steps = (("copy", '== "is granted"'), ("switch over", '== "must wait"'))
+    steps = (
+        ("start", 'print("start'),
+        ("copy", '== "is granted"'),
+        ("switch over", '== "must wait"'),
+    )
 
     def code(self):
         probe = find(ASYNC_JOBS, "def probe").text.partition("\nwith ")[0]
@@ -77,15 +106,15 @@ class MigrationWithMask(PrintedSteps):
 class HandOver(PrintedSteps):
     name = "async-jobs hand-over"
     sources = ((ASYNC_JOBS, "migration.detach()"),)
-    steps = (("migrate", 'set_phase("finish")'), ("finish", "assert adopted.phase"))
+    steps = (("migrate", 'print("start'), ("finish", 'print("resume'))
 
 
 class MigrationWithLimits(PrintedSteps):
     """One call starts a migration, but the hypervisor goes on if the caller is interrupted."""
 
     name = "limits migration"
-    sources = (("docs/howto/limits.md", 'print("migrate")'),)
-    steps = (("start", 'print("migrate")'), ("wait for the end", 'print("migrate")'))
+    sources = (("docs/howto/limits.md", "start the migration"),)
+    steps = (("start", 'print("start'), ("wait for the end", 'print("wait'))
 
 
 class GroupSnapshot(PrintedSteps):
@@ -93,6 +122,7 @@ class GroupSnapshot(PrintedSteps):
     sources = (("docs/howto/jobs.md", "snapshot db-1"),)
     vm = "app-1"
     begins = 'distjob.Client, "begin_many"'
+    sets_phase_first = True
     steps = (("app", 'print("snapshot app-1'), ("db", 'print("snapshot db-1'))
 
     def follow_advice(self):

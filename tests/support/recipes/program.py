@@ -71,7 +71,7 @@ class Program(Recipe):
         jobs = self.scene.jobs
         assert self.vm in [each.vm for each in jobs.orphans()], "no orphan is listed"
         assert not jobs.status(self.vm).long.on_hold, "the job is shown as a manual hold"
-        with pytest.raises(distjob.JobTimeout, match="adopt or discard it"):
+        with pytest.raises(distjob.JobTimeout, match="adopt it, or check the VM and then discard"):
             jobs.begin(self.vm, "modify", wait=0)
         # Without a handler, SIGTERM ends Python as abruptly as SIGKILL does.
         if how not in (SIGKILL, SIGTERM):

@@ -12,6 +12,7 @@ from support.recipes.recipe import NoRecipe
 RECIPES = [
     plain_programs.ReadmeMigration,
     plain_programs.SnapshotAndCopy,
+    plain_programs.BackupWithPhase,
     plain_programs.MigrationWithMask,
     plain_programs.HandOver,
     plain_programs.MigrationWithLimits,
@@ -44,7 +45,7 @@ NO_RECIPES = [
     NoRecipe("docs/howto/async-jobs.md", "wait_abort", "it reports the progress of one step"),
     NoRecipe("docs/howto/async-jobs.md", "jobs.orphans()", NO_WORK),
     NoRecipe("docs/howto/asyncio.md", "def resize", ONE_STEP),
-    NoRecipe("docs/howto/asyncio.md", "def in_thread", OUTLASTING),
+    NoRecipe("docs/howto/asyncio.md", "def grow", OUTLASTING),
     NoRecipe("docs/howto/asyncio.md", "def copy_disk", OUTLASTING),
     NoRecipe("docs/howto/coming-from.md", "old_lock", ONE_STEP),
     NoRecipe("docs/howto/engines.md", "resize-17", NO_WORK),

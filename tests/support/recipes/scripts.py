@@ -24,6 +24,8 @@ point "between the steps" || exit {code}
 rm unfinished; touch finished
 point "after the last step" || exit 1
 """
+TWO_STEPS_WITH_ROLLBACK = TWO_STEPS.replace("exit {code}", "{{ rm unfinished; exit {code}; }}")
+"""A command that is fit to run without ``--on-owner-loss orphan``."""
 KUBECTL = """#!/bin/sh
 if [ "$1" = create ]; then
     point "before create" || exit 1
@@ -71,7 +73,7 @@ class Proxmox(OnStub):
 
     def __init__(self, scene):
         super().__init__(scene)
-        scene.write("bin/vzdump", TWO_STEPS.format(code=255))
+        scene.write("bin/vzdump", TWO_STEPS_WITH_ROLLBACK.format(code=255))
 
 
 class KubeVirt(OnStub):
@@ -93,15 +95,17 @@ class ReadersScript(OnStub):
     def __init__(self, scene):
         super().__init__(scene)
         [script] = re.findall(r"-- \./(\S+)", self.line)
-        scene.write(script, TWO_STEPS.format(code=127))
+        stays_after_failure = " adopt " in self.line or "--on-owner-loss orphan" in self.line
+        steps = TWO_STEPS if stays_after_failure else TWO_STEPS_WITH_ROLLBACK
+        scene.write(script, steps.format(code=127))
         scene.variables["VM"] = self.vm
         limits = {"cluster/migrations": 5}
         scene.config.write_text(f'{scene.config.read_text()[:-1]}, "limits": {limits}}}')
 
     def start(self, *, time_limit=False):
         _, command, _vm, kind, *_ = shlex.split(self.line)
-        if command == "adopt":  # the job has the default policy, which ends it with its owner
-            lease = self.scene.jobs.begin_async(self.vm, kind.replace("-", " "))
+        if command == "adopt":  # the job must stay even if its first owner's policy was to end it
+            lease = self.scene.jobs.begin_async(self.vm, kind, on_owner_loss="release")
             lease.detach()
             self.scene.variables["TICKET"] = lease.ticket
         return super().start(time_limit=time_limit)

@@ -13,6 +13,7 @@ import distjob
 import distjob.aio
 from distjob.fencing import Guard
 from support.plugins.processes import started
+from support.recipes.program import replaced
 from support.services_guide import example
 
 pytestmark = pytest.mark.second_tier
@@ -55,7 +56,9 @@ def test_failed_script_keeps_the_vm_of_an_async_job_locked(guide, run, tmp_path,
     Path("copy-disk.sh").write_text("#!/bin/sh\nexit 1\n")
     Path("copy-disk.sh").chmod(0o755)
     code = example(guide, "os.killpg")
-    code = code.replace('begin(vm, "modify"', 'begin_async(vm, "backup", on_error="detach"')
+    code = replaced(code, 'begin(vm, "modify"', 'begin_async(vm, "backup"')
+    prefix = "await " if guide == "asyncio" else ""
+    code = replaced(code, "  process = ", f"  {prefix}lease.set_phase('copy')\n        process = ")
     names = {"asyncio": asyncio}
     exec(code, names)
 
