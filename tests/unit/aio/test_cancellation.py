@@ -197,7 +197,7 @@ async def enter_block(jobs: AsyncClient) -> None:
 
 
 async def run_async_job(jobs: AsyncClient) -> None:
-    async with jobs.begin_async("vm", AsyncJob.SAVE) as job:
+    async with jobs.begin_async("vm", AsyncJob.SAVE, on_owner_loss="release") as job:
         await job.set_phase("one")
         async with job.nested():
             pass
@@ -205,7 +205,7 @@ async def run_async_job(jobs: AsyncClient) -> None:
 
 
 async def request_abort(jobs: AsyncClient) -> None:
-    async with jobs.begin_async("vm", AsyncJob.SAVE):
+    async with jobs.begin_async("vm", AsyncJob.SAVE, on_owner_loss="release"):
         await jobs.abort("vm")
 
 

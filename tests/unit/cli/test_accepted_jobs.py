@@ -51,7 +51,8 @@ def test_command_takes_the_ticket_of_this_job_only(client, command):
         assert invoke(*command.split(), "vm", "--ticket", wrong).exit_code == 1
     assert client.status("vm").version == version
     result = invoke(*command.split(), "vm", "--ticket", ticket)
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert result.exit_code == 0
+    assert "check it now" in result.stderr if command == "discard" else result.stderr == ""
     assert "nightly (async backup)" in result.stdout
     assert client.status("vm").version != version
 

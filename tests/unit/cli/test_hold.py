@@ -50,7 +50,7 @@ def test_hold_blocks_jobs_until_it_is_discarded(
 def test_detached_maintenance_job_of_the_libvirt_wrapper_is_no_hold(client: Client) -> None:
     client.begin_async("vm", "maintenance", labels={"_exclusive": "yes"}).detach()
     assert [status.vm for status in client.orphans()] == ["vm"]
-    with pytest.raises(errors.JobTimeout, match="adopt or discard it"):
+    with pytest.raises(errors.JobTimeout, match="adopt it, or check the VM"):
         client.begin("vm", "modify", wait=0)
 
 

@@ -101,7 +101,8 @@ def test_command_takes_the_lasting_ticket_and_names_the_operation(client, ticket
     other = client.reserve("other", "maintenance", operation="other")
     assert invoke(*command.split(), "vm", "--ticket", other).exit_code == 1
     result = invoke(*command.split(), "vm", "--ticket", ticket)
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert result.exit_code == 0
+    assert "check it now" in result.stderr if command == "discard" else result.stderr == ""
     assert f"operation '{OPERATION}'" in result.stdout
     assert "detached" not in result.stdout
     if command == "abort":

@@ -157,12 +157,12 @@ def test_status_shows_phase_progress_abort_and_owner_of_an_async_job(config: Pat
         "progress 3/12 GiB, 25%",
         "asked to abort by",
         "disk full",
-        "on owner loss: orphan",
         "detached: ",
         " last owned by ",
         "allows query",
     ):
         assert note in table
+    assert "on owner loss" not in table  # the default is not shown
 
 
 def _rows(result: Result) -> list[dict[str, str]]:

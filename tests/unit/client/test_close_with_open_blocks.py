@@ -259,7 +259,11 @@ def test_block_is_not_entered_if_the_client_closes_just_after_the_check(stores, 
 def once(check):
     """Return a method that skips ``check`` at its first call."""
     calls = iter([lambda _: None])
-    return lambda self: next(calls, check)(self)
+
+    def method(self):
+        next(calls, check)(self)
+
+    return method
 
 
 def test_callback_can_wait_for_the_block_that_it_stops(stores):

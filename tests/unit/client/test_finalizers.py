@@ -119,7 +119,7 @@ def test_step_keeps_its_async_job_alive_and_lease_keeps_its_client_alive(
     server: MemoryServer, jobs: Client, other: Client
 ) -> None:
     """A step is a sync job that is nested in an async job."""
-    step = jobs.begin_async("vm", "backup").nested()
+    step = jobs.begin_async("vm", "backup", on_owner_loss="release").nested()
     lease = Client(MemoryStore(server)).begin("vm2", Job.MODIFY)
     gc.collect()
     step.check()

@@ -91,7 +91,7 @@ def test_every_begin_method_accepts_hold(manual_jobs: Client, manual_clock: Manu
         jobs.begin("a", "modify", hold=0.2),
         jobs.try_begin("b", "modify", hold=0.2),
         jobs.begin_agent("c", "query", hold=0.2),
-        jobs.begin_async("d", "save", hold=0.2),
+        jobs.begin_async("d", "save", on_owner_loss="release", hold=0.2),
         *jobs.begin_many({"e": "modify", "f": "query"}, hold=0.2).values(),
     ]
     async_job = jobs.begin_async("g", "backup")
@@ -147,7 +147,9 @@ def test_step_does_not_begin_after_the_hold_of_its_job_expired(
                 with pytest.raises(LeaseLost, match="the async backup has reached its hold limit"):
                     call.result(TIMEOUT)
             manual_clock.advance(MARGIN * 10.0)
-            until(lambda: jobs.status("vm").idle)
+            until(jobs.orphans)
+            jobs.discard("vm")
+            assert jobs.status("vm").idle
 
 
 def test_expired_hold_cancels_the_block_on_asyncio(

@@ -11,6 +11,7 @@ import pytest
 from distjob import Client, LeaseLost
 from distjob.aio import AsyncClient
 from distjob.testing.memory import AsyncMemoryStore, MemoryStore
+from support.wait import until
 
 
 class Stop(BaseException):
@@ -107,6 +108,7 @@ def test_outermost_or_last_block_can_detach(server, observer, overlap, begin, ou
 @both_apis
 def test_close_before_the_last_exit_keeps_the_job_and_its_permit(server, observer, overlap):
     overlap(server, detaching, OSError, Stop, lambda jobs, _: jobs.close())
+    until(observer.orphans)  # a closed client frees the job of a thread in the background
     assert [status.vm for status in observer.orphans()] == ["a"]
     assert [resource.name for resource in observer.resources()] == ["pool"]
 

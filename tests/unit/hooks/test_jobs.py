@@ -290,7 +290,7 @@ def test_discard_emits_evicted_with_the_cause(clients: Clients) -> None:
     holder_client, _ = clients.client("dead")
     b, listener = clients.client("b")
     keep(holder_client.begin_async("vm", "backup", on_owner_loss="orphan"))
-    keep(holder_client.begin_async("other", "backup"))
+    keep(holder_client.begin_async("other", "backup", on_owner_loss="release"))
     clients.end_session(holder_client)
     b.discard("vm")
     assert [event.how for event in listener.of_type(Evicted)] == ["orphaned", "force"]

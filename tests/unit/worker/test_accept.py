@@ -200,7 +200,7 @@ def test_job_that_is_adopted_and_ended_without_a_worker_has_an_outcome(settings,
     ticket = worker.accept(jobs, "vm", "backup")
     with distjob.connect(settings) as other:
         other.adopt("vm", "backup").detach()
-        with pytest.raises(ZeroDivisionError), other.adopt("vm", "backup"):
+        with pytest.raises(ZeroDivisionError), other.adopt("vm", "backup", on_error="end"):
             raise ZeroDivisionError
         other.begin_async("vm", "backup").end()  # a later job
     found = worker.outcome(jobs, "vm", ticket)
