@@ -246,7 +246,9 @@ def test_old_jobs_need_an_operator_unless_they_progress_or_block_nothing(
             jobs.begin_async("hold", "maintenance", api="held by eve").detach()
             copying = keep(jobs.begin_async("copying", "dump"))
             keep(copying.nested())
-            keep(dying.begin_async("dead", "backup")).set_progress(1, 4, "GiB")
+            keep(dying.begin_async("dead", "backup", on_owner_loss="release")).set_progress(
+                1, 4, "GiB"
+            )
             until(lambda: jobs.status("dead").long.progress)
             with ThreadPoolExecutor(1) as pool:
                 pool.submit(dying.begin, "silent", "modify", wait=600)

@@ -67,7 +67,10 @@ class Contender:
                 with job, self.occupy(job, "agent"):
                     job.check()
             case "async":
-                job = self.client.begin_async(vm, AsyncJob.BACKUP, wait=wait)
+                # No contender adopts an orphan.
+                job = self.client.begin_async(
+                    vm, AsyncJob.BACKUP, on_owner_loss="release", wait=wait
+                )
                 with job, self.occupy(job, "async"):
                     job.set_phase("copy")
                     with job.nested(wait=wait) as step, self.occupy(step, "sync"):

@@ -489,7 +489,7 @@ def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: Run
         (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 0", False),
         (("--async", "migration-out", "--on-owner-loss", "release"), "kill -KILL $$", False),
         (("--async", "backup", "--on-owner-loss", "orphan"), "kill -KILL $$", True),
-        (("--async", "backup"), "kill -KILL $$", False),
+        (("--async", "backup"), "kill -KILL $$", True),
         (("--async", "backup", "--on-owner-loss", "orphan"), KILL_WATCHDOG, True),
         (("--async", "migration-out"), KILL_WATCHDOG, True),
     ],
@@ -512,9 +512,9 @@ def test_orphaning_job_ends_if_the_command_cannot_be_started(harness: RunHarness
 
 
 @pytest.mark.parametrize("stop", ["abort", "hold", "signal", "eviction"])
-@pytest.mark.parametrize("policy", [(), ("--on-owner-loss", "orphan")], ids=["default", "orphan"])
-def test_stopped_command_is_reported_as_unfinished(harness: RunHarness, stop, policy) -> None:
-    options = ("--async", "backup", *policy, *(("--hold", "1") if stop == "hold" else ()))
+def test_stopped_command_is_reported_as_unfinished(harness: RunHarness, stop) -> None:
+    hold = ("--hold", "1") if stop == "hold" else ()
+    options = ("--async", "backup", "--on-owner-loss", "orphan", *hold)
     script = "trap 'exit 1' TERM; echo ready; while :; do sleep 0.1; done"
     run = harness.run("sh", "-c", script, options=options)
     run.stdout.readline()
@@ -529,18 +529,17 @@ def test_stopped_command_is_reported_as_unfinished(harness: RunHarness, stop, po
         job = client.status("vm").long
 
     assert "work may be unfinished" in last_line
-    assert last_line.endswith("use --on-owner-loss orphan") == (not policy)
-    assert (job is not None) == (bool(policy) and stop != "eviction")
+    assert (job is not None) == (stop != "eviction")
     assert job is None or last_line.endswith(f"distjob discard vm --ticket {job.ticket}")
 
 
 @pytest.mark.parametrize(
     ("options", "script"), [(("--async", "backup"), "exit 1"), (("--job", "modify"), "kill $$")]
 )
-def test_own_failure_or_a_sync_job_gets_no_advice_to_keep_the_vm(harness, options, script) -> None:
+def test_own_failure_or_a_sync_job_gets_no_advice_to_discard(harness, options, script) -> None:
     code, _, err = wait_for_exit(harness.run("sh", "-c", script, options=options))
     assert code != 0
-    assert "--on-owner-loss" not in err
+    assert "distjob discard" not in err
 
 
 def test_inner_run_names_the_enclosing_run_but_no_other_holder(harness: RunHarness) -> None:

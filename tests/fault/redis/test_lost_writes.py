@@ -439,7 +439,7 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     # An orphaning job stays in the record after its owner's session has ended.
     orphaning = partial(jobs.begin_async, kind=AsyncJob.BACKUP, on_owner_loss=OnOwnerLoss.ORPHAN)
     confirmed = keep(orphaning("confirmed"))
-    plain = keep(jobs.begin_async("plain", AsyncJob.BACKUP))
+    plain = keep(jobs.begin_async("plain", AsyncJob.BACKUP, on_owner_loss="release"))
     replica.link.stall()
     with pytest.raises(OutcomeUnknown, match="not confirmed"):
         orphaning("unconfirmed", wait=0.1)
