@@ -394,6 +394,7 @@ class Domain(Part):
         An exception detaches the block's async job once a call has changed the guest, or as
         `AsyncJobLease` describes. libvirt's work then continues, and the job stays until `adopt`
         or a discard, as after a crash. If an exception ends the job, that work is aborted first.
+        Queries, ``backupBegin``, ``abortJob`` and the settings of a migration are no such changes.
 
         With the lease of an async job in place of a type, the block runs under that job, and
         neither ends nor detaches it. Its first long call is resumed as after `adopt`. Only

@@ -92,6 +92,15 @@ class PlannedCall(NamedTuple):
         return self.needs.changes or (self.newer is not None and self.newer[1].changes)
 
     @property
+    def begins_work(self) -> bool:
+        """Whether a block is half done if an exception leaves it after this call has returned."""
+        if runs_in_background(self.needs.kind):  # a backup that fails leaves nothing to repair
+            return False
+        if self.needs.job in (Job.ABORT, Job.MIGRATION_OP):  # these only control libvirt's job
+            return False
+        return self.changes
+
+    @property
     def may_redefine(self) -> bool:
         """Whether the call may change the domain's persistent definition."""
         kinds = (AsyncJob.START, AsyncJob.SNAPSHOT, AsyncJob.MIGRATION_OUT)
