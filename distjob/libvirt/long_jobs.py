@@ -41,7 +41,13 @@ from distjob.libvirt.plan import Held, LongHeld, LongLease, abort_of
 from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runtime import Condition, Worker, result_of
 from distjob.protocol.state.held import OnError
-from distjob.rules.optional_formats.work_labels import CALL, evidence_in, has_call, own_labels
+from distjob.rules.optional_formats.work_labels import (
+    CALL,
+    CONTINUED,
+    evidence_in,
+    has_call,
+    own_labels,
+)
 
 _CAPTURES = ("virDomainSnapshotCreate", "virDomainBackupBegin")
 """The calls that capture a guest's disks at one point in time."""
@@ -102,7 +108,7 @@ class LongJob:
         try:
             # A poll before the fence would miss work that the former owner can still begin.
             await proxy.present_fence(self.settings, self.vm, held)
-            async with self._finishing(held), self._polling(held):
+            async with _continued(held), self._finishing(held), self._polling(held):
                 yield held
         except BaseException as error:
             is_stopped = is_interruption(error)
@@ -415,3 +421,21 @@ class LongJob:
         if progress is not None:
             await tracking.report_progress(self.settings.jobs, held, progress)
         return progress
+
+
+@asynccontextmanager
+async def _continued(held: LongHeld) -> AsyncIterator[None]:
+    """Keep a reconciliation from ending an adopted job whose block does not reach its end.
+
+    The orphan of a single call has no label for that. A job without a recorded call needs none.
+    """
+    lease, own = held.long, own_labels(held.long.labels)
+    if CONTINUED in own or CALL not in own or lease._held.on_error is OnError.END:  # noqa: SLF001
+        yield
+        return
+    await tracking.record(lease, own | {CONTINUED: "yes"})
+    yield
+    if monitor_of(held).state.resuming and not lease.ended:  # only the earlier call can remain
+        own = {key: value for key, value in own_labels(lease.labels).items() if key != CONTINUED}
+        with suppress(DistjobError):  # the end of the job reports a lost lease
+            await tracking.record(lease, own)
