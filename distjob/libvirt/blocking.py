@@ -272,8 +272,9 @@ class Domains:
         connections of many hosts at once.
 
         Only jobs that the wrapper or ``distjob run`` has begun are ended, and not those that a
-        worker will continue. Operators' holds are left alone too. A ``maintenance`` block, or a
-        block with a phase, may be half done. It is kept until it is adopted or discarded.
+        worker will continue. Operators' holds are left alone too. A block may be half done, so its
+        job is kept until it is adopted or discarded. With ``on_error="end"``, that applies only to
+        a ``maintenance`` block and to a block with a phase.
 
         Args:
             *conns: The ``libvirt.virConnect`` of each host to ask.

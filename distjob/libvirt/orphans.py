@@ -3,7 +3,8 @@
 Only a job that the wrapper or ``distjob run`` has begun for one process is ended here. Any other
 job stands for a request that a program has accepted, and that program decides when it is done.
 
-A block that may be half done although libvirt is idle is kept too; see `has_own_work`.
+A block may be half done although libvirt is idle, so its job is kept too. With ``on_error="end"``,
+`has_own_work` decides.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from distjob.rules.optional_formats.work_labels import (
     CONTINUED,
     EXCLUSIVE,
     OWNER,
+    RERUN,
     SOURCE_ID,
     SOURCE_STATE,
     TARGET_ID,
@@ -100,7 +102,8 @@ async def reconcile_vm(
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return True if job is None else None
-        if has_own_work(job.kind, job.labels, job.phase) and not job.abort:
+        is_kept = _is_continued(job) or has_own_work(job.kind, job.labels, job.phase)
+        if is_kept and not job.abort:
             return None  # there is nothing to end or to forward, so libvirt is not asked
         by_identity = await _by_identity(settings, conns)
         if await settings.runtime.call(_uses_monitor, by_identity.values(), vm):
@@ -220,7 +223,8 @@ async def _reconcile_one(
     if _is_continued(job):
         if worker is not None and (CALL in labels or job.abort):
             await _update(settings, vm, job, {CONTINUED: "yes"} | labels, worker)
-        return Orphan(vm, job, ended=False, reason=_FOR_A_WORKER)
+        is_block = labels.get(CONTINUED) == RERUN
+        return Orphan(vm, job, ended=False, reason=_HALF_DONE if is_block else _FOR_A_WORKER)
     try:
         placed = await placed_hosts(settings.jobs, vm)
     except RecordError as error:
