@@ -127,6 +127,15 @@ def test_crashed_job_with_a_phase_delays_the_start_if_it_is_kept(env, repeat, po
         assert repeat() == result
 
 
+@pytest.mark.parametrize(("kind", "result"), [("snapshot", "pending"), ("backup", "running")])
+def test_orphan_with_a_phase_delays_the_start_unless_it_is_a_backup(env, repeat, kind, result):
+    with Client(MemoryStore(env.server)) as owner:
+        lease = owner.begin_async(env.vm, kind)
+        lease.set_phase("copy")
+        crash(owner)
+        assert repeat() == result
+
+
 @pytest.mark.parametrize("spelling", ["name", "upper case", "digits"])
 def test_start_waits_for_a_hold_under_any_name_of_the_guest(env, repeat, spelling):
     names = {"name": env.raw.name(), "upper case": env.vm.upper(), "digits": uuid.UUID(env.vm).hex}
