@@ -91,9 +91,15 @@ class LongJob:
 
     def enter(self, *, in_block: bool) -> None:
         """Note that the call or the block of the job in `begun` starts."""
-        if self._own is not None and in_block:
+        if self._own is None:
+            return
+        if in_block:
             survives_stop = self._detaches(self._own, KeyboardInterrupt())
             monitor_of(self._own).state.enter_block(survives_stop=survives_stop)
+        else:
+            # A closed client need not keep the job of a single call: its orphan locks the VM too,
+            # and only an orphan gets its abort request forwarded once the lease is lost.
+            self._own.long._held.blocks = None  # noqa: SLF001
 
     @asynccontextmanager
     async def adopted(self, lease: LongLease, wait: float) -> AsyncIterator[LongHeld]:
