@@ -13,6 +13,7 @@ import pytest
 
 import distjob
 from distjob.placement.host import Host
+from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt import LibvirtEnv
 from support.wait import until
@@ -163,10 +164,14 @@ def place(env: LibvirtEnv, hosts: str) -> None:
 def crash_in_call(
     env: LibvirtEnv, guest: Guest, kind: str, call: str, *args: Any, **options: Any
 ) -> None:
-    """Leave the orphan of a controller that dies during a long call in a block."""
+    """Leave the orphan of a controller that dies during a long call in a block.
+
+    Unless ``options`` say otherwise, the block has ``on_error="end"``, so that a reconciliation may
+    end its orphan.
+    """
     jobs = distjob.Client(MemoryStore(env.server))
-    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), jobs.close
-    with pytest.raises(distjob.DistjobError), dom.job(kind, **options):
+    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), lambda: crash(jobs)
+    with pytest.raises(distjob.DistjobError), dom.job(kind, **{"on_error": "end"} | options):
         getattr(dom, call)(*args)
     guest.calls, guest.in_call = [], lambda: None
 
@@ -176,19 +181,23 @@ def owning(env: LibvirtEnv, me: Controller, dom: Any, how: str, kind: str) -> It
     """Open the block of an async job. Yield its `Held`.
 
     ``how`` is "block", "release" (a block with that policy), "adopt", "lease" (a block under an
-    adopted lease) or "call" (no block).
+    adopted lease) or "call" (no block). An adopted job has ``on_error="end"``, so that only
+    libvirt's work and interruptions keep it.
     """
     if how in ("adopt", "lease") and job_state(env) == "ended":
         env.jobs.begin_async(env.vm, kind, on_owner_loss="orphan").detach()
     if how == "call":
         yield None
     elif how == "lease":
-        with me.block(me.jobs.adopt(env.vm, kind)) as lease, me.block(dom.job(lease)) as held:
+        adoption = me.jobs.adopt(env.vm, kind, on_error="end")
+        with me.block(adoption) as lease, me.block(dom.job(lease)) as held:
+            yield held
+    elif how == "adopt":
+        with me.block(dom.adopt(kind, on_error="end")) as held:
             yield held
     else:
         policy = "release" if how == "release" else "orphan"
-        block = dom.adopt(kind) if how == "adopt" else dom.job(kind, on_owner_loss=policy)
-        with me.block(block) as held:
+        with me.block(dom.job(kind, on_owner_loss=policy)) as held:
             yield held
 
 

@@ -82,7 +82,7 @@ class Lab:
     def orphan(self, **options):
         """Start a migration and end its owner's session."""
         future = self.migrate(**options)
-        self.owner.do(self.owner.jobs.close())
+        self.owner.crash()
         assert self.job.left == "orphaned"
         return future
 

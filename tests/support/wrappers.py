@@ -13,6 +13,7 @@ from typing import Any
 
 import distjob
 import distjob.aio
+from distjob.testing import crash
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 
 APIS = ("blocking", "asyncio")
@@ -78,6 +79,17 @@ class Controller:
             self.do(manager.__aexit__(type(error), error, error.__traceback__))
             raise
         self.do(manager.__aexit__(None, None, None))
+
+    def crash(self) -> None:
+        """End the client's session, as if its process had died a TTL ago."""
+
+        async def on_loop() -> None:
+            await crash(self.jobs)
+
+        if self._loop is None:
+            crash(self.jobs)
+        else:
+            self.do(on_loop())
 
     def close(self) -> None:
         self.do(self.jobs.close())

@@ -15,6 +15,7 @@ import pytest
 
 import distjob
 from distjob import worker
+from distjob.testing import crash
 from distjob.testing.memory import MemoryServer, MemoryStore
 from support.fixtures.hosts import guest_xml
 from support.libvirt_lab import DISK, TIMEOUT
@@ -59,7 +60,7 @@ class Lab:
         """Make a call whose controller dies before it learns the result."""
         jobs, plain = distjob.Client(MemoryStore(self.server)), self.around
         domains = import_module("distjob.libvirt").Domains(jobs)
-        self.around = lambda invoke: (reaches_libvirt and invoke(), jobs.close())[0]
+        self.around = lambda invoke: (reaches_libvirt and invoke(), crash(jobs))[0]
         dom, job = domains.domain(self.raw), jobs.adopt(self.vm, KIND) if accepted else KIND
         with pytest.raises(distjob.DistjobError), dom.job(job):
             call(self, domains, dom)

@@ -65,12 +65,13 @@ def test_abort_reaches_an_adopted_migration_during_the_block(lab):
 @pytest.mark.second_tier
 def test_adopted_job_is_not_ended_while_libvirt_migrates(lab):
     migration, me = lab.orphan(), lab.me
-    with pytest.raises(KeyError), me.block(me.domains.domain(lab.guest).adopt("migration out")):
+    dom = me.domains.domain(lab.guest)
+    with pytest.raises(KeyError), me.block(dom.adopt("migration out", on_error="end")):
         raise KeyError
     assert lab.job.left == "detached"
 
     def adopt():
-        with me.block(me.domains.domain(lab.guest).adopt("migration out")):
+        with me.block(dom.adopt("migration out")):
             pass
         return lab.guest.isActive()
 
@@ -95,7 +96,8 @@ def test_call_that_waited_behind_a_migration_is_refused_on_the_source(lab):
 
 def test_store_error_in_a_block_detaches_its_backup_and_does_not_abort_it(lab):
     dom = lab.me.domains.domain(lab.guest)
-    with pytest.raises(distjob.BackendUnavailable), lab.me.block(dom.job("backup")):  # noqa: PT012
+    block = lab.me.block(dom.job("backup", on_error="end"))
+    with pytest.raises(distjob.BackendUnavailable), block:  # noqa: PT012
         lab.me.do(dom.backupBegin(BACKUP.format(name=lab.name), None))
         raise distjob.BackendUnavailable("the store is down")
     assert not lab.reconcile(lab.a)

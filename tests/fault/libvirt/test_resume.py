@@ -79,7 +79,7 @@ def crash_while_copying(lab):
     accept(lab)
     first = handle(lab, lab.owner)
     until(lambda: first.done() or copied(lab), TIMEOUT)
-    lab.owner.do(lab.owner.jobs.close())
+    lab.owner.crash()
     assert isinstance(first.exception(TIMEOUT), distjob.DistjobError)  # it has not waited
     assert copied(lab)
 
@@ -94,7 +94,7 @@ def test_next_owner_follows_the_transfer_and_an_abort_stops_it(lab):
     with pytest.raises(distjob.JobEvicted) as caught:
         second.result(TIMEOUT)
     assert caught.value.reason == "the target is full"
-    assert (lab.job, lab.guest.isActive(), copied(lab)) == (None, True, 0)
+    assert (lab.job.left, lab.guest.isActive(), copied(lab)) == ("detached", True, 0)
 
 
 def test_next_owner_starts_a_failed_transfer_again_and_a_third_follows_it_to_the_end(lab):
@@ -104,7 +104,7 @@ def test_next_owner_starts_a_failed_transfer_again_and_a_third_follows_it_to_the
     assert not lab.reconcile(lab.a)
     second = handle(lab, lab.me)
     until(lambda: second.done() or copied(lab), TIMEOUT)
-    lab.me.do(lab.me.jobs.close())
+    lab.me.crash()
     third = handle(lab, lab.controller())
     until(lambda: lab.job.alive, TIMEOUT)
     lab.guest.migrateSetMaxSpeed(10_000)
@@ -133,7 +133,7 @@ def test_job_of_virsh_is_noticed_and_never_aborted(lab):
             accept(lab)
             with pytest.raises(distjob.JobTimeout, match=r"\(migration out\) that was begun with"):
                 handle(lab, lab.me, wait=0).result(TIMEOUT)
-            accept(lab)
+            assert lab.job.left == "detached"
             waiting = handle(lab, lab.me)
             until(lambda: lab.job.alive, TIMEOUT)
             lab.jobs.abort(lab.vm)
@@ -184,6 +184,6 @@ def test_cancellation_leaves_only_a_transfer_that_can_go_on_under_a_detached_job
 
     assert asyncio.run(interrupt(on_owner_loss="release")) == (None, False)
     assert asyncio.run(interrupt(times_out=True)) == (None, False)
-    assert asyncio.run(interrupt(managed=True)) == ("detached", False)
+    assert asyncio.run(interrupt(managed=True, on_error="end")) == ("detached", False)
     assert lab.reconcile(lab.a)
     assert asyncio.run(interrupt()) == ("detached", True)

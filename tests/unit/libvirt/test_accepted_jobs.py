@@ -15,6 +15,7 @@ from distjob.rules.optional_formats.work_labels import (
     own_labels,
     with_own_labels,
 )
+from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 
 MINE = {"name": "n", "source": "s", "target": "t", "call": "c", "owner": "o"}
@@ -105,7 +106,7 @@ def test_orphan_with_the_labels_of_0_4_0_is_ended(env, me):
 
 
 @pytest.mark.parametrize("moment", ["before the call", "in the call", "after the call"])
-@pytest.mark.parametrize("begun_by", ["begin_async", "a block", "a block with on_error"])
+@pytest.mark.parametrize("begun_by", ["begin_async", "a block", "the crashed block"])
 def test_reconciliation_keeps_a_job_whose_worker_has_crashed(env, begun_by, moment):
     jobs = distjob.Client(MemoryStore(env.server))
     dom = type(env.domains)(jobs).domain(env.raw)
@@ -116,8 +117,8 @@ def test_reconciliation_keeps_a_job_whose_worker_has_crashed(env, begun_by, mome
         with env.dom.job("dump") as held:
             held.lease.detach()
     else:
-        block = dom.job("dump", on_error="detach")
-    env.raw.coreDump = lambda: moment == "in the call" and jobs.close()
+        block = dom.job("dump")
+    env.raw.coreDump = lambda: moment == "in the call" and crash(jobs)
     with pytest.raises(distjob.DistjobError), block:  # noqa: PT012
         if moment != "before the call":
             dom.coreDump()

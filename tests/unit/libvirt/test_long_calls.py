@@ -296,7 +296,7 @@ def test_exception_in_an_adoption_aborts_its_own_interrupted_call(env, guest):
 
     env.jobs.begin_async(env.vm, "dump").detach()
     caller, env.raw.jobStats, guest.in_call = threading.current_thread(), stop, guest.work
-    with suppress(KeyError), env.dom.adopt("dump"):
+    with suppress(KeyError), env.dom.adopt("dump", on_error="end"):
         with pytest.raises(Stop):
             env.dom.coreDump()
         raise KeyError

@@ -106,7 +106,7 @@ def test_exception_in_a_block_aborts_the_long_call_that_its_exit_waits_for(env, 
     env.raw.abortJob = aborted.set
 
     def blocking():
-        with ThreadPoolExecutor() as pool, env.dom.job("save"):
+        with ThreadPoolExecutor() as pool, env.dom.job("save", on_error="end"):
             pool.submit(copy_context().run, env.dom.managedSave)
             assert started.wait(30)
             raise KeyError
@@ -114,7 +114,7 @@ def test_exception_in_a_block_aborts_the_long_call_that_its_exit_waits_for(env, 
     async def in_task():
         async with env.async_domain() as dom:
             try:
-                async with dom.job("save"):
+                async with dom.job("save", on_error="end"):
                     task = asyncio.create_task(dom.managedSave())
                     assert await asyncio.to_thread(started.wait, 30)
                     raise KeyError
@@ -190,7 +190,7 @@ def test_interrupted_block_leaves_the_work_that_another_thread_waits_for(env, gu
 def test_exception_in_an_adoption_waits_for_the_call_of_another_thread(env, guest):
     env.jobs.begin_async(env.vm, "dump").detach()
     guest.in_call = guest.work
-    with ThreadPoolExecutor() as pool, suppress(KeyError), env.dom.adopt("dump"):
+    with ThreadPoolExecutor() as pool, suppress(KeyError), env.dom.adopt("dump", on_error="end"):
         call = pool.submit(copy_context().run, env.dom.coreDump)
         until(lambda: guest.working)
         guest.when_polled(guest.finish)

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from distjob import Client, DistjobError, JobTimeout
+from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt_guest import TARGET_URI, TIMEOUT, crash_in_call, job_state
 from support.libvirt_install import open_program
@@ -173,10 +174,10 @@ def test_reconciliation_keeps_that_the_next_owner_runs_the_block_again(env, gues
 
 
 def crash_in_block(env, guest, kind, phase, call, *args):
-    """Leave the orphan of a block that has set ``phase``, if any, and return its status."""
+    """Leave the orphan of a block that only its type or ``phase`` keeps, and return its status."""
     jobs = Client(MemoryStore(env.server))
-    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), jobs.close
-    with suppress(DistjobError), dom.job(kind) as held:
+    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), lambda: crash(jobs)
+    with suppress(DistjobError), dom.job(kind, on_error="end") as held:
         if phase:
             held.lease.set_phase(phase)
         getattr(dom, call)(*args)
@@ -204,7 +205,7 @@ def reconciliations(libvirt, monkeypatch):
 
 
 def test_timeout_leaves_an_unfinished_block_and_names_the_remedies(env, unfinished, program):
-    with pytest.raises(JobTimeout, match="adopt or discard"):
+    with pytest.raises(JobTimeout, match="adopt it, or check the VM and then discard it"):
         program.call(env.raw, "suspend")
     assert env.jobs.status(env.vm).long.ticket == unfinished.ticket
 
@@ -222,7 +223,7 @@ def test_call_forwards_an_abort_but_leaves_the_unfinished_block(env, guest, unfi
     guest.working = "coreDump"
     env.jobs.abort(env.vm)
     for _ in range(2):
-        with pytest.raises(JobTimeout, match="adopt or discard"):
+        with pytest.raises(JobTimeout, match="adopt it, or check the VM and then discard it"):
             program.call(env.raw, "suspend")
     assert (guest.calls, env.jobs.status(env.vm).long.phase) == (["abortJob"], unfinished.phase)
 
@@ -265,13 +266,13 @@ def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(
         if records[0][0].kind is statuses.VM:
             monkeypatch.setattr(statuses, "_build_statuses", build)
             held.lease.set_phase("copy")
-            jobs.close()
+            crash(jobs)
         return build(state, records)
 
     with (
         ThreadPoolExecutor() as pool,
         suppress(DistjobError),
-        type(env.domains)(jobs).domain(env.raw).job("dump") as held,
+        type(env.domains)(jobs).domain(env.raw).job("dump", on_error="end") as held,
     ):
         monkeypatch.setattr(statuses, "_build_statuses", crash_and_build)
         dom = type(env.domains)(env.jobs, wait=TIMEOUT).domain(env.raw)
@@ -290,7 +291,7 @@ def test_reconcile_and_sync_keep_and_report_an_unfinished_block(env, me, unfinis
 
 
 def test_stopped_maintenance_block_does_not_promise_that_sync_ends_it(env, caplog):
-    with pytest.raises(SystemExit), env.dom.job("maintenance"):
+    with pytest.raises(SystemExit), env.dom.job("maintenance", on_error="end"):
         raise SystemExit
     assert "only its next owner or 'distjob discard' ends it" in caplog.text
 

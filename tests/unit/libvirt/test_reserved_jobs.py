@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import distjob
+from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt_guest import crash_in_call, job_state
 
@@ -32,7 +33,7 @@ def test_vm_stays_reserved_after_blocks_that_return_or_raise(env, me, dom, guest
 def test_reconciliation_keeps_the_job_of_a_step_that_died_in_a_long_call(env, me, guest, kind):
     env.jobs.reserve(env.vm, kind, **OPERATION)
     jobs = distjob.Client(MemoryStore(env.server))
-    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), jobs.close
+    dom, guest.in_call = type(env.domains)(jobs).domain(guest.raw), lambda: crash(jobs)
     with (
         pytest.raises(distjob.DistjobError),
         jobs.begin_step(env.vm, **OPERATION, step=1) as job,

@@ -164,7 +164,8 @@ def test_refused_backup_is_done_only_with_its_target_and_new_statistics(env, me,
     text = "no disk named 'a'" if case == "other error" else "store 'f' for backup of 'a' exists"
     guest.in_call = Mock(side_effect=guest.libvirt.libvirtError(text))
     error = guest.libvirt.libvirtError if case == "failed" else OutcomeUnknown
-    with nullcontext() if case == "done" else pytest.raises(error), me.block(dom.adopt("backup")):
+    adoption = me.block(dom.adopt("backup", on_error="end"))
+    with nullcontext() if case == "done" else pytest.raises(error), adoption:
         assert me.do(dom.backupBegin("second" if case == "other arguments" else "first")) == 0
     assert job_state(env) == ("ended" if case in ("done", "failed") else "detached")
 
@@ -245,14 +246,15 @@ def test_migration_of_0_4_0_is_recognized_on_the_source_under_another_name(env, 
     assert guest.calls == []
 
 
-def test_save_that_had_returned_does_not_replace_the_next_owners_save(env, guest):
-    with env.dom.job("save") as held:
+@pytest.mark.parametrize(("on_error", "saves"), [(None, 1), ("end", 2)])
+def test_save_that_had_returned_is_repeated_only_with_on_error_end(env, guest, on_error, saves):
+    with env.dom.job("save", on_error=on_error) as held:
         env.dom.managedSave()
         held.lease.detach()
     guest.state = SAVED
     with env.dom.adopt("save"):
         env.dom.managedSave()
-    assert guest.calls == ["managedSave"] * 2
+    assert guest.calls == ["managedSave"] * saves
 
 
 @pytest.mark.parametrize("on_error", ["end", "detach"])
@@ -423,7 +425,7 @@ def test_other_libvirt_job_makes_the_call_time_out(env, me, dom, guest, *, has_e
     guest.when_polled(guest.finish)
     with (
         pytest.raises(JobTimeout, match="begun without distjob"),
-        me.block(me.jobs.adopt(env.vm, "dump")) as lease,
+        me.block(me.jobs.adopt(env.vm, "dump", on_error="end")) as lease,
         me.block(dom.job(lease, wait=0)),
     ):
         me.do(dom.coreDump())
@@ -543,9 +545,9 @@ def test_exception_keeps_a_handed_over_job_only_while_libvirt_works(
     env, me, dom, guest, *, working, job
 ):
     guest.working = working
-    with env.dom.job("dump") as held:
+    with env.dom.job("dump", on_error="end") as held:
         held.lease.detach()
-    with pytest.raises(KeyError), me.block(dom.adopt("dump")):
+    with pytest.raises(KeyError), me.block(dom.adopt("dump", on_error="end")):
         raise KeyError
     guest.finish()
     env.domains.reconcile(env.conn)

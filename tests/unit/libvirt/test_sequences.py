@@ -120,7 +120,7 @@ def crash_in_block(env, kind, **options):
 
 @pytest.mark.parametrize("kind", ["save", "snapshot"])
 def test_orphan_of_a_block_is_ended_only_by_its_own_host(env, me, libvirt, tmp_path, kind):
-    crash_in_block(env, kind)
+    crash_in_block(env, kind, on_error="end")
     (tmp_path / "other").mkdir()
     other = LibvirtEnv(libvirt, tmp_path / "other")
     with other.jobs:

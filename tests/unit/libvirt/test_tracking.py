@@ -49,7 +49,7 @@ def test_status_shows_the_progress_of_a_long_call(env, guest):
 
 def test_block_with_a_failed_call_can_still_be_reconciled(env, guest):
     guest.in_call = guest.fail
-    with suppress(Stop), env.dom.job("dump"):
+    with suppress(Stop), env.dom.job("dump", on_error="end"):
         with pytest.raises(guest.libvirt.libvirtError):
             env.dom.coreDump()
         raise Stop
@@ -59,7 +59,7 @@ def test_block_with_a_failed_call_can_still_be_reconciled(env, guest):
 def test_call_that_an_adopter_has_only_watched_can_still_be_reconciled(env, guest, caplog):
     crash_in_call(env, guest, "dump", "coreDump")
     guest.working = "coreDump"
-    with pytest.raises(KeyError), env.dom.adopt("dump"):
+    with pytest.raises(KeyError), env.dom.adopt("dump", on_error="end"):
         raise KeyError
     assert "Domains.reconcile ends it" in caplog.text
     guest.finish()

@@ -48,9 +48,9 @@ def make_busy(conn, domain, operation=0):
 
 
 def leave_orphan(env, kind, **labels):
-    """Close the client "crashed" in a block."""
+    """Close the client "crashed" in a block whose orphan a reconciliation may end."""
     jobs = distjob.Client(MemoryStore(env.server), controller="crashed")
-    block = type(env.domains)(jobs).domain(env.raw).job(kind)
+    block = type(env.domains)(jobs).domain(env.raw).job(kind, on_error="end")
     lease = block.__enter__().lease
     lease.set_labels({**lease.labels, **labels})
     jobs.close()
@@ -101,8 +101,8 @@ def test_call_behind_the_orphan_of_a_finished_migration_is_refused(env, me, libv
 
 
 @pytest.mark.parametrize("error", [Stop, distjob.BackendUnavailable])
-def test_interrupted_block_detaches_its_job_until_a_reconciliation(env, me, error):
-    with pytest.raises(error), me.block(me.domains.domain(env.raw).job("save")):
+def test_interrupted_block_with_on_error_end_stays_until_a_reconciliation(env, me, error):
+    with pytest.raises(error), me.block(me.domains.domain(env.raw).job("save", on_error="end")):
         raise error("between two calls")
     assert env.jobs.status(env.vm).long.left == "detached"
     assert [orphan.ended for orphan in env.domains.reconcile(env.conn)] == [True]
