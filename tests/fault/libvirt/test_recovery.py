@@ -83,7 +83,7 @@ def test_guest_of_an_unfinished_block_starts_only_after_an_adoption(lab, api, le
         raise Stop
     with (
         open_program(api, lab.server, lab.a, wait=1) as program,
-        pytest.raises(JobTimeout, match=f"{left}: adopt or discard"),
+        pytest.raises(JobTimeout, match=f"{left}: adopt it, or check the VM"),
     ):
         program.call(lab.guest, "create")
     assert not lab.guest.isActive()
@@ -91,3 +91,34 @@ def test_guest_of_an_unfinished_block_starts_only_after_an_adoption(lab, api, le
     with dom.adopt(kind) as held:
         assert held.lease.phase == phase
     assert dom.create() == 0
+
+
+def test_refused_first_call_frees_the_guest_and_a_refused_later_call_keeps_it(lab):
+    dom = lab.owner.domains.domain(lookup(lab))
+    with pytest.raises(lab.libvirt.libvirtError, match="already running"), dom.job("start"):
+        dom.create()
+    assert lab.jobs.list() == []
+    with pytest.raises(lab.libvirt.libvirtError, match="not running"), dom.job("start"):  # noqa: PT012
+        dom.destroy()
+        dom.suspend()
+    with open_program("threads", lab.server, lab.a) as program, pytest.raises(JobTimeout):
+        program.call(lab.guest, "create")
+    assert (lab.me.domains.reconcile(lab.a), lab.job.left) == ([], "detached")
+    dom = lab.me.domains.domain(lab.guest)
+    with dom.adopt("start"):
+        dom.create()
+    assert (lab.guest.isActive(), lab.jobs.list()) == (1, [])
+
+
+def test_failed_pull_backup_and_a_migration_beside_another_backup_free_the_guest(lab):
+    dom, backup = lab.owner.domains.domain(lookup(lab)), BACKUP.format(name=lab.name)
+    with pytest.raises(ConnectionError), dom.job("backup"):  # noqa: PT012
+        dom.backupBegin(backup, None)
+        dom.abortJob()
+        raise ConnectionError("the download has failed")
+    assert lab.jobs.list() == []
+    lab.guest.backupBegin(backup, None)  # without a job, as virsh does
+    target, unknown_flag = lab.daemons[1].uri("qemu").replace("qemu:", "qemu+unix:"), 1 << 30
+    with pytest.raises(lab.libvirt.libvirtError, match="flags"), dom.job("migration out"):
+        dom.migrateToURI3(target, {}, lab.libvirt.VIR_MIGRATE_PEER2PEER | unknown_flag)
+    assert (lab.guest.jobInfo()[0] != 0, lab.jobs.list()) == (True, [])
