@@ -56,7 +56,8 @@ def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, quick_folder, a
         me = stack.enter_context(closing(Controller(api, store)))
         raw = a.conn.createXML(guest_xml("web", ballast=a.ballast(12)))
         dom = me.domains.domain(libvirt.open(a.uri).lookupByName("web"))
-        with me.block(dom.job(KIND)):
+        on_error = "end" if how in ("call", "install") else None  # a single call ends no other job
+        with me.block(dom.job(KIND, on_error=on_error)):
             interruption = pool.submit(interrupt)
             with pytest.raises(libvirt.libvirtError) as raised:
                 migrate()
@@ -77,7 +78,7 @@ def test_recovery_reaches_libvirt_and_ends_the_job(hooked_hosts, quick_folder, a
                 recover()
         elif how == "call":
             wrong = {"migrate_uri": "bad://127.0.0.1"}, flags | libvirt.VIR_MIGRATE_POSTCOPY_RESUME
-            with pytest.raises(libvirt.libvirtError), me.block(dom.adopt(KIND)):
+            with pytest.raises(libvirt.libvirtError), me.block(dom.adopt(KIND, on_error="end")):
                 me.do(dom.migrateToURI3(b.uri, *wrong))
             recover()
         elif how == "install":
