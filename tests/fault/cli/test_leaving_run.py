@@ -16,6 +16,7 @@ from support.run_command import DISTJOB, RunHarness, wait_for_exit
 
 WORKS = "echo started; exec sleep 60"
 HANDLES_SIGTERM = "trap 'exit 143' TERM; sleep 60 & echo started; wait"
+OUTLASTS_THE_SCRIPT = f"(while kill -0 $$ 2> /dev/null; do sleep 0.01; done; {WORKS}) &"
 OPTIONS = {
     "default": (),
     "orphan": ("--on-owner-loss", "orphan"),
@@ -46,7 +47,7 @@ WAYS = {
     "dies of the time limit": Way("exec sleep 60", "hold", BY_DEFAULT),
     "loses its watchdog": Way("kill -KILL $PPID; sleep 60", None, BY_DEFAULT),
     "loses distjob run": Way(WORKS, "SIGKILL", BY_DEFAULT),
-    "has its background work stopped": Way("sleep 60 & echo started", "late abort", BY_DEFAULT),
+    "has its background work stopped": Way(OUTLASTS_THE_SCRIPT, "abort", BY_DEFAULT),
 }
 CASES = [
     pytest.param(
@@ -66,9 +67,7 @@ def stop(harness: RunHarness, process: subprocess.Popen[str], how: str | None) -
     if how in (None, "hold"):
         return
     assert process.stdout.readline() == "started\n"
-    if how == "late abort":
-        assert "the command has exited; holding the job" in process.stderr.readline()
-    if how.endswith("abort"):
+    if how == "abort":
         with harness.client() as jobs:
             jobs.abort("vm")
     else:

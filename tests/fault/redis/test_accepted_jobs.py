@@ -236,7 +236,7 @@ def test_unconfirmed_abort_of_a_parent_ends_it_and_its_jobs(
 
 
 def test_abort_of_a_job_that_ends_with_its_owner_needs_no_replica(ctl, stall_replica):
-    lease = ctl(ctl.jobs.begin_async, "vm", "backup")
+    lease = ctl(ctl.jobs.begin_async, "vm", "backup", on_owner_loss="release")
     stall_replica()
     ctl(ctl.jobs.abort, "vm")
     ctl(lease.end)

@@ -241,29 +241,18 @@ def test_block_of_a_thread_that_has_ended_keeps_nothing(stores):
     until(lambda: stores.locked() == [])
 
 
-def test_block_is_not_entered_if_the_client_closes_just_after_the_check(stores, monkeypatch):
+@pytest.mark.parametrize("begin", [BEGINS["sync"][0], BEGINS["many"][0]], ids=["one", "many"])
+def test_block_is_not_entered_if_the_client_closes_just_before(stores, monkeypatch, begin):
     jobs, enter = stores.blocking(), OpenBlocks.enter
-    lease, leases = jobs.begin("a", "modify"), jobs.begin_many({"b": "modify"})
+    lease = begin(jobs)
 
     def close_and_enter(blocks, caller):
         jobs.close()
         enter(blocks, caller)
 
     monkeypatch.setattr(OpenBlocks, "enter", close_and_enter)
-    monkeypatch.setattr(type(leases), "check", once(type(leases).check))
-    for each in (lease, leases):
-        with pytest.raises(LeaseLost), each:
-            pytest.fail("the block runs without its job")
-
-
-def once(check):
-    """Return a method that skips ``check`` at its first call."""
-    calls = iter([lambda _: None])
-
-    def method(self):
-        next(calls, check)(self)
-
-    return method
+    with pytest.raises(LeaseLost), lease:
+        pytest.fail("the block runs without its job")
 
 
 def test_callback_can_wait_for_the_block_that_it_stops(stores):

@@ -93,6 +93,11 @@ class Block:
         self.change()
         self.failing_call("suspend")
 
+    def change_without_a_reply(self):
+        self.guest.connected = False
+        self.failing_call("resume")
+        self.guest.connected = True
+
     def agent_call(self):
         self.env.raw.fsFreeze = lambda: 0
         self.call("fsFreeze")
@@ -132,6 +137,7 @@ POINTS = [
     Point(Block.stopped_pull_backup, has_begun=False, kind="backup"),
     Point(Block.change, has_begun=True),
     Point(Block.change_and_refused_call, has_begun=True),
+    Point(Block.change_without_a_reply, has_begun=True),
     Point(Block.agent_call, has_begun=True),
     Point(Block.inner_block, has_begun=True),
     Point(Block.change_in_a_failed_inner_block, has_begun=True),
