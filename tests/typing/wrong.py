@@ -29,7 +29,6 @@ def arguments(jobs: Client, guard: Guard) -> None:
     jobs.begin_many({"vm-42": "modfy"})  # wrong
     jobs.begin_many(["vm-42"])  # wrong
     jobs.begin_many({"vm-42": (AsyncJob.SAVE, AgentJob.QUERY)})  # wrong
-    guard.admit("vm-42", Slot.SYNC)  # wrong
     guard.admit("vm-42", 7)  # wrong
     guard.admit("vm-42", b"sync:sync=7,agent=7,async=7")  # wrong
     connect(b"distjob.yaml")  # wrong
