@@ -94,8 +94,12 @@ class Block:
         self.failing_call("suspend")
 
     def change_without_a_reply(self):
-        self.guest.connected = False
-        self.failing_call("resume")
+        def lose_the_connection():
+            self.guest.connected = False
+            self.guest.fail("INTERNAL_ERROR")
+
+        self.env.raw.suspend = lose_the_connection
+        self.failing_call("suspend")
         self.guest.connected = True
 
     def agent_call(self):
