@@ -1,7 +1,4 @@
-"""Identify the thread or task that opens a ``with`` block, or that closes a client.
-
-A caller keeps neither its thread nor its task alive, nor the leases in their frames.
-"""
+"""Identify the thread that opens a ``with`` block, and find out whether it has ended."""
 
 from __future__ import annotations
 
@@ -30,6 +27,11 @@ class ThreadCaller(NamedTuple):
         if (token := getattr(_local, "token", None)) is None:
             token = _local.token = _Token()
         return cls(threading.get_ident(), weakref.ref(token))
+
+    @staticmethod
+    def end_current() -> None:
+        """Let the calling thread count as ended, because it only runs exit handlers."""
+        _local.token = None
 
     @property
     def is_running(self) -> bool:

@@ -214,10 +214,14 @@ class PermitSet:
         """End a job that its caller has not got yet, and a permit unless a job may remain."""
         if held.dependency is self:
             return self.beginning
-        jobs = tuple(self.unconfirmed)
-        return not any(
-            job.may_orphan or (job.detaches if job.ended else job.must_detach) for job in jobs
-        )
+        return not any(map(_may_remain, tuple(self.unconfirmed)))
+
+
+def _may_remain(job: HeldJob) -> bool:
+    """Return whether an async job may outlive its closing client."""
+    if job.ended:
+        return job.may_orphan or job.detaches
+    return job.must_detach or (job.may_orphan and not job.is_left)
 
 
 def _deadline_of(permit: HeldJob) -> float:

@@ -7,11 +7,12 @@ point and each option. tests/fault/cli/test_leaving_run.py has those of the comm
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import closing, suppress
 
 import pytest
 
-from distjob import BackendUnavailable, BadRequest, DistjobError, JobTimeout
+from distjob import BackendUnavailable, BadRequest, Client, DistjobError, JobCancelled, JobTimeout
 from support.wait import until
 from tools.replay import EVENT_TIMEOUT
 
@@ -222,6 +223,17 @@ def test_time_limit_keeps_the_vm(clients, entry):
     until(lambda: job.lost)
     owner.close()
     assert not is_free(other, "vm")
+
+
+@pytest.mark.parametrize(("point", "free"), [(nothing, True), (change_made, False)])
+def test_cancelled_wait_for_a_nested_job_counts_as_its_timeout(open_store, point, free):
+    cancel = threading.Event()
+    cancel.set()
+    with Client(open_store(), ttl=TTL) as jobs:
+        with suppress(JobCancelled), jobs.begin_async("vm", KIND) as job:
+            point(job, jobs)
+            job.nested(cancel=cancel)
+        assert is_free(jobs, "vm") == free
 
 
 def test_waiter_is_told_to_check_the_vm_before_a_discard(clients):

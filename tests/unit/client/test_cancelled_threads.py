@@ -131,6 +131,40 @@ def test_async_job_is_detached_after_the_thread_of_its_first_change(cancel):
     run(scenario)
 
 
+@pytest.mark.parametrize(
+    ("cancel", "left"),
+    [
+        (cancelled_in_a_child_task, []),
+        (timed_out_inside, []),
+        (cancelled_from_outside, [("async backup", "detached"), ("shared", "orphaned")]),
+    ],
+)
+def test_close_before_the_thread_returns_keeps_the_result_of_the_block(cancel, left):
+    async def scenario(jobs, other, change):
+        await cancel(jobs.begin_async("vm", "backup", limits={"pool": 1}), change)
+        await jobs.close()
+        change.finish.set()
+        await until_holders(other, left)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("phase", "left"), [("", []), ("copy", ["vm"])])
+def test_deadline_that_ends_the_wait_for_the_first_nested_job_frees_the_vm(phase, left):
+    async def scenario(jobs, other, _change):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout, jobs.begin_async("vm", "backup") as job:
+                if phase:
+                    await job.set_phase(phase)
+                query = await other.begin("vm", "query")
+                timeout.reschedule(0)
+                await job.nested()
+        await query.end()
+        assert [status.vm for status in await other.orphans()] == left
+
+    run(scenario)
+
+
 def test_call_that_is_still_awaited_or_has_returned_keeps_no_job():
     async def scenario(jobs, other, change):
         with suppress(ValueError):

@@ -1,4 +1,4 @@
-"""A closed client keeps the jobs under which other threads or tasks still work, and only those.
+"""A closed client keeps the jobs under which threads or tasks still work, and only those.
 
 tests/contract/test_open_blocks.py shows on each store that the session is renewed meanwhile.
 """
@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
-from distjob import BadRequest, Client, ClientClosed, DistjobError, LeaseLost, NotOwner, connect
+from distjob import Client, ClientClosed, DistjobError, LeaseLost, NotOwner, connect
 from distjob._clients.base import OpenBlocks
 from distjob.aio import AsyncClient
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
@@ -116,9 +117,8 @@ def test_job_of_another_thread_stays_until_its_block_is_left(stores, begin, name
     jobs = stores.blocking()
     block = Block(lambda: begin(jobs))
     without_block = jobs.begin("without a block", "modify")
-    with suppress(ClientClosed), jobs.begin("own", "modify"):
-        jobs.close()
-        assert stores.locked() == locked
+    jobs.close()
+    assert stores.locked() == locked
     jobs.close()  # a second close does not wait either
 
     assert block.lease.lost
@@ -142,10 +142,8 @@ def test_job_of_another_task_stays_until_its_block_is_left(stores, begin, names,
         async with stores.asyncio() as jobs:
             working = asyncio.create_task(work(jobs))
             await entered.wait()
-            with suppress(ClientClosed):
-                async with jobs.begin("own", "modify"):
-                    await jobs.close()
-                    assert stores.locked() == locked
+            await jobs.close()
+            assert stores.locked() == locked
         assert stores.locked() == locked  # after a second close, which has not waited either
         may_exit.set()
         with pytest.raises((ClientClosed, LeaseLost)):
@@ -346,23 +344,55 @@ def test_close_after_the_tasks_were_cancelled_is_silent(stores, caplog):
     assert caplog.text == ""
 
 
-def test_close_that_a_thread_completes_does_not_name_the_callers_own_job(caplog):
-    """A hook interrupts a call of its client, as a signal handler does."""
+def test_close_in_a_signal_handler_keeps_the_job_of_the_interrupted_block(stores):
+    jobs = stores.blocking()
+    previous = signal.signal(signal.SIGUSR1, lambda *_: jobs.close())
+    try:
+        with suppress(ClientClosed), jobs.begin("a", "modify") as lease:
+            signal.raise_signal(signal.SIGUSR1)
+            assert lease.lost
+            assert stores.locked() == ["a"]
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    until(lambda: stores.locked() == [])
 
-    def hook(event):
-        if getattr(event, "vm", None) == "closes":
-            with suppress(BadRequest):  # in a background thread
-                jobs.close()
 
-    jobs = Client(MemoryStore(MemoryServer()), hooks=[hook])
-    with suppress(ClientClosed), jobs.begin("own", "modify") as lease:
-        with suppress(ClientClosed):
-            jobs.begin("closes", "modify").end()
-        until(lambda: lease.lost)
-    jobs.close()
-    until(lambda: "distjob-close" not in [thread.name for thread in threading.enumerate()])
+def test_close_in_a_cancelled_block_does_not_wait_for_that_block(stores):
+    async def work(jobs, entered):
+        async with jobs.begin("a", "modify"):
+            entered.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await jobs.close()
+                seen.append(stores.locked())
 
-    assert open_blocks(caplog) == []
+    async def main():
+        task = asyncio.create_task(work(await stores.asyncio(), entered := asyncio.Event()))
+        await entered.wait()
+        for other in asyncio.all_tasks() - {asyncio.current_task(), task}:
+            other.cancel()
+        task.cancel()
+        await asyncio.wait([task])
+        await until_async(lambda: len(asyncio.all_tasks()) == 1)
+
+    seen = []
+    asyncio.run(main())
+    assert (seen, stores.locked()) == ([["a"]], [])
+
+
+def test_close_that_cannot_start_a_thread_leaves_the_job_to_expire(stores, monkeypatch, caplog):
+    def refuse(_thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    jobs = stores.blocking()
+    block = Block(lambda: jobs.begin("a", "modify"))
+    with monkeypatch.context() as patch:
+        patch.setattr("distjob.drivers.blocking.start_thread", refuse)
+        jobs.close()
+    block.leave()
+    assert stores.locked() == ["a"]
+    assert "expire after the TTL" in caplog.text
 
 
 @pytest.mark.parametrize("close", ["jobs.close()", ""], ids=["closed", "open"])
@@ -383,7 +413,7 @@ def work():
 
 threading.Thread(target=work, daemon={daemon}).start()
 entered.wait()
-without_block = jobs.begin("b", "modify")
+never_left = jobs.begin("b", "modify").__enter__()
 {close}
 """)
     assert ("still work on VM 'a'" in done.stderr) == bool(daemon or close)

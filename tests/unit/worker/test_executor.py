@@ -97,7 +97,7 @@ def test_close_after_a_second_cancellation_keeps_the_job_of_a_running_handler(
         runner.get_loop().call_later(0.1, finish)  # after the runner has cancelled all tasks
     assert states == [False, False]
     assert jobs.status("vm").long.awaits_worker
-    assert "other threads or tasks still work on VM 'vm'" in caplog.text
+    assert "threads or tasks still work on VM 'vm'" in caplog.text
 
 
 def test_close_after_a_second_ctrl_c_keeps_the_job_of_a_running_handler(
