@@ -390,5 +390,6 @@ def test_discard_ends_a_job_only_after_its_owner_died(
     assert re.search(
         rf"discarded: async backup of .*pid {owner.process.pid}.*token {owner.token}", out
     )
-    assert err == "", "the discarded job is reported only on stdout"
+    [advice] = err.splitlines()  # the discarded job is reported only on stdout
+    assert advice.endswith("If you have not checked the VM, check it now")
     assert jobs.list() == []

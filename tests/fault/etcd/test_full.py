@@ -185,7 +185,7 @@ def test_full_server_refuses_at_once_and_lets_the_client_close(
 ) -> None:
     with new_client() as other, new_client() as client:
         alone = client.begin("vm-1", Job.MODIFY)
-        backup = client.begin_async("vm-2", "backup")
+        backup = client.begin_async("vm-2", "backup", on_owner_loss="release")
         step = backup.nested()
         other_reader = other.acquire("template", shared=True)
         reader = client.acquire("template", shared=True)
