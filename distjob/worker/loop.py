@@ -172,7 +172,7 @@ class Worker:
             if names := sorted(self._running.copy().values()):
                 log.warning(
                     "the handlers for %s have not stopped within %g s. Their jobs stay held until"
-                    " they return, or the client is closed",
+                    " they return",
                     ", ".join(map(repr, names)),
                     STOP_WAIT,
                 )
