@@ -143,6 +143,7 @@ def test_close_before_the_thread_returns_keeps_the_result_of_the_block(cancel, l
     async def scenario(jobs, other, change):
         await cancel(jobs.begin_async("vm", "backup", limits={"pool": 1}), change)
         await jobs.close()
+        assert await holders(other) == [("async backup", ""), ("shared", "")]
         change.finish.set()
         await until_holders(other, left)
 

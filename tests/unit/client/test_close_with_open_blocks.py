@@ -198,6 +198,40 @@ def test_waiters_of_a_closed_client_leave_the_queue_of_a_kept_vm(stores):
     block.leave()
 
 
+def test_begin_that_commits_after_the_close_is_withdrawn(monkeypatch):
+    """The session is still open, so the store accepts that commit."""
+    stores, sent, may_commit = Stores(has_shards=False), threading.Event(), threading.Event()
+    jobs = stores.blocking()
+    block, commit = Block(lambda: jobs.begin("a", "modify")), jobs._store.commit
+
+    def late_commit(*args):
+        if not sent.is_set():
+            sent.set()
+            may_commit.wait(EVENT_TIMEOUT)
+        return commit(*args)
+
+    monkeypatch.setattr(jobs._store, "commit", late_commit)
+    with stores.other, ThreadPoolExecutor(1) as pool:
+        beginning = pool.submit(jobs.begin, "b", "modify")
+        assert sent.wait(EVENT_TIMEOUT)
+        jobs.close()
+        may_commit.set()
+        assert isinstance(beginning.exception(), ClientClosed)
+        until(lambda: stores.locked() == ["a"])
+        block.leave()
+        until(lambda: jobs._state.store_closed)
+
+
+def test_unused_job_that_is_dropped_just_before_the_close_leaves_no_orphan(stores):
+    async def main():
+        async with stores.asyncio() as jobs:
+            with pytest.warns(ResourceWarning):
+                await jobs.begin_async("a", "backup")
+
+    asyncio.run(main())
+    assert stores.other.list() == []
+
+
 def test_many_jobs_without_a_block_are_freed_at_once(stores):
     jobs = stores.blocking()
     block = Block(lambda: jobs.begin("a", "modify"))
