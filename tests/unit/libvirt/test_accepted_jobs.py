@@ -122,7 +122,7 @@ def test_reconciliation_keeps_a_job_whose_worker_has_crashed(env, begun_by, mome
     with pytest.raises(distjob.DistjobError), block:  # noqa: PT012
         if moment != "before the call":
             dom.coreDump()
-        jobs.close()
+        crash(jobs)
     assert env.jobs.status(env.vm).long.left == "orphaned"
     assert is_kept(env)
 

@@ -229,6 +229,8 @@ def test_vm_is_free_unless_its_block_may_be_half_done(
             me.crash()
         elif error:
             raise error
+    if way == "close":  # the client frees the job of an open block in the background
+        until(lambda: me.jobs._state.store_closed, TIMEOUT)
     assert is_free() == frees_vm(entry, point, way)
 
 
@@ -274,6 +276,7 @@ def test_adoption_that_ends_before_the_earlier_call_leaves_it_to_a_reconciliatio
     orphan_a_single_call(env, guest, MIGRATION)
     guest.working = "migrateToURI"
     copy.state, copy.working = guest.state, guest.working
+    copy.raw.abortJob = lambda: copy.fail("OPERATION_INVALID")  # as for any incoming migration
     with me.block(me.domains.domain(copy.raw).adopt(MIGRATION)):
         env.jobs.abort(env.vm)  # only the source can forward it
     assert [orphan.ended for orphan in env.domains.reconcile(env.conn)] == [False]

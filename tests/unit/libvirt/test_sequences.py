@@ -9,6 +9,7 @@ import pytest
 
 import distjob
 from distjob import BadRequest, JobTimeout
+from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt import DOMAIN, LibvirtEnv
 from support.wait import until
@@ -109,12 +110,12 @@ def test_abort_that_libvirts_client_holds_back_is_sent_with_an_extra_call(env, m
 
 
 def crash_in_block(env, kind, **options):
-    """Close a client while it holds a block's job."""
+    """Crash a client while it holds a block's job."""
     jobs = distjob.Client(MemoryStore(env.server))
     block = type(env.domains)(jobs).domain(env.raw).job(kind, **options)
     block.__enter__()
-    jobs.close()
-    with pytest.raises(distjob.ClientClosed):
+    crash(jobs)
+    with pytest.raises(distjob.LeaseLost):
         block.__exit__(None, None, None)
 
 
@@ -154,9 +155,9 @@ def test_holds_handovers_and_other_work_are_not_reconciled(env, me):
     env.jobs.begin_async(env.vm, "maintenance", on_owner_loss="orphan").detach()
     jobs = distjob.Client(MemoryStore(env.server))
     dom = type(env.domains)(jobs).domain(env.raw)
-    with pytest.raises(distjob.ClientClosed), dom.adopt("maintenance"):  # noqa: PT012
+    with pytest.raises(distjob.LeaseLost), dom.adopt("maintenance"):  # noqa: PT012
         dom.create()  # the hold's owner starts the guest, and then crashes
-        jobs.close()
+        crash(jobs)
     assert is_left_alone()
 
 

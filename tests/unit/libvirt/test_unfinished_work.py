@@ -12,6 +12,7 @@ from importlib import import_module
 import pytest
 
 import distjob
+from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt import DOMAIN, LibvirtEnv
 from support.libvirt_guest import Stop
@@ -53,8 +54,8 @@ def leave_orphan(env, kind, **labels):
     block = type(env.domains)(jobs).domain(env.raw).job(kind, on_error="end")
     lease = block.__enter__().lease
     lease.set_labels({**lease.labels, **labels})
-    jobs.close()
-    with pytest.raises(distjob.ClientClosed):
+    crash(jobs)
+    with pytest.raises(distjob.LeaseLost):
         block.__exit__(None, None, None)
 
 
