@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from distjob import LeaseLost
 from distjob.aio import AsyncClient, connect
 from distjob.backend.tasks import Tasks
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
@@ -162,6 +163,19 @@ def test_deadline_that_ends_the_wait_for_the_first_nested_job_frees_the_vm(phase
                 await job.nested()
         await query.end()
         assert [status.vm for status in await other.orphans()] == left
+
+    run(scenario)
+
+
+def test_close_orphans_a_job_whose_lease_has_entered_a_second_block():
+    async def scenario(jobs, other, change):
+        job = await jobs.begin_async("vm", "backup")
+        await cancelled_in_a_child_task(job, change)
+        with suppress(LeaseLost):
+            async with job:
+                await jobs.close()
+        change.finish.set()
+        await until_holders(other, [("async backup", "orphaned")])
 
     run(scenario)
 
