@@ -6,7 +6,7 @@
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod
 
-# Reject any other store, and this one if it has lost its data. To get the value, run `distjob init` once
+# Refuses any other store. To create the namespace and get the value, run `distjob init` once
 # with this key commented out. Then write its output here, or into the variable.
 store_id: ${DISTJOB_STORE_ID}
 

@@ -1,6 +1,7 @@
 # One etcd for distjob, reachable from this host only. The tests use this file too.
 #
 #   docker compose -f deploy/etcd/compose.yaml up -d      then: etcd: {endpoints: ["localhost:2379"]}
+#   distjob init --config distjob.yaml      once, after you have written the settings
 #
 # Expose it to other hosts only with TLS (--cert-file, --key-file, --client-cert-auth). Revisions
 # are compacted after an hour; distjob does not need older ones.

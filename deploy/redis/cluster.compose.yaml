@@ -2,6 +2,7 @@
 # The tests use this file too.
 #
 #   docker compose -f deploy/redis/cluster.compose.yaml up -d
+#   distjob init --config distjob.yaml      once, after you have written the settings
 #
 # On Linux, where the host can reach container addresses, the nodes are at 198.18.237.11 to .16,
 # port 6379. That range is reserved for tests; set DISTJOB_REDIS_NET to three octets to use another.

@@ -1,6 +1,7 @@
 # One Redis for distjob, reachable from this host only. The tests use this file too.
 #
 #   docker compose -f deploy/redis/compose.yaml up -d      then: redis: {url: "redis://localhost:6379/0"}
+#   distjob init --config distjob.yaml      once, after you have written the settings
 #
 # It needs no password. To serve other hosts, use the files in production/ instead.
 # Redis syncs each begin and end to disk before it replies. `appendfsync everysec` is faster, but a

@@ -6,7 +6,7 @@
 # Controllers in the same namespace share jobs. Namespaces are independent of each other.
 namespace: prod
 
-# Refuses any other store, and one that has lost its data. To get the value, run `distjob init` once
+# Refuses any other store. To create the namespace and get the value, run `distjob init` once
 # with this key commented out. Then write its output here, or into the variable.
 store_id: ${DISTJOB_STORE_ID}
 

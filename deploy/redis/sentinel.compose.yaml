@@ -2,6 +2,7 @@
 # The tests use this file too.
 #
 #   docker compose -f deploy/redis/sentinel.compose.yaml up -d
+#   distjob init --config distjob.yaml      once, after you have written the settings
 #
 # On Linux, where the host can reach container addresses, the Sentinels are at 198.18.235.21, .22
 # and .23, port 26379, and the primary's name is "distjob". That range is reserved for tests; set

@@ -1,6 +1,7 @@
 # Three ZooKeeper nodes on one host, for trying out failover. The tests use this file too.
 #
 #   docker compose -f deploy/zookeeper/cluster.compose.yaml up -d
+#   distjob init --config distjob.yaml      once, after you have written the settings
 #
 # Then, on Linux, where the host can reach containers by their addresses, use:
 #

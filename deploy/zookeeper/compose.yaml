@@ -1,6 +1,7 @@
 # One ZooKeeper for distjob, reachable from this host only. The tests use this file too.
 #
 #   docker compose -f deploy/zookeeper/compose.yaml up -d      then: zookeeper: {hosts: "localhost:2181"}
+#   distjob init --config distjob.yaml      once, after you have written the settings
 #
 # The server limits a session timeout to between two ticks and maxSessionTimeout. distjob needs no
 # four-letter commands; srvr is enabled for health checks.

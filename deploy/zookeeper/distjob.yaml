@@ -6,7 +6,7 @@
 # Controllers in one namespace share jobs. Namespaces are isolated from each other.
 namespace: prod
 
-# Reject any other store, and this one if it has lost its data. `distjob init` prints the value.
+# Run `distjob init` once to create the namespace. Set its output here to reject any other store.
 # store_id: ${DISTJOB_STORE_ID}
 
 # The name shown with the pid for this controller's jobs and requests. Default: the host name.

@@ -23,7 +23,6 @@ resumes.py      the agent's decisions, without I/O
 copies.py       what the agent knows about each QEMU process
 markers.py      what the lock driver knows about each QEMU process
 daemons.py      find and name the libvirt daemons of this machine
-unpinned.py     the warning about a missing ``store_id``, with the command that sets it
 processes.py    whether a guest's QEMU process lives, whatever libvirt says
 stopped.py      release the claims of ended guests while the daemon is stopped
 setup.py        install a host, or remove the installation

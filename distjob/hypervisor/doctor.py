@@ -35,7 +35,6 @@ from distjob.hypervisor.setup import (
     may_be_private,
     uses_store,
 )
-from distjob.hypervisor.unpinned import RISK, unpinned_warning
 from distjob.placement.conflicts import WHEN_TO_DESTROY
 from distjob.placement.host import Host
 
@@ -123,17 +122,6 @@ def check_claims(settings: HostSettings, store: Settings) -> Iterator[Finding]:
             yield danger(f"guest {guest!r} is on the hosts {hosts}", advice)
     claimed = len(guests.keys() & placements.keys())
     yield ok(f"host {host.name!r} has claims on {claimed} of its {len(guests)} running guests")
-
-
-def describe_unpinned(settings: HostSettings, source: Source, identity: str) -> Finding:
-    """Return the warning for a host whose settings lack the store's ``identity``."""
-    own = settings.variables["DISTJOB_CONFIG"]
-    if source and str(source) != own:  # a command would not reach the hook, or change its store
-        return warning(
-            RISK, f"add 'store_id: {identity}' to these settings before a hook uses them"
-        )
-    program = settings.variables.get("DISTJOB") or "distjob"
-    return unpinned_warning(identity, own, program, Tree(Path("/")))
 
 
 def _check_daemon() -> Finding:

@@ -22,9 +22,8 @@ from distjob._util.libvirt_keepalive import keepalive_for
 from distjob._util.url import split_url
 from distjob.backend.findings import Finding
 from distjob.client import connect
-from distjob.config import Settings, identities_of, open_backend
+from distjob.config import Settings
 from distjob.config._local import has_only_local_addresses
-from distjob.config.backends import find
 from distjob.errors import ConfigError
 from distjob.hypervisor import daemons, driver_files, launchers, probe, selinux, units
 from distjob.hypervisor.files import (
@@ -43,7 +42,6 @@ from distjob.hypervisor.files import (
 from distjob.hypervisor.identity import check_name, fingerprint
 from distjob.hypervisor.plan import DEFAULT_CONFIG, Plan
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source
-from distjob.hypervisor.unpinned import unpinned_warning
 from distjob.placement.machines import Identity
 from distjob.placement.rules import check_host
 
@@ -228,13 +226,6 @@ class Setup:
             return None
         store = settings.store(source)
         self._check_store(store)
-        if not store.store_id and find(store.backend).identifies:
-            identity = identities_of(store)[0]
-            open_backend(store, identity=identity).close()  # this fills in the identity's value
-            finding = unpinned_warning(
-                identity.value, str(source), plan.command, tree, lock_driver=plan.lock_driver
-            )
-            self._report([finding])
         return store
 
     def _check_name(self, settings: HostSettings, store: Settings, conn: Any) -> None:
@@ -254,6 +245,11 @@ class Setup:
         return found
 
     def _check_store(self, store: Settings) -> None:
+        if store.disposable:
+            raise ConfigError(
+                "the store is disposable, so this host would start second copies of guests after a"
+                " loss of data; remove 'disposable' from the settings, and run 'distjob init'"
+            )
         with connect(store) as client:
             guarantees = client.guarantees
         if guarantees.reach != "network":

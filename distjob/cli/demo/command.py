@@ -17,9 +17,9 @@ from itertools import pairwise
 from pathlib import Path
 
 import click
-import msgspec
 
 from distjob._util import clock
+from distjob.cli.demo.controller import demo_settings
 from distjob.cli.demo.processes import (
     STEP_TIMEOUT,
     ControllerGroup,
@@ -32,7 +32,6 @@ from distjob.cli.demo.processes import (
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import exit_on_signals, print_message
 from distjob.client import Client, connect
-from distjob.config import SessionSettings, load
 from distjob.errors import DistjobError
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.status import parse_job
@@ -52,7 +51,8 @@ def demo(source: Source) -> None:
         distjob demo
 
     Starts three processes that work on one VM, kills one, and freezes another. The VM's disk is a
-    temporary file. So is the store, unless you give --config or --store. Nothing is left behind.
+    temporary file. So is the store, unless you give --config or --store. No job is left behind.
+    Before "distjob init", the demo uses the namespace distjob-demo instead of the configured one.
 
     Exit codes: 0 if all checks pass; 1 otherwise.
     """
@@ -72,8 +72,7 @@ class _Demo:
         self.config = config
         self.folder = folder
         self.vm = f"distjob-demo-{secrets.token_hex(4)}"
-        session = SessionSettings(ttl=TTL)
-        self.settings = msgspec.structs.replace(load(config), controller="demo", session=session)
+        self.settings = demo_settings(config, "demo", TTL)
         self.max_takeover = 0.0
         """The longest time, in seconds, for which a killed controller may keep its job."""
         self.checks: list[tuple[bool, str]] = []

@@ -75,6 +75,7 @@ class Harness:
         return {
             "backend": name,
             "namespace": at.namespace,
+            "disposable": True,
             "session": {"ttl": at.ttl},
             name: {**section, **at.more},
         }
