@@ -52,8 +52,8 @@ class EtcdContract(StoreContract):
     @pytest.fixture
     def settings(self, endpoints: list[str], fresh_namespace: str) -> Mapping[str, Any]:
         etcd = {"endpoints": endpoints, "timeout": TIMEOUT}
-        common = {"namespace": fresh_namespace, "session": {"ttl": TIMEOUT}}
-        return {**common, "backend": "etcd", "etcd": etcd}
+        common = {"namespace": fresh_namespace, "session": {"ttl": TIMEOUT}, "disposable": True}
+        return {**common, "backend": "etcd", "etcd": etcd, "disposable": True}
 
     @pytest.fixture
     def make_unmigrated(self, node: EtcdNode, fresh_namespace: str) -> Callable[[], object]:

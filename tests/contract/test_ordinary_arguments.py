@@ -75,7 +75,12 @@ def test_resources_accept_subclasses_of_str(clients, text):
 
 def test_settings_workers_and_guards_accept_subclasses_of_str(tmp_path, text):
     path, vm = str(tmp_path / "jobs.db"), text("vm")
-    settings = {"namespace": text("prod"), text("sqlite"): {"path": text(path)}, "history": True}
+    settings = {
+        "namespace": text("prod"),
+        text("sqlite"): {"path": text(path)},
+        "history": True,
+        "disposable": True,
+    }
     (file := tmp_path / "distjob.yaml").write_text(json.dumps(settings))
     assert load(settings) == load(text(str(file)))
     assert load(text(f"sqlite://{path}")).section.path == path

@@ -60,6 +60,7 @@ class TestZookeeper(StoreContract):
             "backend": "zookeeper",
             "namespace": fresh_namespace,
             "zookeeper": {"hosts": hosts},
+            "disposable": True,
         }
 
     @pytest.fixture

@@ -70,7 +70,7 @@ def test_client_beside_the_settings_is_excluded_by_the_settings_alone(
     etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
     section = {"endpoints": [etcd_server.address], "timeout": TIMEOUT}
-    settings = {"namespace": fresh_namespace, "etcd": section}
+    settings = {"namespace": fresh_namespace, "etcd": section, "disposable": True}
     with client_of(etcd_server) as client, distjob.connect(settings) as other:
         with distjob.connect(settings, client=client) as jobs, other.begin("vm", Job.MODIFY):
             assert jobs.try_begin("vm", Job.MODIFY) is None
@@ -87,7 +87,7 @@ def test_client_with_another_name_for_the_server_is_verified_with_a_login(
     section = {"endpoints": [f"localhost:{auth_server.port}"], "timeout": TIMEOUT, **login}
     with (
         client_of(auth_server, **LOGIN) as client,
-        distjob.connect({"etcd": section}, client=client) as jobs,
+        distjob.connect({"etcd": section, "disposable": True}, client=client) as jobs,
     ):
         jobs.begin("vm", Job.MODIFY).end()
 

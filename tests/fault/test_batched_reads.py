@@ -81,7 +81,11 @@ def test_foreign_value_on_redis_hides_no_other_record(redis_server, fresh_namesp
     require_libvirt()
     from distjob.libvirt.orphan_index import _read_own
 
-    settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url}}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": {"url": redis_server.url},
+        "disposable": True,
+    }
     with distjob.connect(settings) as client, client.begin("b", "modify"):
         redis_server.ask("LPUSH", f"distjob:{{{fresh_namespace}}}:vm:a", "foreign")
         [found] = run_with_vms_of_shard(client, "ab", lambda state, vms: _read_own(state, "", vms))
@@ -93,7 +97,11 @@ def test_etcd_that_refuses_a_batch_is_read_value_by_value(
 ):
     monkeypatch.setattr(rewrite, "BATCH_SIZE", 200)
     with distjob.connect(
-        {"namespace": fresh_namespace, "etcd": {"endpoints": etcd_server.endpoints}}
+        {
+            "namespace": fresh_namespace,
+            "etcd": {"endpoints": etcd_server.endpoints},
+            "disposable": True,
+        }
     ) as client:
         found = start_guests(client).placements(also=[f"new-{number}" for number in range(200)])
     assert len(found) == 200 + len(VMS)

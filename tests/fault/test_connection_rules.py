@@ -81,7 +81,14 @@ def settings(kind, network, fresh_namespace):
             "zookeeper": {"hosts": ",".join(hosts), "tls": tls},
         }
         section = sections.get(kind, sections[store]) | keys
-        return load({store: section, "namespace": fresh_namespace, "session": {"ttl": ttl}})
+        return load(
+            {
+                store: section,
+                "namespace": fresh_namespace,
+                "session": {"ttl": ttl},
+                "disposable": True,
+            }
+        )
 
     return settings
 

@@ -35,6 +35,7 @@ def settings(redis_server: RedisServer) -> dict[str, Any]:
         "session": {"ttl": 30.0},
         "redis": url,
         "backend": "redis",
+        "disposable": True,
     }
 
 

@@ -127,7 +127,9 @@ def replicated(tmp_path, monkeypatch):
         link, front = (stack.enter_context(Proxy((primary.host, primary.port))) for _ in range(2))
         replica.ask("REPLICAOF", "127.0.0.1", str(link.port))
         wait_for(is_replicating, "a replica")
-        settings = load({"redis": {"url": f"redis://{front.address}", "timeout": 10}})
+        settings = load(
+            {"redis": {"url": f"redis://{front.address}", "timeout": 10}, "disposable": True}
+        )
 
         @contextmanager
         def losing_writes():

@@ -89,8 +89,8 @@ def api(request):
 @pytest.fixture
 def settings(fresh_namespace):
     def settings(backend, **section):
-        common = {"namespace": fresh_namespace, "session": {"ttl": 20}}
-        return {**common, backend: {"timeout": 15, **section}}
+        common = {"namespace": fresh_namespace, "session": {"ttl": 20}, "disposable": True}
+        return {**common, backend: {"timeout": 15, **section}, "disposable": True}
 
     return settings
 

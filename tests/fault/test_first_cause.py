@@ -18,7 +18,12 @@ def test_read_that_uses_up_the_time_of_its_call_is_reported(kind, request, fresh
             "zookeeper": {"hosts": proxy.address},
         }
         section = where[kind] | {"timeout": 8}
-        settings = {kind: section, "namespace": fresh_namespace, "session": {"ttl": 40}}
+        settings = {
+            kind: section,
+            "namespace": fresh_namespace,
+            "session": {"ttl": 40},
+            "disposable": True,
+        }
         with distjob.connect(settings) as jobs:
             proxy.stall()
             with pytest.raises(distjob.BackendUnavailable) as caught:

@@ -109,7 +109,7 @@ def measure(settings: dict[str, Any], proxy: Proxy | None) -> dict[str, Cost]:
         kind = settings["backend"]
         key = {"redis": "url", "etcd": "endpoints", "zookeeper": "hosts"}[kind]
         address = f"redis://{proxy.address}" if kind == "redis" else proxy.address
-        settings = settings | {kind: {key: address}}
+        settings = settings | {kind: {key: address}, "disposable": True}
         connected_at = proxy.reply_bytes
     store = Counted(open_backend(load(settings)))
     with Client(store, ttl=TTL) as client:

@@ -54,7 +54,7 @@ def store(kind, settings, proxy) -> Any:
     else:
         key = {"redis": "url", "etcd": "endpoints", "zookeeper": "hosts"}[kind]
         section = {key: f"redis://{proxy.address}" if kind == "redis" else proxy.address}
-    return open_backend(load(settings | {kind: section}))
+    return open_backend(load(settings | {kind: section, "disposable": True}))
 
 
 @pytest.fixture

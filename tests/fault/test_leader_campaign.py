@@ -65,7 +65,9 @@ def shipped_settings(kind, namespace, servers):
     addresses = [server.address for server in servers]
     section = {"endpoints": addresses} if kind == "etcd" else {"hosts": ",".join(addresses)}
     section["timeout"] = shipped[kind]["timeout"]
-    return load({"namespace": namespace, "session": shipped["session"], kind: section})
+    return load(
+        {"namespace": namespace, "session": shipped["session"], kind: section, "disposable": True}
+    )
 
 
 def wait_until_ready(cluster):

@@ -78,7 +78,9 @@ def test_etcd_members_that_are_all_down_do_not_log_every_switch(etcd_server, rec
         address = etcd_server.host, etcd_server.port
         members = [proxies.enter_context(Proxy(address)) for _ in range(2)]
         endpoints = [f"http://{member.address}" for member in members]
-        with closing(open_backend(load({"etcd": {"endpoints": endpoints}}))) as store:
+        with closing(
+            open_backend(load({"etcd": {"endpoints": endpoints}, "disposable": True}))
+        ) as store:
             proxies.close()
             for _ in range(3):
                 with pytest.raises(BackendUnavailable):

@@ -111,6 +111,7 @@ def test_store_outage_reports_failed_renewals_before_the_lost_lease(
         "namespace": fresh_namespace,
         "session": {"ttl": TTL},
         "redis": {"url": redis_server.url, "timeout": 1.0},
+        "disposable": True,
     }
     journal = Journal()
     handler, log = _JournalHandler(journal), logging.getLogger("distjob")

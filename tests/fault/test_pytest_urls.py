@@ -75,7 +75,7 @@ def test_own_namespaces_are_empty_and_distinct(distjob_store):
 
 
 def check_run_beside_another(url, list_keys):
-    other = {"namespace": OTHER, "session": {"ttl": 20}}
+    other = {"namespace": OTHER, "session": {"ttl": 20}, "disposable": True}
     with connect({**url_to_mapping(url), **other}) as jobs, jobs.begin("vm", "modify") as lease:
         before = list_keys()
         report = run_tests(SUITE + OWN_NAMESPACES, "-v", "--tb=short", f"--distjob-store={url}")

@@ -60,7 +60,12 @@ class Site:
         self.redis = redis_process(process_plan("redis"), folder, *durable)
         stack.callback(self.redis.kill)
         self.redis.wait_until_ready()
-        self._settings = {"redis": {"url": self.redis.url}, "namespace": "prod", "history": True}
+        self._settings = {
+            "redis": {"url": self.redis.url},
+            "namespace": "prod",
+            "history": True,
+            "disposable": True,
+        }
         config = self.config("distjob")
         self.terminal = Terminal(config)
         _, identity = self.terminal.execute(f"distjob init --config {config} 2>/dev/null")

@@ -193,7 +193,9 @@ def test_signal_stops_the_server_while_a_stream_is_open(
 def test_signal_stops_the_server_before_the_store_has_answered(tmp_path: Path, number: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"redis://127.0.0.1:{silent.getsockname()[1]}/0"
-        with run_serve({"backend": "redis", "redis": {"url": url}}, tmp_path) as server:
+        with run_serve(
+            {"backend": "redis", "redis": {"url": url}, "disposable": True}, tmp_path
+        ) as server:
             server.process.send_signal(number)
             assert server.process.wait(20) == 0
 
@@ -262,7 +264,11 @@ def metrics(server: ServeProcess) -> dict[str, float]:
 def test_store_load_does_not_grow_with_the_number_of_streams(
     redis_server: Any, fresh_namespace: str, tmp_path: Path
 ) -> None:
-    settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url}}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": {"url": redis_server.url},
+        "disposable": True,
+    }
     settings |= {"backend": "redis", "session": {"ttl": 600}}
 
     def redis_info(section: str, name: str) -> int:
@@ -302,7 +308,11 @@ def test_store_load_does_not_grow_with_the_number_of_streams(
 def test_store_outage_is_reported_and_the_server_recovers(
     redis_server: Any, fresh_namespace: str, tmp_path: Path, fault: str, recovery: str
 ) -> None:
-    settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url, "timeout": 1.0}}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": {"url": redis_server.url, "timeout": 1.0},
+        "disposable": True,
+    }
     settings |= {"backend": "redis", "session": {"ttl": 60}}
     with connect(settings) as jobs, run_serve(settings, tmp_path) as server:
         keep(jobs.begin("vm", "modify"))
@@ -344,7 +354,11 @@ def test_unreadable_record_affects_only_its_own_vm(tmp_path: Path) -> None:
 def test_server_starts_while_the_store_is_down(
     redis_server: Any, fresh_namespace: str, tmp_path: Path
 ) -> None:
-    settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url, "timeout": 1.0}}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": {"url": redis_server.url, "timeout": 1.0},
+        "disposable": True,
+    }
     redis_server.kill()
     with run_serve({"backend": "redis", **settings}, tmp_path) as server:
         until(lambda: server.request("/readyz").json["store"]["trouble"])

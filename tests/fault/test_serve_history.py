@@ -226,7 +226,12 @@ def test_history_gets_status_503_while_the_store_is_down(
     redis_server: Any, fresh_namespace: str, tmp_path: Path
 ) -> None:
     redis = {"url": redis_server.url, "timeout": 1.0}
-    settings = {"namespace": fresh_namespace, "backend": "redis", "redis": redis}
+    settings = {
+        "namespace": fresh_namespace,
+        "backend": "redis",
+        "redis": redis,
+        "disposable": True,
+    }
     with run_serve(settings, tmp_path) as server:
         until(lambda: server.request("/v1/history/vm").status == 200)
         assert server.request("/v1/history/vm", Host="rebound.example").status == 421

@@ -60,8 +60,13 @@ class PageEnv(NamedTuple):
 def env(redis_server: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PageEnv]:
     """A server on a store with 2,000 busy VMs, some with async jobs and some with waiters."""
     folder = tmp_path_factory.mktemp("serve")
-    settings = {"namespace": folder.name, "backend": "redis", "session": {"ttl": 120}}
-    settings |= {"redis": {"url": redis_server.url, "timeout": 1.0}}
+    settings = {
+        "namespace": folder.name,
+        "backend": "redis",
+        "session": {"ttl": 120},
+        "disposable": True,
+    }
+    settings |= {"redis": {"url": redis_server.url, "timeout": 1.0}, "disposable": True}
     with (
         start_blocking_portal() as portal,
         portal.wrap_async_context_manager(busy_vms(settings)),
@@ -510,7 +515,7 @@ def test_reserved_job_shows_its_operation_and_step_and_is_not_lost(browser, tmp_
 def test_page_shows_connecting_until_the_first_read_ends(browser: Any, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         redis = {"url": f"redis://127.0.0.1:{silent.getsockname()[1]}/0", "timeout": 60}
-        settings = {"backend": "redis", "redis": redis, "session": {"ttl": 600}}
+        settings = {"backend": "redis", "redis": redis, "session": {"ttl": 600}, "disposable": True}
         with run_serve(settings, tmp_path) as server:
             browser.get(server.url)
             # This timer fires after the page's own, which checks the stream every 3 s.

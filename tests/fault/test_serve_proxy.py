@@ -27,6 +27,7 @@ def settings(redis_server, fresh_namespace):
         "redis": {"url": redis_server.url},
         "session": {"ttl": 120},
         "history": {"keep": 10},
+        "disposable": True,
     }
 
 

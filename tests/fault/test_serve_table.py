@@ -171,7 +171,7 @@ def test_table_has_one_line_for_each_vm_and_the_urgent_ones_come_first(
     page, settings, quick_folder, redis_server
 ):
     del settings["sqlite"]
-    settings |= {"namespace": "production", "redis": {"url": redis_server.url}}
+    settings |= {"namespace": "production", "redis": {"url": redis_server.url}, "disposable": True}
     urgent = ["web-9", "web-7", "web-8", "web-6", "web-5", "web-4", "web-2", "web-3"]
     healthy = ["hv1/out", "app-1", "app-2", "app-3", *DATABASES, "hv1"]
     with incident(settings), run_serve(settings, quick_folder, setup=later(60)) as server:
@@ -269,8 +269,8 @@ def test_old_jobs_need_an_operator_unless_they_progress_or_block_nothing(
 
 
 def test_outage_of_the_store_does_not_make_a_job_stalled(page, quick_folder, redis_server):
-    settings = {"namespace": "outage", "session": {"ttl": 600}}
-    settings |= {"redis": {"url": redis_server.url, "timeout": 1.0}}
+    settings = {"namespace": "outage", "session": {"ttl": 600}, "disposable": True}
+    settings |= {"redis": {"url": redis_server.url, "timeout": 1.0}, "disposable": True}
     # The server's clock jumps by two hours when this file appears.
     jump = quick_folder / "jump"
     setup = "import os\n" + later(f"7200 * os.path.exists({str(jump)!r})")
@@ -447,8 +447,13 @@ document.getElementById("filter").addEventListener("keydown", ({ timeStamp }) =>
 
 def test_summary_and_filter_cover_all_of_10000_vms(page, quick_folder, redis_server):
     """With ``-s``, this also prints the time from a keystroke to the paint of its result."""
-    settings = {"namespace": "eu-west", "controller": "ctl-a", "session": {"ttl": 600}}
-    settings |= {"redis": {"url": redis_server.url, "timeout": 30}}
+    settings = {
+        "namespace": "eu-west",
+        "controller": "ctl-a",
+        "session": {"ttl": 600},
+        "disposable": True,
+    }
+    settings |= {"redis": {"url": redis_server.url, "timeout": 30}, "disposable": True}
     with (
         start_blocking_portal() as portal,
         portal.wrap_async_context_manager(large_fleet(settings, 10_000)),

@@ -177,7 +177,12 @@ class Service:
 @pytest.fixture
 def service(start, tmp_path, redis_server, fresh_namespace):
     limits = yaml.safe_load((EXAMPLE / "distjob.yaml").read_text())["limits"]
-    settings = {"namespace": fresh_namespace, "redis": {"url": redis_server.url}, "limits": limits}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": {"url": redis_server.url},
+        "limits": limits,
+        "disposable": True,
+    }
     settings["history"] = True
     (tmp_path / "distjob.yaml").write_text(json.dumps(settings))
     with sql.postgresql() as server, distjob.connect(settings) as jobs:

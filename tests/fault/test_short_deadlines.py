@@ -53,7 +53,14 @@ def connect(kind, proxy, sockets, fresh_namespace, request):
 
         def connect(timeout):
             section = {**where, "timeout": timeout}
-            settings = load({kind: section, "namespace": fresh_namespace, "session": {"ttl": TTL}})
+            settings = load(
+                {
+                    kind: section,
+                    "namespace": fresh_namespace,
+                    "session": {"ttl": TTL},
+                    "disposable": True,
+                }
+            )
             if request.param == "asyncio":
                 store = OnLoop(partial(open_backend_async, settings))
             else:
@@ -137,7 +144,7 @@ def test_subscription_may_take_the_whole_request_timeout(connect, proxy, monkeyp
 def test_short_deadline_starts_no_search_for_the_primary(kind, api, request, fresh_namespace):
     servers = request.getfixturevalue(f"redis_{kind}")
     hosts = [node.address for node in (servers.watchers if kind == "sentinel" else servers.nodes)]
-    settings = load({"redis": {kind: {"hosts": hosts}, "timeout": 10}})
+    settings = load({"redis": {kind: {"hosts": hosts}, "timeout": 10}, "disposable": True})
     with closing(open_store(api, settings.section, fresh_namespace)) as store:
         session = try_until(lambda: store.open_session(TTL, "me"))
         router = connection_of(store).router

@@ -24,7 +24,7 @@ def settings_for(backend: str, address: str, *, tls: bool) -> dict[str, object]:
         "etcd": {"endpoints": [f"http{suffix}://{address}"]},
         "zookeeper": {"hosts": address, "tls": tls},
     }[backend]
-    return {backend: {**section, "timeout": 5.0}}
+    return {backend: {**section, "timeout": 5.0}, "disposable": True}
 
 
 @pytest.mark.parametrize("backend", ["redis", "etcd", "zookeeper"])

@@ -231,9 +231,13 @@ def started_lab(redis: RedisServer) -> Iterator[Lab]:
     with ExitStack() as stack:
         fleet = stack.enter_context(started_fleet(2))
         link = stack.enter_context(Proxy((redis.host, redis.port)))
-        common = {"namespace": f"driver-{link.port}", "session": {"ttl": 120}}
-        store = common | {"redis": {"url": f"redis://127.0.0.1:{link.port}"}, "backend": "redis"}
-        direct = store | {"redis": {"url": f"redis://{redis.address}"}}
+        common = {"namespace": f"driver-{link.port}", "session": {"ttl": 120}, "disposable": True}
+        store = common | {
+            "redis": {"url": f"redis://127.0.0.1:{link.port}"},
+            "backend": "redis",
+            "disposable": True,
+        }
+        direct = store | {"redis": {"url": f"redis://{redis.address}"}, "disposable": True}
         client = stack.enter_context(distjob.connect(direct))
         fleet.use_store(store)
         yield Lab(fleet, link, store, client)

@@ -136,7 +136,7 @@ def give(password: str, way: str, login: tuple[str, int], monkeypatch) -> list[s
         "etcd URL": url.replace("redis", "etcd", 1),
         "zookeeper URL": url.replace("redis", "zookeeper", 1),
     }
-    Path("settings").write_text(json.dumps({"redis": sections.get(way, plain)}))
+    Path("settings").write_text(json.dumps({"redis": sections.get(way, plain), "disposable": True}))
     check_address(urls.get(way, "settings"), address)
     if way in urls:
         return ["--store", urls[way]]

@@ -105,6 +105,7 @@ def test_children_beside_a_busy_client_exit_with_0_and_print_nothing(
         "namespace": fresh_namespace,
         "session": {"ttl": 60},
         "etcd": {"endpoints": [etcd_server.address], "timeout": 20},
+        "disposable": True,
     }
     sorts = "run", "loop", "user", "preexec", "fork", "mp-fork", "mp-spawn", "mp-forkserver"
     counts = dict.fromkeys(sorts, COUNT)
@@ -117,7 +118,11 @@ def test_children_beside_a_busy_client_exit_with_0_and_print_nothing(
 
 
 def test_connecting_does_not_import_grpcio(etcd_server: EtcdNode, fresh_namespace: str) -> None:
-    settings = {"namespace": fresh_namespace, "etcd": {"endpoints": [etcd_server.address]}}
+    settings = {
+        "namespace": fresh_namespace,
+        "etcd": {"endpoints": [etcd_server.address]},
+        "disposable": True,
+    }
     settings["etcd"]["timeout"] = 10  # type: ignore[index]
     program = (
         f"import distjob, sys; distjob.connect({settings}).close(); print('grpc' in sys.modules)"

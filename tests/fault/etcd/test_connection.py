@@ -143,7 +143,7 @@ def test_replaced_password_file_is_read_at_the_next_login(
         node.cli(*command.split())
     (file := tmp_path / "password").write_text("old\n")
     keys = {"endpoints": [node.address], "timeout": 10, "user": "me", "password_file": str(file)}
-    section = load({"etcd": keys, "session": {"ttl": LONG}}).section
+    section = load({"etcd": keys, "session": {"ttl": LONG}, "disposable": True}).section
     with contextlib.closing(open_store(section, "ns", LONG)) as store:
         session = store.open_session(LONG, "me")
         for command in ("user delete me", "user add me:new", "user grant-role me root"):

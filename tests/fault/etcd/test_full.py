@@ -217,7 +217,9 @@ def test_client_that_connects_to_a_full_server_reads_and_later_begins(
 
 def test_commands_can_look_at_a_full_server(small_server: EtcdNode, tmp_path: Path) -> None:
     config = tmp_path / "distjob.yaml"
-    config.write_text(json.dumps({"etcd": {"endpoints": [small_server.address]}}))
+    config.write_text(
+        json.dumps({"etcd": {"endpoints": [small_server.address]}, "disposable": True})
+    )
 
     def run(*arguments: str) -> str:
         command = [sys.executable, "-m", "distjob", "--config", str(config), *arguments]

@@ -333,7 +333,12 @@ def test_jobs_begin_and_end_although_the_reply_to_their_group_is_lost(
     proxy: Proxy, etcd_server: EtcdNode, fresh_namespace: str
 ) -> None:
     etcd = {"endpoints": [proxy.address], "timeout": LONG}
-    settings = {"namespace": fresh_namespace, "etcd": etcd, "session": {"ttl": 4 * LONG}}
+    settings = {
+        "namespace": fresh_namespace,
+        "etcd": etcd,
+        "session": {"ttl": 4 * LONG},
+        "disposable": True,
+    }
 
     async def losing_the_reply(other: AsyncStore, calls: Iterable[Awaitable[T]]) -> list[T]:
         """Run ``calls``, and cut the connection once etcd has applied the last one."""

@@ -74,7 +74,9 @@ def clients(
 ) -> Iterator[list[Any]]:
     """Yield two clients of the proxy. With their TTL, only the watch can wake them in a test."""
     etcd = {"endpoints": front.endpoints, "timeout": 20.0}
-    settings = load({"namespace": fresh_namespace, "etcd": etcd, "session": {"ttl": 600.0}})
+    settings = load(
+        {"namespace": fresh_namespace, "etcd": etcd, "session": {"ttl": 600.0}, "disposable": True}
+    )
 
     def client(name: str) -> Any:
         if request.param == "asyncio":

@@ -60,7 +60,11 @@ def test_requests_and_watch_pass_through_the_interceptors_of_the_channel(
 ) -> None:
     """Uses the ordinary `distjob.connect`, as docs/reference/backends.md describes."""
     interceptor = RecordingInterceptor()
-    settings = {"namespace": fresh_namespace, "etcd": {"endpoints": [etcd_server.address]}}
+    settings = {
+        "namespace": fresh_namespace,
+        "etcd": {"endpoints": [etcd_server.address]},
+        "disposable": True,
+    }
     with (
         grpc.intercept_channel(grpc.insecure_channel(etcd_server.address), interceptor) as channel,
         distjob.connect(settings, client=channel) as jobs,

@@ -40,7 +40,12 @@ def test_burst_of_reads_outlasts_many_connections(
 ) -> None:
     async def burst(address: str) -> list[Any]:
         etcd = {"endpoints": [address], "timeout": TTL}
-        settings = {"namespace": fresh_namespace, "etcd": etcd, "session": {"ttl": TTL}}
+        settings = {
+            "namespace": fresh_namespace,
+            "etcd": etcd,
+            "session": {"ttl": TTL},
+            "disposable": True,
+        }
         async with distjob.aio.connect(settings) as jobs:
             return await asyncio.gather(*(jobs.status(f"vm-{n}") for n in range(1000)))
 

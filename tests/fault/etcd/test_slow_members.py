@@ -450,7 +450,12 @@ def start(request: pytest.FixtureRequest, fresh_namespace: str) -> Iterator[Star
 
         def start(*endpoints: str) -> Controller:
             etcd = {"endpoints": endpoints, "timeout": 4.0}
-            settings = {"etcd": etcd, "namespace": fresh_namespace, "session": {"ttl": TTL}}
+            settings = {
+                "etcd": etcd,
+                "namespace": fresh_namespace,
+                "session": {"ttl": TTL},
+                "disposable": True,
+            }
             return Controller(settings, loop if request.param == "asyncio" else None)
 
         yield start

@@ -52,7 +52,7 @@ def auth_server(spawn_newer_etcd: Callable[..., EtcdNode]) -> EtcdNode:
 
 def settings_for(node: EtcdNode, user: str, password: str) -> dict[str, Any]:
     etcd = {"endpoints": node.endpoints, "timeout": 5.0, "user": user, "password": password}
-    return {"namespace": "prod", "backend": "etcd", "etcd": etcd}
+    return {"namespace": "prod", "backend": "etcd", "etcd": etcd, "disposable": True}
 
 
 def user_can_read_status(node: EtcdNode) -> bool:

@@ -87,7 +87,12 @@ def test_watch_is_cancelled_after_the_end_or_the_wait(spawn_etcd, connect, monke
 
 def test_only_the_first_wait_for_a_session_creates_a_watch(etcd_server, fresh_namespace, starts):
     etcd = {"endpoints": etcd_server.endpoints, "timeout": 20.0}
-    settings = {"namespace": fresh_namespace, "etcd": etcd, "session": {"ttl": TTL}}
+    settings = {
+        "namespace": fresh_namespace,
+        "etcd": etcd,
+        "session": {"ttl": TTL},
+        "disposable": True,
+    }
     with (
         distjob.connect(settings) as holder,
         distjob.connect(settings) as other,

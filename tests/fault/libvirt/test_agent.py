@@ -51,9 +51,19 @@ class Rig:
 
     def __init__(self, stack: ExitStack, path: Path, server, namespace: str) -> None:
         self.link = stack.enter_context(Proxy((server.host, server.port)))
-        common = {"backend": "redis", "namespace": namespace, "session": {"ttl": 120}}
-        self.client = stack.enter_context(distjob.connect(common | {"redis": {"url": server.url}}))
-        self.store = common | {"redis": {"url": f"redis://127.0.0.1:{self.link.port}"}}
+        common = {
+            "backend": "redis",
+            "namespace": namespace,
+            "session": {"ttl": 120},
+            "disposable": True,
+        }
+        self.client = stack.enter_context(
+            distjob.connect(common | {"redis": {"url": server.url}, "disposable": True})
+        )
+        self.store = common | {
+            "redis": {"url": f"redis://127.0.0.1:{self.link.port}"},
+            "disposable": True,
+        }
         self.variables = {"DISTJOB_HOOK_PATIENCE": "60"}
         self.log: list[str] = []
         self._stack, self._path = stack, path

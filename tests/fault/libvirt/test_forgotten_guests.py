@@ -106,7 +106,11 @@ def test_claim_is_unchanged_until_the_process_ends(guest, has_pid_file):
 
 
 def test_start_is_refused_in_an_outage_until_the_pid_file_is_stale(guest):
-    missing = {"backend": "redis", "redis": {"url": f"unix://{guest.a.daemon.folder}/missing"}}
+    missing = {
+        "backend": "redis",
+        "redis": {"url": f"unix://{guest.a.daemon.folder}/missing"},
+        "disposable": True,
+    }
     guest.a.configure(missing, DISTJOB_HOOK_NO_STORE="allow", DISTJOB_HOOK_PATIENCE="0.2")
     with guest.refusal():
         guest.on(guest.a).create()

@@ -533,11 +533,13 @@ def refusing_store(kind, cause, request, tmp_path) -> dict:
         file.write_bytes(file.read_bytes()[:100].ljust(file.stat().st_size, b"\xff"))
     elif kind == "zookeeper":
         node = request.getfixturevalue("spawn_zookeeper")(jvm="-Dzookeeper.enforceQuota=true")
-        distjob.connect(store := {"zookeeper": {"hosts": node.hosts}}).close()
+        distjob.connect(store := {"zookeeper": {"hosts": node.hosts}, "disposable": True}).close()
         node.cli("setquota", "-N", "1", "/distjob/default")
     else:
         node = request.getfixturevalue("spawn_etcd")("--quota-backend-bytes=200000")
-        distjob.connect(store := {"etcd": {"endpoints": node.endpoints}}).close()
+        distjob.connect(
+            store := {"etcd": {"endpoints": node.endpoints}, "disposable": True}
+        ).close()
         if cause == "user":
             node.cli("user", "add", "root:secret")
             node.cli("auth", "enable")

@@ -99,12 +99,13 @@ def play(host: QemuHost, redis, namespace: str, keepalive, plan: Round) -> tuple
     """Return whether the stale call has changed the guest, and the controller's last words."""
     guest = host.define()
     vm = guest.UUIDString()
-    common = {"namespace": namespace, "session": {"ttl": TTL}}
+    common = {"namespace": namespace, "session": {"ttl": TTL}, "disposable": True}
     with ExitStack() as stack:
         to_store = stack.enter_context(Proxy((redis.host, redis.port)))
         to_daemon = stack.enter_context(DaemonProxy(host.socket))
         config = write_settings(
-            host.folder / f"{vm}.yaml", common | {"redis": {"url": f"redis://{to_store.address}"}}
+            host.folder / f"{vm}.yaml",
+            common | {"redis": {"url": f"redis://{to_store.address}"}, "disposable": True},
         )
         stall = plan.fault.removeprefix("outage, then ")
         command = [
@@ -113,7 +114,9 @@ def play(host: QemuHost, redis, namespace: str, keepalive, plan: Round) -> tuple
             *(vm, config, json.dumps(keepalive), stall, str(plan.point)),
         ]
         controller = stack.enter_context(started(command, env=environment(), **PIPES))
-        jobs = stack.enter_context(distjob.connect(common | {"redis": {"url": redis.url}}))
+        jobs = stack.enter_context(
+            distjob.connect(common | {"redis": {"url": redis.url}, "disposable": True})
+        )
         assert controller.stdout.readline() == "ready\n"
         if stall != plan.fault:
             to_store.stall()
@@ -176,7 +179,11 @@ def test_call_near_the_deadline_waits_for_a_renewal(
     guest = host.define()
     set_title(guest, "not made")
     with Proxy((redis_server.host, redis_server.port)) as proxy:
-        settings = {"namespace": fresh_namespace, "redis": {"url": f"redis://{proxy.address}"}}
+        settings = {
+            "namespace": fresh_namespace,
+            "redis": {"url": f"redis://{proxy.address}"},
+            "disposable": True,
+        }
         config = write_settings(tmp_path / "distjob.yaml", settings)
         command = [sys.executable, "-c", NEARLY_EXPIRED, host.uri, guest.UUIDString(), config]
         controller = start(command, env=environment(), stderr=subprocess.PIPE, **PIPES)

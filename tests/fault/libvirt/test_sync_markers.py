@@ -18,7 +18,12 @@ pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
 @pytest.fixture(scope="module")
 def store(redis_server):
     redis = {"url": f"redis://{redis_server.address}"}
-    return {"backend": "redis", "redis": redis, "namespace": f"sync-{uuid.uuid4().hex[:8]}"}
+    return {
+        "backend": "redis",
+        "redis": redis,
+        "namespace": f"sync-{uuid.uuid4().hex[:8]}",
+        "disposable": True,
+    }
 
 
 @pytest.fixture(scope="module")

@@ -76,6 +76,7 @@ def settings(server, replica, fresh_namespace, monkeypatch):
         "namespace": fresh_namespace,
         "history": True,
         "session": {"ttl": lost_writes.LONG_TTL},
+        "disposable": True,
     }
 
 

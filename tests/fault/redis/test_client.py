@@ -128,7 +128,13 @@ def test_waiter_is_granted_despite_a_lost_wake_up(make_client, proxy, redis_serv
 
 def test_unreachable_store_fails_connect_without_showing_the_password():
     with pytest.raises(BackendUnavailable, match=r"127\.0\.0\.1:1\b") as refused:
-        connect({"backend": "redis", "redis": {"url": "redis://:sesame@127.0.0.1:1/0"}})
+        connect(
+            {
+                "backend": "redis",
+                "redis": {"url": "redis://:sesame@127.0.0.1:1/0"},
+                "disposable": True,
+            }
+        )
     assert "sesame" not in repr(refused.value)
 
 

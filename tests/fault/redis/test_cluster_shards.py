@@ -124,6 +124,7 @@ def test_killed_primary_loses_only_its_own_jobs(
         "namespace": fresh_namespace,
         "session": {"ttl": 5.0},
         "redis": {"cluster": {"hosts": hosts}, "timeout": 1.0},
+        "disposable": True,
     }
     with distjob.connect(settings) as jobs:
         leases = {vm: jobs.begin(vm, Job.MODIFY) for vm in VMS}
@@ -287,7 +288,11 @@ def test_connected_client_refuses_an_unused_shard_that_lost_its_data(
     redis_cluster, fresh_namespace
 ):
     hosts = [node.address for node in redis_cluster.nodes]
-    settings = {"namespace": fresh_namespace, "redis": {"cluster": {"hosts": hosts}}}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": {"cluster": {"hosts": hosts}},
+        "disposable": True,
+    }
     vm = next(vm for vm in VMS if shard_of(vm, SHARDS) == 3)
     with distjob.connect(settings) as jobs:
         erase(redis_cluster, fresh_namespace, 3)
@@ -306,7 +311,12 @@ def test_begin_waits_through_the_failover_of_an_unused_shard(
         assert admin.wait(1, 0) == 1
     nodes = redis_cluster.nodes if seeds == "all nodes" else [dead]
     section = {"cluster": {"hosts": [node.address for node in nodes]}, "timeout": 5}
-    settings = {"namespace": fresh_namespace, "redis": section, "session": {"ttl": TTL}}
+    settings = {
+        "namespace": fresh_namespace,
+        "redis": section,
+        "session": {"ttl": TTL},
+        "disposable": True,
+    }
     with contextlib.closing(LoopThread()) as thread:
         if api == "asyncio":
             jobs = BlockingWrapper(thread, thread.run(distjob.aio.connect(settings)))

@@ -47,7 +47,7 @@ def expect(api: str) -> Expect:
             pass
 
     def expect(kind: type[DistjobError], advice: str, **section: Any) -> None:
-        settings = {"redis": {"timeout": 10, **section}, "session": {"ttl": 30}}
+        settings = {"redis": {"timeout": 10, **section}, "session": {"ttl": 30}, "disposable": True}
         with pytest.raises(kind, match=advice) as caught, documented():  # noqa: PT012
             if api == "asyncio":
                 asyncio.run(connect_async(settings))

@@ -47,7 +47,12 @@ def test_call_without_a_wait_opens_a_connection_although_the_timeout_is_long(
     redis_server, fresh_namespace
 ):
     section = {"url": redis_server.url, "timeout": 60}
-    settings = {"redis": section, "namespace": fresh_namespace, "session": {"ttl": LONG}}
+    settings = {
+        "redis": section,
+        "namespace": fresh_namespace,
+        "session": {"ttl": LONG},
+        "disposable": True,
+    }
     with distjob.connect(settings) as jobs:
         connection_of(jobs._router.route("vm").store).router.drop_connections()
         jobs.try_begin("vm", "modify").end()
@@ -55,7 +60,12 @@ def test_call_without_a_wait_opens_a_connection_although_the_timeout_is_long(
 
 def test_close_opens_a_connection_to_end_a_lost_session(redis_server, admin, fresh_namespace):
     section = {"url": redis_server.url, "timeout": 60}
-    settings = {"redis": section, "namespace": fresh_namespace, "session": {"ttl": LONG}}
+    settings = {
+        "redis": section,
+        "namespace": fresh_namespace,
+        "session": {"ttl": LONG},
+        "disposable": True,
+    }
     with distjob.connect(settings) as jobs:
         connection = jobs._router.route("vm")
         state, key = connection.state, Layout(fresh_namespace).session(connection.state.session.id)

@@ -141,7 +141,11 @@ def test_pause_starts_and_ends(connect, fill, admin, fresh_namespace):
 @pytest.mark.third_tier
 def test_job_ends_on_a_full_cluster(redis_cluster, fresh_namespace):
     hosts = [f"{host}:{port}" for host, port in redis_cluster.startup]
-    settings = {"redis": {"cluster": {"hosts": hosts}}, "namespace": fresh_namespace}
+    settings = {
+        "redis": {"cluster": {"hosts": hosts}},
+        "namespace": fresh_namespace,
+        "disposable": True,
+    }
     with ExitStack() as stack:
         jobs = stack.enter_context(distjob.connect(settings))
         backup = jobs.begin_async("vm", "backup", on_owner_loss="orphan")
@@ -155,7 +159,11 @@ def test_job_ends_on_a_full_cluster(redis_cluster, fresh_namespace):
 
 
 def test_operator_can_look(redis_server, fresh_namespace, fill, tmp_path):
-    settings = {"redis": {"url": redis_server.url}, "namespace": fresh_namespace}
+    settings = {
+        "redis": {"url": redis_server.url},
+        "namespace": fresh_namespace,
+        "disposable": True,
+    }
     file = tmp_path / "distjob.yaml"
     file.write_text(json.dumps(settings | {"session": {"ttl": 2}}))
 

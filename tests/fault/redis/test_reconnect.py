@@ -35,7 +35,9 @@ def open_with(api: str, fresh_namespace: str) -> Iterator[Open]:
     """A function that opens a store from the keys of a ``redis`` section."""
 
     def open_with(**section: Any) -> Store:
-        loaded = load({"redis": {"timeout": 10, **section}, "session": {"ttl": LONG_TTL}})
+        loaded = load(
+            {"redis": {"timeout": 10, **section}, "session": {"ttl": LONG_TTL}, "disposable": True}
+        )
         return open_store(api, loaded.section, fresh_namespace, LONG_TTL)
 
     yield from closing_all(open_with)

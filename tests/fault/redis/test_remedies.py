@@ -54,7 +54,7 @@ def doctor(tmp_path):
 
     def doctor(section, *, notes=False):
         file = tmp_path / "distjob.yaml"
-        file.write_text(json.dumps({"redis": section}))
+        file.write_text(json.dumps({"redis": section, "disposable": True}))
         result = invoke("doctor", "--strict", "--json", "--config", str(file))
         findings = json.loads(result.stdout)["findings"]
         objections = [found for found in findings if found["level"] != "ok"]
@@ -101,7 +101,7 @@ def hold(server):
 
 
 def assert_has_hold(server):
-    with distjob.connect({"redis": as_user(server)}) as jobs:
+    with distjob.connect({"redis": as_user(server), "disposable": True}) as jobs:
         assert [status.vm for status in jobs.list()] == ["vm"]
 
 
@@ -120,7 +120,9 @@ def test_doctor_does_not_deny_a_durability_that_it_cannot_see(start):
 
 def test_doctor_prints_its_json_during_a_pause_longer_than_its_ttl(start, doctor):
     server = start(*DURABLE)
-    with distjob.connect({"redis": as_user(server), "session": {"ttl": 600}}) as jobs:
+    with distjob.connect(
+        {"redis": as_user(server), "session": {"ttl": 600}, "disposable": True}
+    ) as jobs:
         jobs.begin("vm", "modify").end()
     restart(server)
     [finding] = doctor(as_user(server))
@@ -154,7 +156,7 @@ def test_enabling_the_append_only_file_keeps_all_keys(start, doctor, source):
 
 
 def test_warning_at_connect_refers_to_the_safe_steps(start, caplog):
-    distjob.connect({"redis": as_user(start("appendonly no"))}).close()
+    distjob.connect({"redis": as_user(start("appendonly no")), "disposable": True}).close()
     assert "run 'distjob doctor'" in caplog.text
     assert "appendonly yes" not in caplog.text
 
@@ -201,7 +203,9 @@ def test_each_open_node_of_a_cluster_is_reported(redis_cluster, fresh_namespace,
     hosts = [node.address for node in redis_cluster.primaries()]
     section = {"cluster": {"hosts": hosts}, "user": "distjob", "password": PASSWORD}
     file = tmp_path / "distjob.yaml"
-    file.write_text(json.dumps({"namespace": fresh_namespace, "redis": section}))
+    file.write_text(
+        json.dumps({"namespace": fresh_namespace, "redis": section, "disposable": True})
+    )
     try:
         for node in redis_cluster.nodes:
             node.ask("ACL SETUSER distjob", f">{PASSWORD}", *shipped_rules("cluster.users.acl"))
@@ -296,7 +300,7 @@ def test_sentinels_fail_over_after_the_remedy(start, doctor, place, commands, pr
     until(is_reported, WAIT)
     follow(findings[0], *nodes)
     until(lambda: doctor(group.section) == [], WAIT)
-    with distjob.connect({"redis": group.section}) as jobs:
+    with distjob.connect({"redis": group.section, "disposable": True}) as jobs:
         [primary] = [one for one in group.servers if run(one, "INFO")["role"] == "master"]
         await_replicas(primary, 1)
         primary.kill()
@@ -318,7 +322,10 @@ def test_documented_password_change_keeps_a_held_job(start, tmp_path):
     add, remove = blocks_of("reference/stores/redis.md", "Change the password on your own servers")
     file.write_text(PASSWORD)
     section = {"url": f"redis://{server.address}", "user": "distjob", "password_file": str(file)}
-    with distjob.connect({"redis": section}) as jobs, jobs.begin("vm", "modify") as lease:
+    with (
+        distjob.connect({"redis": section, "disposable": True}) as jobs,
+        jobs.begin("vm", "modify") as lease,
+    ):
         shell(add.replace("redis-cli", login), tmp_path, **variables)
         file.write_text("new")
         shell(remove.replace("redis-cli", login), tmp_path, **variables)

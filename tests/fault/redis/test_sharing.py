@@ -87,7 +87,7 @@ def test_last_connection_serves_commands_and_renewals(
 
 
 def test_waiter_gets_its_job_although_its_subscription_cannot_be_reopened(own, own_admin, pool):
-    settings = {"redis": {"url": own.server.url}}
+    settings = {"redis": {"url": own.server.url}, "disposable": True}
     with distjob.connect(settings) as holder, distjob.connect(settings) as waiter:
         with holder.begin("vm", "modify"):
             own_admin.config_set("maxclients", 1)

@@ -27,7 +27,7 @@ ENCODED = "s3cret-p%40ss%2Fw%3Frd"
 @pytest.fixture
 def settings(redis_socket: RedisSocket, fresh_namespace: str) -> dict[str, Any]:
     section = {"url": f"{redis_socket.url}?db=3"}
-    return {"namespace": fresh_namespace, "backend": "redis", "redis": section}
+    return {"namespace": fresh_namespace, "backend": "redis", "redis": section, "disposable": True}
 
 
 @pytest.fixture
@@ -98,12 +98,12 @@ def test_credentials_in_the_url_are_used(
         for password in (ENCODED, "other"):
             section = {"url": template.format(password)}
             if password == ENCODED:
-                with connect(settings | {"redis": section}) as jobs:
+                with connect(settings | {"redis": section, "disposable": True}) as jobs:
                     assert jobs.list() == []
                     assert b"user=distjob" in admin.execute_command("CLIENT", "LIST")
             else:
                 with pytest.raises(ConfigError, match="authentication failed"):
-                    connect(settings | {"redis": section})
+                    connect(settings | {"redis": section, "disposable": True})
     finally:
         admin.execute_command("ACL", "DELUSER", "distjob")
 

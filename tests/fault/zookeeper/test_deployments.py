@@ -58,7 +58,14 @@ def connect(request: pytest.FixtureRequest, fresh_namespace: str) -> Iterator[Co
 
         def connect(namespace: str = fresh_namespace, client: Any = None, **section: Any) -> Store:
             section = {"timeout": 15.0, **section}
-            settings = load({"namespace": namespace, "session": {"ttl": TTL}, "zookeeper": section})
+            settings = load(
+                {
+                    "namespace": namespace,
+                    "session": {"ttl": TTL},
+                    "zookeeper": section,
+                    "disposable": True,
+                }
+            )
             if client is not None:
                 settings = with_client(settings, client, asyncio=request.param == "asyncio")
             with nullcontext() if "," in section["hosts"] else documented():  # it is for one host
@@ -542,7 +549,9 @@ def test_separate_servers_behind_one_name_are_rejected_also_on_asyncio(
     section = {"hosts": "zk.test", "timeout": 10.0}
     for open_store in (open_backend, lambda given: OnLoop(partial(open_backend_async, given))):
         with pytest.raises(ConfigError, match=r"not one ensemble: zk\.test.*join them"):
-            open_store(load({"namespace": fresh_namespace, "zookeeper": section}))
+            open_store(
+                load({"namespace": fresh_namespace, "zookeeper": section, "disposable": True})
+            )
 
 
 # -- the compose files ----------------------------------------------------------------------------

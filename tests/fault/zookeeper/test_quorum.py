@@ -26,7 +26,9 @@ def test_leader_without_a_quorum_answers_no_read(zookeeper_cluster, fresh_namesp
     """The followers may have elected another leader, and granted jobs that this one has missed."""
     leader = zookeeper_cluster.leader()
     followers = [node for node in zookeeper_cluster.nodes if node is not leader]
-    settings = load({"namespace": fresh_namespace, "zookeeper": {"hosts": leader.hosts}})
+    settings = load(
+        {"namespace": fresh_namespace, "zookeeper": {"hosts": leader.hosts}, "disposable": True}
+    )
     opener = Opener(partial(open_backend, settings))
     if api == "asyncio":
         opener = AsyncOpener(partial(open_backend_async, settings))

@@ -61,6 +61,7 @@ def test_waiter_gets_the_job_of_a_killed_holder_within_ttl_plus_grace(
         "backend": "zookeeper",
         "zookeeper": {"hosts": zookeeper_cluster.hosts},
         "session": {"ttl": ttl},
+        "disposable": True,
     }
     with (
         Client(open_zookeeper(zookeeper_cluster.hosts, ttl), ttl=ttl) as jobs,

@@ -52,7 +52,7 @@ def old(old_tree, start):
 
 @pytest.fixture
 def settings(hosts, fresh_namespace):
-    return {"zookeeper": {"hosts": hosts}, "namespace": fresh_namespace}
+    return {"zookeeper": {"hosts": hosts}, "namespace": fresh_namespace, "disposable": True}
 
 
 @pytest.fixture
@@ -105,7 +105,10 @@ def test_advance_between_any_two_requests_of_an_older_release_fails_or_locks_it_
     for request in itertools.count(1):
         namespace = f"{settings['namespace']}-{request}"
         section = {"hosts": hosts, "timeout": TTL}
-        assert old("connect", {"zookeeper": section, "namespace": namespace}) is None
+        assert (
+            old("connect", {"zookeeper": section, "namespace": namespace, "disposable": True})
+            is None
+        )
         if session == "second":
             assert (old("open_session"), old("close_session")) == (None, None)
         if old("claim", CLAIM, request) != "paused":

@@ -100,4 +100,4 @@ def settings_for(kind: str, addresses: Sequence[str], namespace: str) -> dict[st
         section = {"sentinel": {"hosts": list(addresses), "name": RedisSentinel.name}}
     else:
         section = {"url": f"redis://{addresses[0]}"}
-    return {"namespace": namespace, kind: section}
+    return {"namespace": namespace, kind: section, "disposable": True}

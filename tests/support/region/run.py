@@ -48,7 +48,11 @@ class Region:
         self._server = servers.start(kind, self._folder)
         stack.callback(self._server.kill)
         self._process = Path(f"/proc/{self._server.machine._process.pid}")
-        self._settings = {kind: servers.section_of(kind, self._server), "history": True}
+        self._settings = {
+            kind: servers.section_of(kind, self._server),
+            "history": True,
+            "disposable": True,
+        }
         self._filled = 0
         self.lost = self.failed = 0
         print(kind, self._server.version, flush=True)

@@ -56,7 +56,11 @@ class Host(ABC):
 
     def use_store(self, address: str) -> None:
         """Name the Redis at ``address`` in `CONFIG`."""
-        settings = {"redis": {"url": f"redis://{address}"}, "session": {"ttl": 60}}
+        settings = {
+            "redis": {"url": f"redis://{address}"},
+            "session": {"ttl": 60},
+            "disposable": True,
+        }
         self.write(CONFIG, json.dumps(settings))
 
     def await_boot(self) -> None:
