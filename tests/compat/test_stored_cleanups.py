@@ -21,7 +21,7 @@ from distjob.config import load, open_backend
 from distjob.rules import codec
 from distjob.worker import parts, results
 from support import workers
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 from support.wait import until
 from support.workers import Worker, do, ending, in_thread, module_for, retry
 
@@ -52,7 +52,7 @@ class RepairedService(Service):
 
 @pytest.fixture
 def settings(store, request, tmp_path, fresh_namespace):
-    return settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
+    return plain_settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
 
 
 @pytest.fixture

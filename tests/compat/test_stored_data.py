@@ -31,7 +31,7 @@ from distjob.hypervisor.copies import Copies
 from distjob.hypervisor.markers import Markers
 from distjob.testing.sync_adapter import ProxyClient
 from distjob.worker.retry import retry
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 from support.workers import Worker, do, ending, module_for
 
 each_api = pytest.mark.parametrize("api", ["blocking", "asyncio"])
@@ -73,7 +73,10 @@ def assert_same(recorded: Any, found: Any, ignored: frozenset[str] = frozenset()
 def test_recorded_jobs_are_listed_and_can_be_adopted(
     release, store, api, request, tmp_path, fresh_namespace
 ):
-    settings, guard = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "guard.db"
+    settings, guard = (
+        plain_settings_of(store, request, tmp_path, fresh_namespace),
+        tmp_path / "guard.db",
+    )
     recording = load_recording(release.version, settings, guard)
     with connect(settings, api) as client:
         check_jobs(client, recording, guard, tokens=store in ("sqlite", "redis"))
@@ -82,7 +85,7 @@ def test_recorded_jobs_are_listed_and_can_be_adopted(
 @pytest.fixture
 def features(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings, Any]:
     """Load what `Controller.write_features` left. Return the settings and the recording."""
-    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
     return settings, load_recording(release.version, settings, tmp_path / "guard.db", "features")
 
 
@@ -153,7 +156,7 @@ def test_recorded_identity_is_kept(features):
 @pytest.fixture
 def accepted(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings, Any]:
     """Load what `Controller.write_workers` left. Return the settings and the outcomes."""
-    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
     recording = load_recording(release.version, settings, tmp_path / "guard.db", "workers")
     return settings | {"history": HISTORY}, recording["outcomes"]
 
@@ -204,7 +207,7 @@ def test_worker_continues_the_recorded_jobs_and_repeats_no_finished_one(accepted
 @pytest.fixture
 def named(release, store, request, tmp_path, fresh_namespace) -> tuple[Settings, Any]:
     """Load what `Controller.write_named` left. Return the settings and the outcomes."""
-    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
     recording = load_recording(release.version, settings, tmp_path / "guard.db", "named")
     return settings | {"history": HISTORY}, recording["outcomes"]
 
@@ -265,7 +268,7 @@ def test_worker_continues_the_recorded_named_jobs_and_their_delegation(named, ap
 def test_recorded_resume_tokens_let_only_one_copy_run(
     release, store, request, tmp_path, fresh_namespace
 ):
-    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
     recorded = load_recording(release.version, settings, tmp_path / "guard.db", "resumes")
     with distjob.connect(settings) as client, ExitStack() as stack:
         assert_same(recorded["placements"], client.placements(), CHANGING)

@@ -15,14 +15,14 @@ from compat.data.support import load_recording
 from compat.test_stored_data import CHANGING, assert_same, with_markers
 from distjob.hypervisor.copies import Copies
 from support.driver_calls import Caller
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 
 pytestmark = with_markers
 
 
 @pytest.fixture
 def settings(store, request, tmp_path, fresh_namespace):
-    return settings_of(store, request, tmp_path, fresh_namespace)
+    return plain_settings_of(store, request, tmp_path, fresh_namespace)
 
 
 @pytest.fixture

@@ -15,14 +15,14 @@ from compat.test_stored_data import CHANGING, assert_same, connect, each_worker_
 from compat.test_stored_reservations import refusal
 from distjob.fencing import Fence, Guard
 from distjob_zookeeper.layout import REPLACEMENT_MARK
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 
 pytestmark = [each_recording(WITH_OPERATIONS), each_worker_api]
 
 
 @pytest.fixture
 def settings(store, request, tmp_path, fresh_namespace):
-    return settings_of(store, request, tmp_path, fresh_namespace)
+    return plain_settings_of(store, request, tmp_path, fresh_namespace)
 
 
 @pytest.fixture

@@ -13,14 +13,14 @@ from compat.data.support import HISTORY, each_recording, load_recording
 from compat.releases import WITH_RESERVATIONS
 from compat.test_stored_data import CHANGING, assert_same, connect, each_worker_api
 from distjob.fencing import Fence, Guard
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 
 pytestmark = [each_recording(WITH_RESERVATIONS), each_worker_api]
 
 
 @pytest.fixture
 def settings(store, request, tmp_path, fresh_namespace):
-    return settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
+    return plain_settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
 
 
 @pytest.fixture

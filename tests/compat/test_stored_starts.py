@@ -14,7 +14,7 @@ from compat.test_stored_data import assert_same, with_cleanups, with_steps
 from distjob.hypervisor import boot, kept_off, late_starts, pending
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 from support.servers import require_libvirt
 
 
@@ -48,7 +48,10 @@ def test_recorded_starts_are_repeated_in_order_unless_cancelled_moved_or_held(
     release, store, conn, request, tmp_path, fresh_namespace, monkeypatch
 ):
     monkeypatch.setattr(boot, "is_shutting_down", lambda: False)
-    settings, state = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "state"
+    settings, state = (
+        plain_settings_of(store, request, tmp_path, fresh_namespace),
+        tmp_path / "state",
+    )
     recorded = load_recording(release.version, settings, tmp_path / "guard.db", "starts")
     restore_files(state, recorded["files"])
     starts = {name: pending.Start(state, vm) for name, vm in STARTS.items()}
@@ -73,7 +76,10 @@ def test_recorded_starts_are_repeated_in_order_unless_cancelled_moved_or_held(
 def test_recorded_failed_starts_are_reported_while_their_cause_remains(
     release, store, conn, request, tmp_path, fresh_namespace
 ):
-    settings, state = settings_of(store, request, tmp_path, fresh_namespace), tmp_path / "state"
+    settings, state = (
+        plain_settings_of(store, request, tmp_path, fresh_namespace),
+        tmp_path / "state",
+    )
     recorded = load_recording(release.version, settings, tmp_path / "guard.db", "notes")
     restore_files(state, recorded["files"])
     for name in ("moved", "held"):  # autostart would report a note whatever its cause

@@ -15,7 +15,7 @@ from distjob import worker
 from distjob.config import load, open_backend
 from distjob.rules import codec
 from distjob.worker import parts, results
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 from support.workers import Worker, ending, module_for, step
 
 pytestmark = with_steps
@@ -27,7 +27,7 @@ class PoolFull(distjob.JobFailed):
 
 @pytest.fixture
 def settings(store, request, tmp_path, fresh_namespace):
-    return settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
+    return plain_settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
 
 
 @pytest.fixture

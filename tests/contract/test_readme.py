@@ -9,6 +9,7 @@ import pytest
 
 import distjob
 from distjob.hooks import Waiting
+from support.fixtures.stores import create_namespace
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
@@ -34,7 +35,7 @@ def settings(request, tmp_path, fresh_namespace, monkeypatch):
     (file := Path("distjob.yaml")).write_text(
         f"namespace: {fresh_namespace}\ncontroller: api-1\n{job}\n{section}\n"
     )
-    return file
+    return create_namespace(file)
 
 
 def test_each_job_of_the_example_blocks_what_its_output_says(settings):

@@ -21,7 +21,7 @@ from distjob.hypervisor.outage import OutageMemory, ask
 from distjob.hypervisor.settings import HostSettings, read_variables
 from distjob.placement.host import Host
 from support.fixtures.hosts import HOOK
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of, settings_of
 from support.names import NAME, FakeResolver
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -127,7 +127,7 @@ def test_store_that_returns_with_a_silent_member_is_asked(
 @pytest.mark.parametrize("kind", ["redis", "etcd", "zookeeper"])
 @pytest.mark.second_tier
 def test_emptied_store_ends_a_pending_start(kind, request, tmp_path, fresh_namespace) -> None:
-    store = settings_of(kind, request, tmp_path, fresh_namespace) | {"store_id": str(uuid.uuid4())}
+    store = plain_settings_of(kind, request, tmp_path, fresh_namespace)
     (start := pending.Start(tmp_path, VM)).postpone(pending.AUTOSTART)
     assert "has no identity" in refusal_after_an_outage(store, tmp_path)
     assert start.read() is None

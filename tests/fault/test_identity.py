@@ -6,19 +6,18 @@ identity for the ``ttl`` of its `Identity` object (the second argument), and the
 """
 
 import json
-import re
-import socket
 import sqlite3
 import uuid
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from kazoo.client import KazooClient
 
 import distjob
 from distjob._util import clock
-from distjob.backend.identity import Identity, WrongStore
+from distjob.backend.identity import Identity, RequiredIdentity, WrongStore
 from distjob.backend.runtime import run_sync
 from distjob.cli import init as init_command
 from distjob.config import load, open_backend, open_backend_async
@@ -28,9 +27,8 @@ from distjob.testing.contract import committed, try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import connection_of, raw_client
-from support.cli import invoke
-from support.fixtures.stores import settings_of
-from support.names import NAME, FakeResolver
+from support.cli import invoke, process
+from support.fixtures.stores import plain_settings_of
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 from support.wait import until
@@ -38,6 +36,7 @@ from support.wait import until
 TTL = 10.0
 OTHER_ID = "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"
 KINDS = ["sqlite", "redis", "redis-sentinel", "redis-cluster", "etcd", "zookeeper"]
+on_servers = pytest.mark.parametrize("site", KINDS[1:], indirect=True)
 
 
 class Site:
@@ -45,7 +44,7 @@ class Site:
 
     def __init__(self, kind, request, folder, namespace, cleanup):
         self.kind, self.namespace, self.folder = kind, namespace, folder
-        self.settings = settings_of(kind, request, folder, namespace)
+        self.settings = plain_settings_of(kind, request, folder, namespace)
         self.server = request.getfixturevalue
         self.cleanup = cleanup
 
@@ -121,33 +120,103 @@ def test_init_prints_the_identity_that_doctor_shows(site, init_sleeps):
     store_id = site.init()
     assert uuid.UUID(store_id).version == 4
     assert site.init() == site.init(store_id=store_id) == store_id
+    assert init_sleeps == ([] if site.kind == "sqlite" else [TTL])
     assert site.init(namespace=f"{site.namespace}-2") != store_id
-    assert init_sleeps == []
     assert f"identity {store_id}, not pinned" in site.command("doctor").stdout
     assert f"identity {store_id}, pinned" in site.command("doctor", store_id=store_id).stdout
 
 
-@pytest.mark.parametrize("site", ["redis", "etcd", "zookeeper"], indirect=True)
-def test_doctor_warns_of_a_missing_store_id_unless_the_store_is_local(site, monkeypatch):
-    def identity_finding(**settings):
-        report = json.loads(site.command("doctor", "--json", **settings).stdout)
-        [finding] = [one for one in report["findings"] if one["what"].startswith("identity")]
-        return finding
+@on_servers
+def test_only_init_creates_a_namespace(site, api):
+    for command in "ls", "doctor", "migrate", "sweep":
+        refused = site.command(command)
+        assert (refused.exit_code, "run 'distjob init" in refused.output) == (78, True), command
+    with pytest.raises(ConfigError, match=r"has no identity.*run 'distjob init"):
+        site.open(api)
+    site.init()
+    committed(store := site.open(api), "vm", b"x", store.open_session(TTL, "me"))
 
-    store_id = site.init()
-    assert identity_finding()["level"] == "ok"
 
-    # The server gets a name that does not show that it runs on this host.
-    section, resolver = json.dumps(site.settings[site.kind]), FakeResolver()
-    [(host, port)] = re.findall(r"(127\.0\.0\.1|localhost):(\d+)", section)
-    resolver.addresses = [("127.0.0.1", int(port))]
-    monkeypatch.setattr(socket, "getaddrinfo", resolver)
-    site.settings[site.kind] = json.loads(section.replace(host, NAME))
+@on_servers
+def test_interrupted_init_creates_no_namespace(site, monkeypatch):
+    monkeypatch.setattr(init_command, "sleep", Mock(side_effect=KeyboardInterrupt))
+    assert site.command("init").exit_code != 0
+    with pytest.raises(ConfigError, match="has no identity"):
+        site.open()
 
-    finding = identity_finding()
-    assert finding["level"] == "warning"
-    assert f"add 'store_id: {store_id}'" in finding["advice"]
-    assert identity_finding(store_id=store_id)["level"] == "ok"
+
+@on_servers
+@pytest.mark.parametrize("pinned", [{}, {"store_id": OTHER_ID}], ids=["unpinned", "pinned"])
+def test_doctor_checks_a_server_before_init(site, pinned):
+    *checks, last = json.loads(site.command("doctor", "--json", **pinned).stdout)["findings"]
+    assert (last["level"], "has no identity" in last["what"]) == ("danger", True)
+    site.init(**pinned)
+    later = json.loads(site.command("doctor", "--json", **pinned).stdout)["findings"]
+    version = {"redis": "Redis at", "etcd": "etcd at", "zookeeper": "ZooKeeper at"}
+    for findings in checks, later:
+        assert any(version[site.settings["backend"]] in one["what"] for one in findings)
+
+
+@on_servers
+def test_disposable_namespace_needs_no_init_and_gets_a_warning(site, api):
+    site.open(api, disposable=True).open_session(TTL, "me")
+    assert "WARNING the store is disposable" in site.command("doctor", disposable=True).stdout
+    assert "disposable" not in site.command("doctor").stdout
+
+
+@on_servers
+def test_connected_client_does_not_reopen_an_emptied_store(site, api):
+    site.init()
+    store = site.open(api, RequiredIdentity(site.namespace, ttl=0.0))  # its pause ends at once
+    session = store.open_session(TTL, "me")
+    site.erase()
+    assert not store.keep_alive(session)
+    for _ in range(3):
+        with pytest.raises(BackendUnavailable, match="has no identity"):
+            store.open_session(TTL, "me")
+        with suppress(BackendUnavailable):
+            store.read_stage()  # this restores the format, which must not pass for an old layout
+    with pytest.raises(ConfigError, match="has no identity"):
+        site.open(api)
+    site.init()
+    committed(store, "vm", b"x", try_until(lambda: store.open_session(TTL, "me")))
+
+
+@pytest.mark.parametrize("site", ["redis-cluster"], indirect=True)
+def test_emptied_shard_is_refused_while_the_others_work(site):
+    store_id, settings = site.init(), load(site.settings)
+    for node in site.server("redis_cluster").primaries():
+        with raw_client(node) as admin:
+            for key in admin.keys(f"distjob:{{{site.namespace}:1}}*"):
+                admin.delete(key)
+    for _ in range(2):
+        open_backend(settings, 0).close()
+        with pytest.raises(ConfigError, match="has no identity"):
+            open_backend(settings, 1)
+    assert site.init() == store_id
+    open_backend(settings, 1).close()
+
+
+@pytest.mark.parametrize("site", ["redis"], indirect=True)
+def test_init_refuses_a_redis_without_the_append_only_file(site, init_sleeps):
+    server = second_server(site)
+    site.settings |= section_for("redis", server.address)
+    for options in (), ("--force",):
+        refused = site.command("init", *options, store_id=OTHER_ID)
+        assert (refused.exit_code, "init --no-aof" in refused.stderr) == (78, True)
+    with raw_client(server) as admin:
+        assert (admin.keys(), init_sleeps) == ([], [])
+    store_id = site.init("--no-aof")
+    refused = site.command("init", "--no-aof", store_id=OTHER_ID)
+    assert (refused.exit_code, f"has the identity {store_id}" in refused.stderr) == (78, True)
+
+
+@pytest.mark.parametrize("site", ["redis"], indirect=True)
+def test_demo_works_before_init_and_does_not_create_the_namespace(site):
+    (file := site.folder / "distjob.yaml").write_text(json.dumps(site.settings))
+    assert process("demo", "--config", file, capture_output=True).returncode == 0
+    with pytest.raises(ConfigError, match="has no identity"):
+        site.open()
 
 
 def test_pinned_identity_must_match(site, api):
@@ -168,6 +237,7 @@ def test_pinned_client_creates_no_namespace(site, api):
 
 def test_pinned_client_stops_after_data_loss_until_init(site, api, init_sleeps):
     store_id = site.init()
+    init_sleeps.clear()
     store = site.open(api, Identity(site.namespace, 0.0, store_id))
     session = store.open_session(TTL, "me")
     site.erase()
@@ -182,6 +252,7 @@ def test_pinned_client_stops_after_data_loss_until_init(site, api, init_sleeps):
 
 def test_init_replaces_another_identity_only_by_force(site, init_sleeps):
     store_id = site.init()
+    init_sleeps.clear()
     refused = site.command("init", store_id=OTHER_ID)
     # 78 is EX_CONFIG, the exit code for a configuration error.
     assert (refused.exit_code, init_sleeps, site.init()) == (78, [], store_id)
@@ -210,7 +281,7 @@ def test_unpinned_client_pauses_for_a_ttl_after_data_loss(site, api, recreated):
 
 
 def test_namespace_without_identity_gets_one_and_keeps_its_jobs(site):
-    """An earlier release wrote no identity."""
+    site.init()
     with distjob.connect(site.settings) as old, old.begin("vm", "modify") as lease:
         site.erase("identity")
         with distjob.connect(site.settings | {"store_id": site.init()}) as new:
@@ -247,8 +318,9 @@ def unavailable_message(call):
 def test_new_connection_to_another_server_is_refused(site, api):
     """The other server would report every VM as idle and every session as ended."""
     first, second = site.server(f"{site.kind}_server"), second_server(site)
+    site.init()
     holder = site.open().open_session(TTL, "holder")
-    other_id = site.init(**section_for(site.kind, second.address))
+    other_id = site.init("--no-aof", **section_for(site.kind, second.address))
     with Proxy((first.host, first.port)) as proxy:
         store = site.open(
             api, Identity(site.namespace, 3600.0), **section_for(site.kind, proxy.address)
@@ -274,6 +346,7 @@ def test_new_connection_to_another_server_is_refused(site, api):
 @pytest.mark.parametrize("site", ["redis"], indirect=True)
 def test_holder_loses_its_session_when_it_reaches_an_empty_server(site, api):
     first, second = site.server("redis_server"), second_server(site)
+    site.init()
     with Proxy((first.host, first.port)) as proxy:
         store = site.open(api, **section_for("redis", proxy.address))
         session = store.open_session(TTL, "me")
@@ -290,7 +363,7 @@ def test_holder_loses_its_session_when_it_reaches_an_empty_server(site, api):
 @pytest.mark.parametrize("site", ["redis"], indirect=True)
 def test_client_stays_with_its_server_while_renewals_succeed(site):
     first, second = site.server("redis_server"), second_server(site)
-    site.init(**section_for("redis", second.address))
+    site.init("--no-aof", **section_for("redis", second.address))
     identity = Identity(site.namespace, ttl=0.0)
     with Proxy((first.host, first.port)) as proxy:
         store = site.open("blocking", identity, **section_for("redis", proxy.address))

@@ -34,15 +34,6 @@ def assert_files_are_unchanged(site):
             assert all((copy / file.name).read_text() == file.read_text() for copy in site.servers)
 
 
-def assert_unpinned_settings_fail_until_the_guide_pins_them(site, identity):
-    site.on_controller("sed -i /^store_id/d distjob.yaml")
-    check = site.until_answered(*blocks_of(GUIDE, "Check the store"))
-    assert check.returncode == 1
-    assert f"add 'store_id: {identity}'" in check.stdout
-    site.create_namespace()
-    assert distjob.config.load(site.config).store_id == identity
-
-
 def await_store(site):
     """Wait until the store accepts a change that needs its replicas."""
 
@@ -107,7 +98,6 @@ def test_data_survives_a_restart_a_failover_and_a_restore(store, tmp_path):
         assert "run 'distjob init'" in refused.stderr
         identity = site.create_namespace().strip()
         assert distjob.config.load(site.config).store_id == identity
-        assert_unpinned_settings_fail_until_the_guide_pins_them(site, identity)
         site.follow("Check the store", GUIDE)
         tickets = use_all_features(site, guard, "new")
         checks.assert_refuses_strangers(site)

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from compat.releases import LAST_RELEASE, environment_for
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def store():
 
 @pytest.fixture
 def settings(store, request, quick_folder, fresh_namespace):
-    return settings_of(store, request, quick_folder, fresh_namespace) | {"history": True}
+    return plain_settings_of(store, request, quick_folder, fresh_namespace) | {"history": True}
 
 
 @pytest.fixture

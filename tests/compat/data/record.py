@@ -37,7 +37,7 @@ from compat.releases import (
     WITH_STEPS,
     WITH_WORKERS,
 )
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 
 PARTS = {
     "jobs": RELEASES,
@@ -69,7 +69,7 @@ def test_record(release, part, store, request, tmp_path, fresh_namespace, start)
     root, guard = tmp_path / "release", tmp_path / "guard.db"
     root.mkdir()
     release.check_out(root)
-    settings = settings_of(store, request, tmp_path, fresh_namespace)
+    settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
     if part in ("features", "workers", "named", "steps", "cleanups", "reservations"):
         settings["history"] = HISTORY
     controller = OldController(start, root, settings, guard)

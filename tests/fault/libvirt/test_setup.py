@@ -14,6 +14,7 @@ import redis
 import distjob
 from distjob.placement.host import Host
 from support.fixtures.hosts import guest_xml, released_hook
+from support.fixtures.stores import create_namespace
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 from support.system_host import ROOT, SystemHost, started_system_host
@@ -41,7 +42,7 @@ def url(tmp_path_factory) -> Iterator[str]:
     )
     try:
         server.wait_until_ready()
-        yield server.url
+        yield create_namespace(server.url)
     finally:
         server.kill()
 
@@ -101,24 +102,26 @@ def test_the_guides_command_protects_a_host_without_a_restart(host, url) -> None
 
 
 @pytest.mark.parametrize("form", [pytest.param("file", marks=pytest.mark.second_tier), "url"])
-def test_printed_command_sets_store_id_so_that_an_emptied_store_refuses(host, url, form) -> None:
-    url = urlsplit(url)._replace(path="/1").geturl()  # the other tests keep their data
+def test_emptied_store_refuses_a_start(host, url, form) -> None:
+    url = create_namespace(urlsplit(url)._replace(path="/1").geturl())  # the others keep their data
     host.run(f"echo 'redis: {{url: {url}}}' >/etc/distjob/own.yaml")
     option = "--config /etc/distjob/own.yaml" if form == "file" else f"--store {url}"
-    output = host.run(f"distjob libvirt setup {option}; distjob doctor --host").stdout
-    assert re.findall(r"(\S+) store_id is not set", output) == ["warning:", "WARNING"]
-    command, doctors = re.findall("To set it here, .*?[Rr]un: (.*)", output)
-    assert command == doctors
-
-    host.run(command)
-    output = host.run("distjob libvirt setup --dry-run; distjob doctor --host").stdout
-    assert ("store_id is not set" in output, "pinned by store_id" in output) == (False, True)
+    host.run(f"distjob libvirt setup {option}")
     xml = guest_of_another_host(url)
     with redis.Redis.from_url(url) as server:
         server.flushdb()
     refused = host.run(create(xml), check=False)
     assert (refused.returncode, "has no identity" in refused.stdout) == (1, True), refused.stdout
     host.run("distjob libvirt setup --remove")
+
+
+@pytest.mark.second_tier
+def test_disposable_store_is_refused_before_any_file_is_written(host, url) -> None:
+    before = host.run(FILES).stdout
+    host.run(f"echo '{{disposable: true, redis: {{url: {url}}}}}' >/etc/distjob/own.yaml")
+    refused = host.run("distjob libvirt setup --config /etc/distjob/own.yaml", check=False)
+    assert (refused.returncode, "the store is disposable" in refused.stdout) == (78, True)
+    assert host.run(FILES).stdout == before
 
 
 @pytest.mark.parametrize(
