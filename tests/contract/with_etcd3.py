@@ -60,7 +60,9 @@ def test_both_libraries_can_be_imported_in_either_order(modules: str) -> None:
 def test_client_stays_open_when_distjob_closes(etcd_server: EtcdNode, fresh_namespace: str) -> None:
     with client_of(etcd_server) as client:
         section = _WithClient(client=client, timeout=TIMEOUT)
-        settings = Settings(backend="etcd", namespace=fresh_namespace, section=section)
+        settings = Settings(
+            backend="etcd", namespace=fresh_namespace, section=section, disposable=True
+        )
         with distjob.connect(settings) as jobs, jobs.begin("vm", Job.MODIFY) as lease:
             lease.check()
         assert client.get(f"distjob/{fresh_namespace}/format")[0] is not None

@@ -31,6 +31,7 @@ from distjob import ConfigError, DistjobError
 from support import leaks
 from support.backends.redis import StreamingProvider
 from support.backends.redis_tls import OwnServer
+from support.fixtures.stores import create_namespace
 from support.servers import free_port
 from support.wait import until
 
@@ -122,7 +123,7 @@ def seen(admin, field):
 
 
 def test_redis_examples_use_the_arguments_and_share_jobs(api, admin, redis_server):
-    jobs = api.example("with_redis", f"redis://{redis_server.address}/3")
+    jobs = api.example("with_redis", create_namespace(f"redis://{redis_server.address}/3"))
     assert "api" in seen(admin, "name")
     api.check_excluded(jobs)
     jobs = api.example("with_redis_factory", "app", SECRET)

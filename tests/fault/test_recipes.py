@@ -37,7 +37,9 @@ def test_celery_example_finishes_its_tasks_and_closes_its_client_in_every_pool(
     redis_server: RedisServer, settings: Path, pool: str
 ) -> None:
     """The worker gets SIGTERM while its last task waits for a job."""
-    settings.write_text(f"namespace: celery\nbackend: redis\nredis: {{url: {redis_server.url}}}\n")
+    settings.write_text(
+        f"namespace: celery\ndisposable: true\nredis: {{url: {redis_server.url}}}\n"
+    )
     patient = example("services", "Celery(").replace("wait=5", "wait=60")
     (settings.parent / "tasks.py").write_text(patient)
     log = settings.parent / "worker.log"

@@ -11,6 +11,7 @@ import pytest
 
 import distjob
 from distjob import worker
+from support.fixtures.stores import create_namespace
 from support.plugins.processes import started
 from support.production import deployed
 from support.runbooks import Terminal, runbook
@@ -26,6 +27,7 @@ WAIT = 120
 CONNECT = """
 import os, sys, time, distjob
 from distjob import worker
+from support.fixtures.stores import create_namespace
 jobs = distjob.connect(sys.argv[1])
 """
 HANGS = "with jobs.begin('web-1', 'modify', api='resize'): time.sleep(600)"
@@ -64,9 +66,8 @@ class Site:
             "redis": {"url": self.redis.url},
             "namespace": "prod",
             "history": True,
-            "disposable": True,
         }
-        config = self.config("distjob")
+        config = create_namespace(self.config("distjob"))
         self.terminal = Terminal(config)
         _, identity = self.terminal.execute(f"distjob init --config {config} 2>/dev/null")
         self._settings["store_id"] = identity.strip()

@@ -27,6 +27,8 @@ import distjob
 from distjob.cli.libvirt_exec import STARTUP
 from distjob.libvirt import install
 from distjob.libvirt.native import unpatched
+from distjob.testing.contract import try_until
+from support.fixtures.stores import create_namespace
 from support.plugins.processes import started
 from support.servers import free_port
 from support.under_exec import QemuHost, started_host
@@ -95,6 +97,7 @@ def main() -> None:
         if not options.store:
             server = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
             stack.enter_context(started(server, stdout=subprocess.DEVNULL))
+            try_until(lambda: create_namespace(store))
         print("| what | plain (ms) | added (ms) | ratio |\n|---|---|---|---|")
         measure_start(store, options.pairs)
         host = stack.enter_context(started_host((5, 5)))

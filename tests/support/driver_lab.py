@@ -235,7 +235,6 @@ def started_lab(redis: RedisServer) -> Iterator[Lab]:
         store = common | {
             "redis": {"url": f"redis://127.0.0.1:{link.port}"},
             "backend": "redis",
-            "disposable": True,
         }
         direct = store | {"redis": {"url": f"redis://{redis.address}"}, "disposable": True}
         client = stack.enter_context(distjob.connect(direct))

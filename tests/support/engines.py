@@ -83,7 +83,7 @@ class Engine(ExitStack):
         self.callback(self._print_logs)
         self.start_server()
         self.store = self.start_redis("store")
-        settings = f"redis: {{url: {self.store.url}}}\nsession: {{ttl: 3}}"
+        settings = f"redis: {{url: {self.store.url}}}\nsession: {{ttl: 3}}\ndisposable: true"
         replace_in(self.folder / "distjob.yaml", "sqlite: {path: jobs.db}", settings)
         self.jobs = self.enter_context(distjob.connect(self.folder / "distjob.yaml"))
 

@@ -24,6 +24,7 @@ from distjob.config import load
 from distjob.errors import ConfigError
 from distjob_redis.settings import connection_of
 from support.cli import commands, invoke
+from support.fixtures.stores import create_namespace
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 from support.wait import until
@@ -86,6 +87,7 @@ def logins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, tuple
     server = redis_process(process_plan("redis"), tmp_path_factory.mktemp("redis"), "--save", "")
     try:
         server.wait_until_ready()
+        create_namespace(server.url)
         hashes = [f"#{hashlib.sha256(password.encode()).hexdigest()}" for password in PASSWORDS]
         assert server.ask("ACL SETUSER app on ~* &* +@all", *hashes).startswith("+OK")
         assert server.ask("ACL SETUSER other on ~* &* +@all >another").startswith("+OK")
@@ -136,7 +138,7 @@ def give(password: str, way: str, login: tuple[str, int], monkeypatch) -> list[s
         "etcd URL": url.replace("redis", "etcd", 1),
         "zookeeper URL": url.replace("redis", "zookeeper", 1),
     }
-    Path("settings").write_text(json.dumps({"redis": sections.get(way, plain), "disposable": True}))
+    Path("settings").write_text(json.dumps({"redis": sections.get(way, plain)}))
     check_address(urls.get(way, "settings"), address)
     if way in urls:
         return ["--store", urls[way]]

@@ -19,6 +19,7 @@ import pytest
 
 from distjob._util import clock
 from support.cli import process
+from support.fixtures.stores import create_namespace
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -249,7 +250,8 @@ def volatile_redis(tmp_path):
 def test_warning_about_the_store_is_printed_only_on_failure_or_with_v(
     volatile_redis, options, program, warns
 ):
-    args = ("run", "vm", "--job", "modify", "--store", volatile_redis.url, *options, "--", program)
+    url = create_namespace(volatile_redis.url)
+    args = ("run", "vm", "--job", "modify", "--store", url, *options, "--", program)
     result = process(*args, capture_output=True)
     assert (result.returncode, result.stdout) == (program == "false", "")
     assert "append-only" in result.stderr if warns else result.stderr == ""

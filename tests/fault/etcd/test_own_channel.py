@@ -235,7 +235,8 @@ from distjob_etcd.settings import _WithClient
 host, _, port = sys.argv[1].rpartition(":")
 client = pyetcd.client(host=host, port=int(port))
 section = _WithClient(client=client)
-store = open_backend(Settings(backend="etcd", namespace=sys.argv[2], section=section))
+settings = Settings(backend="etcd", namespace=sys.argv[2], section=section, disposable=True)
+store = open_backend(settings)
 session = store.open_session(10.0, "me")
 reply = store.commit("vm", 0, b"x", session, (session,))
 assert [event.version for event in store.receive(session, 5.0)] == [reply.version]

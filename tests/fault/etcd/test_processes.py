@@ -45,7 +45,8 @@ _FORK_SCRIPT = """
 import asyncio, os, sys
 from distjob.config import load, open_backend_async
 from distjob.errors import BackendUnavailable
-settings = load({"backend": "etcd", "namespace": sys.argv[2], "etcd": {"endpoints": [sys.argv[1]]}})
+etcd = {"endpoints": [sys.argv[1]]}
+settings = load({"disposable": True, "namespace": sys.argv[2], "etcd": etcd})
 
 def connect():
     return open_backend_async(settings)
@@ -98,7 +99,8 @@ forked(one)
 _UNCLOSED_STORE_SCRIPT = """
 import asyncio, sys
 from distjob.config import load, open_backend_async
-settings = load({"backend": "etcd", "namespace": sys.argv[2], "etcd": {"endpoints": [sys.argv[1]]}})
+etcd = {"endpoints": [sys.argv[1]]}
+settings = load({"disposable": True, "namespace": sys.argv[2], "etcd": etcd})
 
 async def main():
     store = await open_backend_async(settings)

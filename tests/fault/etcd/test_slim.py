@@ -13,7 +13,7 @@ sys.modules["grpc"] = None
 import distjob, distjob.aio
 
 endpoint, namespace = sys.argv[1:]
-settings = {"namespace": namespace, "etcd": {"endpoints": [endpoint]}}
+settings = {"namespace": namespace, "disposable": True, "etcd": {"endpoints": [endpoint]}}
 
 async def on_asyncio():
     async with distjob.aio.connect(settings) as jobs, jobs.begin("vm", "modify"):

@@ -99,8 +99,7 @@ def test_store_that_returns_empty_starts_no_guest(boot, network) -> None:
     host = boot()
     autostart(host, "web")
     settings = json.loads(host.run(f"cat {CONFIG}"))
-    settings["store_id"] = host.run(f"distjob --config {CONFIG} init 2>/dev/null").split()[-1]
-    settings["session"]["ttl"] = 20  # the second init waits for it
+    settings["session"]["ttl"] = 20  # init waits for it
     host.write(CONFIG, json.dumps(settings))
     host.run(f"{SETUP}; {STOP_TIMER}; redis-cli flushall")
     host.cut_power()

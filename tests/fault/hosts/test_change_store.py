@@ -24,6 +24,7 @@ def test_hosts_protect_their_guests_in_the_new_store(boot):
         settings = json.loads(host.run(f"cat {CONFIG}"))
         settings["redis"]["url"] += "/1"
         host.write(CONFIG, json.dumps(settings))
+    a.run(f"distjob init --store {settings['redis']['url']}")
     assert a.claims() == {}
     for host in a, b:
         host.run(*blocks_of(PAGE, "Starting the clients"))

@@ -253,7 +253,7 @@ HOLDER_SCRIPT = """
 import sys
 from distjob import connect
 from distjob.fencing import Guard
-client = connect({"backend": "redis", "namespace": sys.argv[2],
+client = connect({"disposable": True, "namespace": sys.argv[2],
                   "redis": {"url": sys.argv[1], "timeout": 1.0},
                   "session": {"ttl": float(sys.argv[4])}})
 guard = Guard(sys.argv[3])
@@ -328,7 +328,7 @@ def test_ctrl_c_withdraws_the_waiter(make_client, redis_server, fresh_namespace)
     with a.begin("vm", Job.MODIFY):
         code = (
             "import sys\nfrom distjob import connect\n"
-            "client = connect({'backend': 'redis', 'namespace': sys.argv[2],"
+            "client = connect({'disposable': True, 'namespace': sys.argv[2],"
             " 'session': {'ttl': 60}, 'redis': {'url': sys.argv[1]}})\n"
             "try:\n    client.begin('vm', 'modify')\n"
             "except KeyboardInterrupt:\n    print(client.status('vm').waiters, flush=True)\n"

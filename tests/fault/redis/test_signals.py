@@ -12,7 +12,8 @@ PROGRAM = """if True:
     from distjob.backend.runtime import run_sync
     from distjob.config import load, open_backend
 
-    store = open_backend(load({"redis": {"url": sys.argv[1]}, "namespace": sys.argv[2]}))
+    settings = {"redis": {"url": sys.argv[1]}, "namespace": sys.argv[2], "disposable": True}
+    store = open_backend(load(settings))
     router = store.operations.connection.router
     connection = run_sync(router.open_connection())
     numbers = range(20_000)  # so many that most signals arrive while one is encoded
