@@ -23,7 +23,7 @@ import distjob
 from compat.releases import LAST_RELEASE, environment_for
 from distjob import worker
 from support.fixtures.hosts import guest_xml
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import create_namespace, plain_settings_of
 from support.lock_driver import released
 from support.servers import free_port, require_libvirt
 from support.servers.libvirt import qemu_driver
@@ -157,7 +157,7 @@ class Fleet:
 
 @pytest.fixture(params=["redis", "etcd"])
 def fleet(request, hooked_hosts, tmp_path, fresh_namespace, start):
-    store = settings_of(request.param, request, tmp_path, fresh_namespace)
+    store = create_namespace(plain_settings_of(request.param, request, tmp_path, fresh_namespace))
     store |= {"history": True, "limits": {"*/out": LIMIT, "*/in": LIMIT}}
     (config := tmp_path / "distjob.json").write_text(json.dumps(store | {"session": {"ttl": TTL}}))
     with ExitStack() as stack:

@@ -13,7 +13,7 @@ from distjob.config import load
 from distjob.migrations.move import migrate, open_shards
 from support.cli import invoke
 from support.fixtures.hosts import guest_xml
-from support.fixtures.stores import settings_of
+from support.fixtures.stores import plain_settings_of
 from support.servers import require_libvirt
 
 pytestmark = [pytest.mark.xdist_group("libvirt"), pytest.mark.timeout(600)]
@@ -40,7 +40,9 @@ def refusal(guest: Any) -> str:
 def store(hooked_hosts, request, tmp_path, fresh_namespace) -> Iterator[dict[str, Any]]:
     if not RELEASE.is_in_clone():
         pytest.skip("needs the git history")
-    store = settings_of("redis", request, tmp_path, fresh_namespace) | {"session": {"ttl": 60}}
+    store = plain_settings_of("redis", request, tmp_path, fresh_namespace) | {
+        "session": {"ttl": 60}
+    }
     for host in hooked_hosts:
         host.configure(store)
     yield store

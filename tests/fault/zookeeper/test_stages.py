@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 import pytest
 
 import distjob
-from compat.releases import RELEASES, environment_for
+from compat.releases import RELEASES, environment_for, for_release
 from distjob._util import clock
 from distjob._util.keys import PLACEMENTS
 from distjob.config import backends
@@ -64,7 +64,7 @@ def unmigrated(admin, layout):
 def test_only_sessions_of_older_releases_prevent_the_advance(
     old, settings, open_zookeeper, hosts, admin, layout
 ):
-    assert old("connect", settings) is None
+    assert old("connect", for_release(settings)) is None
     store = open_zookeeper(hosts)
     store.open_session(TTL, "ours")
     assert not store.older_controllers()
@@ -81,12 +81,12 @@ def test_only_sessions_of_older_releases_prevent_the_advance(
 
 def test_older_release_is_refused_in_a_new_namespace(old, settings, open_zookeeper, hosts):
     open_zookeeper(hosts)
-    assert old("connect", settings).startswith("ConfigError")
+    assert old("connect", for_release(settings)).startswith("ConfigError")
 
 
 @pytest.mark.parametrize("stage", [Stage.MOVING, Stage.RANGES])
 def test_older_release_is_locked_out_after_the_advance(old, settings, open_zookeeper, hosts, stage):
-    assert old("connect", settings) is None
+    assert old("connect", for_release(settings)) is None
     store = open_zookeeper(hosts)
     for step in range(1, stage + 1):
         assert not store.advance_stage(Stage(step))
@@ -94,7 +94,7 @@ def test_older_release_is_locked_out_after_the_advance(old, settings, open_zooke
         assert "format" in old("claim", CLAIM)
     assert "format" in old("try_begin", "vm")
     assert list(store.scan()) == []
-    assert old("connect", settings).startswith("ConfigError")
+    assert old("connect", for_release(settings)).startswith("ConfigError")
 
 
 @pytest.mark.parametrize("session", ["first", "second"])
@@ -105,10 +105,7 @@ def test_advance_between_any_two_requests_of_an_older_release_fails_or_locks_it_
     for request in itertools.count(1):
         namespace = f"{settings['namespace']}-{request}"
         section = {"hosts": hosts, "timeout": TTL}
-        assert (
-            old("connect", {"zookeeper": section, "namespace": namespace, "disposable": True})
-            is None
-        )
+        assert old("connect", {"zookeeper": section, "namespace": namespace}) is None
         if session == "second":
             assert (old("open_session"), old("close_session")) == (None, None)
         if old("claim", CLAIM, request) != "paused":
@@ -125,7 +122,7 @@ def test_advance_between_any_two_requests_of_an_older_release_fails_or_locks_it_
 def test_session_opened_while_the_advance_is_in_transit_prevents_it(
     old, settings, open_zookeeper, hosts, proxy, proxy_hosts, pool
 ):
-    assert old("connect", settings) is None
+    assert old("connect", for_release(settings)) is None
     store = open_zookeeper(proxy_hosts)
     open_zookeeper(hosts).open_session(TTL, "ours")  # or the older release would raise the base
     proxy.hold_next_request(holding=b"\x125 1")  # the length and the start of the new format
