@@ -28,6 +28,7 @@ from distjob.placement.rules import PLACEMENT
 from distjob.store import ABSENT
 from support.cli import invoke
 from support.fixtures.hosts import HOOK, released_hook
+from support.fixtures.stores import create_namespace
 from support.plugins.processes import started
 from support.servers import Libvirtd, require_libvirt
 from support.servers.plan import process_plan
@@ -311,7 +312,7 @@ def own_redis(tmp_path: Path) -> Iterator[tuple[str, redis.Redis]]:
     try:
         server.wait_until_ready()
         (config := tmp_path / "distjob.yaml").write_text(f"redis: {{url: '{server.url}'}}\n")
-        distjob.connect(config).close()
+        create_namespace(config)
         with redis.Redis.from_url(server.url) as admin:
             yield str(config), admin
     finally:
