@@ -6,14 +6,12 @@ identity for the ``ttl`` of its `Identity` object (the second argument), and the
 """
 
 import json
-import sqlite3
 import uuid
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from unittest.mock import Mock
 
 import pytest
-from kazoo.client import KazooClient
 
 import distjob
 from distjob._util import clock
@@ -29,6 +27,7 @@ from distjob.testing.tcp_proxy import Proxy
 from support.backends.redis import connection_of, raw_client
 from support.cli import invoke, process
 from support.fixtures.stores import plain_settings_of
+from support.namespaces import erase
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 from support.wait import until
@@ -68,30 +67,7 @@ class Site:
         return result.stdout.strip()
 
     def erase(self, key=""):
-        """Delete the namespace, or only one of its keys, without closing any connection."""
-        if self.kind == "sqlite":
-            with closing(sqlite3.connect(self.folder / "jobs.db")) as sql, sql:
-                for table in [key] if key else ["identity", "session", "record"]:
-                    sql.execute(f"DELETE FROM {table}")
-        elif self.kind == "etcd":
-            self.server("etcd_server").cli("del", "--prefix", f"distjob/{self.namespace}/{key}")
-        elif self.kind == "zookeeper":
-            with closing(KazooClient(self.server("zookeeper_server").hosts)) as admin:
-                admin.start(60)
-                admin.delete(f"/distjob/{self.namespace}/{key}".rstrip("/"), recursive=True)
-                admin.stop()
-        else:
-            for node in self._redis_primaries():
-                with raw_client(node) as admin:
-                    for name in admin.keys(f"distjob:{{{self.namespace}[:}}]*{key}"):
-                        admin.delete(name)
-
-    def _redis_primaries(self):
-        if self.kind == "redis-cluster":
-            return self.server("redis_cluster").primaries()
-        if self.kind == "redis-sentinel":
-            return [self.server("redis_sentinel").primary()]
-        return [self.server("redis_server")]
+        erase(self.kind, self.server, self.folder, self.namespace, key)
 
 
 @pytest.fixture(params=KINDS)

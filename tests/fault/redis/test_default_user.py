@@ -10,6 +10,7 @@ from distjob import worker
 from distjob.placement.host import Host
 from support.backends.redis import shipped_rules
 from support.cli import invoke
+from support.fixtures.stores import create_namespace
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
 
@@ -41,7 +42,7 @@ def test_hold_claim_and_accepted_job_survive_a_restart(request, tmp_path, page, 
     server.answers = lambda: "+PONG" in server.ask(f"AUTH distjob {PASSWORD}\r\nPING")
     server.wait_until_ready()
     url = server.url.replace("//", f"//distjob:{PASSWORD}@")
-    with distjob.connect(url) as jobs:
+    with distjob.connect(create_namespace(url)) as jobs:
         worker.accept(jobs, "accepted", "backup")
         Host(jobs, "host-a").start("claimed", "web")
     assert invoke("hold", "held", "--reason", "new disk", "--store", url).exit_code == 0
