@@ -33,9 +33,8 @@ from distjob.backend.migration import (
 )
 from distjob.backend.runtime import Runtime
 from distjob.ranges import Stage
-from distjob_sqlite.paths import resolve_path
 from distjob_sqlite.ranges import READ_STAGE, SCHEMA, SESSION_SUFFIX, SHARED_SCHEMA, TABLES
-from distjob_sqlite.settings import SqliteSettings
+from distjob_sqlite.settings import SqliteSettings, resolve_path
 
 # Only 0.1.0 created the table without a check of the TTL's type.
 _NEEDS_MIGRATION = """

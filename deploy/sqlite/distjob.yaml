@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../distjob.schema.json
-# distjob on one SQLite file, for the controllers of one host. Every key is optional. The values
-# are the defaults unless noted. "distjob config schema" explains each.
+# distjob on one SQLite file, for the controllers of one host. Only the path is required. The
+# values are the defaults unless noted. "distjob config schema" explains each.
 
 # Controllers in the same namespace share jobs. Different namespaces are independent.
 namespace: prod                       # the default is "default"
@@ -22,6 +22,5 @@ backend: sqlite
 
 sqlite:
   # On a local disk, and the same for all controllers. The file is created, its directory is not.
-  # This is the default for root. For other users, see docs/reference/configuration.md.
   path: /var/lib/distjob/jobs.db
   busy_timeout: 5                     # seconds to wait while another process writes

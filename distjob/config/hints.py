@@ -73,7 +73,6 @@ def suggest_key_path(
     root: Mapping[str, Node],
     installed: Collection[str],
     sections: Mapping[str, type[msgspec.Struct]],
-    default: str,
 ) -> str:
     """Return the full path of a key that was misplaced at the top level, such as ``session.ttl``.
 
@@ -85,13 +84,12 @@ def suggest_key_path(
         root: The top-level mapping of the file.
         installed: The names of the installed backends.
         sections: The types of the sections that belong to no backend, by name.
-        default: The backend that is used if the file names none.
 
     Returns:
         The key path, or an empty string if there is no good guess.
     """
     candidates = dict(sections)
-    selected = root["backend"].value if "backend" in root else default
+    selected = root["backend"].value if "backend" in root else None
     for name in [*(name for name in root if name in installed), selected]:
         if isinstance(name, str) and name in installed:
             candidates[name] = backends.find(name).settings

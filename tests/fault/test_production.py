@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 def with_history(site):
     settings = distjob.config.load(site.config)
-    history = distjob.config.load({"history": True, "backend": "sqlite"}).history
+    history = distjob.config.load({"history": True, "backend": "memory"}).history
     return msgspec.structs.replace(settings, history=history)
 
 

@@ -30,6 +30,31 @@ def test_fixture_works_on_sqlite_and_leaves_the_configured_store_alone():
     assert not Path("real.db").exists()
 
 
+@pytest.mark.second_tier
+def test_module_that_connects_without_settings_can_be_imported(monkeypatch):
+    monkeypatch.delenv("DISTJOB_CONFIG")
+    for name in ("in_conftest", "at_the_top", "in_a_fixture"):
+        Path(f"{name}.py").write_text("import distjob\njobs = distjob.connect()\n")
+    Path("conftest.py").write_text("import in_conftest\n")
+    source = """
+import at_the_top, distjob, in_conftest, pytest
+@pytest.fixture(scope="session")
+def late():
+    import in_a_fixture
+    return in_a_fixture
+def test_with_the_fixture(late, distjob_store, monkeypatch):
+    monkeypatch.delenv("DISTJOB_CONFIG")
+    with distjob.connect(distjob_store.path) as other, other.begin("vm", "modify"):
+        with distjob.connect() as new:
+            for jobs in (in_conftest.jobs, at_the_top.jobs, late.jobs, new):
+                assert jobs.try_begin("vm", "modify") is None
+def test_without_the_fixture():
+    with pytest.raises(distjob.ConfigError, match="no store is named"):
+        distjob.connect()
+"""
+    assert "2 passed" in run_tests(source)
+
+
 def test_examples_of_the_guide_pass():
     Path("service.py").write_text("import distjob\njobs = distjob.connect()\n")
     examples = blocks(ROOT / "docs/howto/testing.md", "python")
@@ -412,8 +437,8 @@ def test_wheel_without_the_extra_imports_and_rewrites_nothing(wheel):
 import sys
 def test_unused():
     assert not sys.modules.keys() & {{"distjob", "msgspec", "yaml"}}
-    import distjob.client, distjob_sqlite.paths
-    for module in (distjob.client, distjob_sqlite.paths):
+    import distjob.client, distjob_sqlite.settings
+    for module in (distjob.client, distjob_sqlite.settings):
         assert type(module.__loader__).__name__ == "SourceFileLoader"
 {ONE_TEST}""")
     report = run(".venv/bin/pytest", "-W", "error", "--distjob-store=sqlite,redis", status=1)

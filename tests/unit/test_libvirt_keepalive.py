@@ -45,4 +45,4 @@ def test_suggested_values_fit_the_default_ttl() -> None:
     with pytest.raises(BadRequest) as raised:
         parse_keepalive("on")
     [suggested] = re.findall(r"\(.*\)", str(raised.value))
-    parse_keepalive(ast.literal_eval(suggested)).check_ttl(load({}).session.ttl)
+    parse_keepalive(ast.literal_eval(suggested)).check_ttl(load({"backend": "memory"}).session.ttl)

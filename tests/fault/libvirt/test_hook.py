@@ -484,7 +484,7 @@ def test_sync_releases_nothing_if_libvirt_is_unreachable(tmp_path, config, jobs)
     [
         ("#DISTJOB_CONFIG={config}", "DISTJOB_CONFIG is not set"),
         ("distjob_config={config}", "did you mean DISTJOB_CONFIG?"),
-        ("DISTJOB_CONFIG=/dev/null", "names none"),
+        ("DISTJOB_CONFIG=/dev/null", "no store is named"),
         ("DISTJOB_CONFIG={config}.redis", "names none. Add redis.url"),
         ("DISTJOB_CONFIG={config}\nDISTJOB_HOOK_NO_STORE=alow", "must be allow or refuse"),
         ("DISTJOB_CONFIG={config}\nDISTJOB_HOOK_HOST=a", "did you mean DISTJOB_HOST?"),

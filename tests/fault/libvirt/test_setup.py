@@ -171,7 +171,7 @@ def test_an_outdated_hook_refuses_starts_until_setup_replaces_it(host, url, vers
     ("prepare", "options", "code", "cause"),
     [
         ("true", "--store sqlite:///run/jobs.db", 78, "other hosts cannot see"),
-        ("touch /run/empty.yaml", "--config /run/empty.yaml", 78, "names none"),
+        ("touch /run/empty.yaml", "--config /run/empty.yaml", 78, "no store is named"),
         (
             "echo \"redis: {url: 'unix:///run/missing'}\" >/run/down.yaml",
             "--config /run/down.yaml", 75, "/run/missing",

@@ -231,7 +231,7 @@ def test_every_command_has_a_manual_page(tmp_path: Path) -> None:
             if line.startswith((".", "'")) and not re.match(r"\.(TH|SH|PP|TP|B|nf|fi)\b", line)
         ]
         assert unknown == [], name
-    assert "/var/lib/distjob/jobs.db for root" in written["distjob-config.1"]
+    assert "There is no default store" in written["distjob-config.1"]
     assert r"\-\-until" in written["distjob-hold.1"]
     assert r"distjob discard vm\-42" in written["distjob-hold.1"]
 

@@ -229,7 +229,7 @@ def test_settings_determine_the_number_of_shards(
         opened_shards.append(shard)
         return await shards.opens_async[shard]()
 
-    unsharded = load({"backend": "sqlite"})
+    unsharded = load({"sqlite": {"path": "jobs.db"}})
     assert shards_of(unsharded) == 1
     settings = msgspec.structs.replace(unsharded, backend="sharded", section=Section())
     backend = Backend(

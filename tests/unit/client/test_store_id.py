@@ -32,7 +32,7 @@ def test_store_id_is_validated_when_settings_are_built_directly():
 @pytest.mark.parametrize("values", [{}, {"store_id": STORE_ID}])
 def test_printed_settings_keep_the_pin(values, tmp_path):
     file = tmp_path / "distjob.yaml"
-    file.write_text(as_yaml(load(values)))
+    file.write_text(as_yaml(load({"redis": {}, **values})))
     assert load(file).store_id == values.get("store_id", "")
 
 

@@ -104,7 +104,9 @@ def test_copy_remembers_the_file(file, clone):
 
 
 def test_values_other_than_credentials_are_plain_text(file):
-    assert not isinstance(load({"controller_file": str(file)}).controller, FileText)
+    assert not isinstance(
+        load({"backend": "memory", "controller_file": str(file)}).controller, FileText
+    )
 
 
 def test_store_path_with_a_blank_line_is_refused_instead_of_trimmed(file):

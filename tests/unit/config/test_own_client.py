@@ -48,7 +48,7 @@ def redis_options(source, client, **from_settings):
 @pytest.mark.parametrize(
     ("source", "client", "message"),
     [
-        ({}, redis.Redis, "needs settings for redis"),
+        ("sqlite:///srv/jobs.db", redis.Redis, "needs settings for redis"),
         (REDIS, KazooClient, "is for zookeeper, but the settings select redis"),
         (REDIS, redis.asyncio.Redis, "needs a redis.Redis"),
         (REDIS, sentinel, "master_for"),

@@ -21,10 +21,9 @@ from distjob.errors import BadRequest, ConfigError
 from support.config import SECRET, TIMEOUT_TOO_LONG, Node, Section, Write, error_of
 
 
-@pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "{}", "\ufeff", "sqlite:\njob:\n"])
-def test_empty_settings_use_the_defaults(write: Write, text: str) -> None:
+@pytest.mark.parametrize("text", ["sqlite: {path: a}", "\ufeffsqlite: {path: a}\njob:\n"])
+def test_settings_other_than_the_store_have_defaults(write: Write, text: str) -> None:
     settings = load(write(text))
-    assert settings == load(None) == load({})
     assert (settings.namespace, settings.backend) == ("default", "sqlite")
     assert settings.job == JobSettings(wait=30.0, max_queued=0)
     assert settings.session == SessionSettings(ttl=10.0)
@@ -33,7 +32,7 @@ def test_empty_settings_use_the_defaults(write: Write, text: str) -> None:
 
 
 def test_key_that_is_repeated_with_the_same_text_is_accepted(write: Write) -> None:
-    assert load(write("namespace: prod\ncontroller: a\nnamespace: prod")).namespace == "prod"
+    assert load(write("namespace: prod\nredis:\nnamespace: prod")).namespace == "prod"
 
 
 def test_values_of_every_type_are_loaded(write: Write) -> None:
@@ -310,7 +309,7 @@ def test_value_from_a_file_loses_its_trailing_line_ends(
 
 def test_top_level_keys_can_be_read_from_files(write: Write, tmp_path: Path) -> None:
     (tmp_path / "ns").write_text("from-file\n")
-    assert load(write("namespace_file: ns")).namespace == "from-file"
+    assert load(write("namespace_file: ns\nredis:")).namespace == "from-file"
     assert "backend: no backend" in error_of(write("backend_file: ns"))
     (tmp_path / "ns").write_bytes(b"\xff")
     assert "not UTF-8" in error_of(write("namespace_file: ns"))
@@ -396,22 +395,9 @@ def test_load_without_arguments_reads_the_file_in_distjob_config(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A program must use the same store as the command line in the same environment."""
-    monkeypatch.setenv("DISTJOB_CONFIG", str(write("namespace: prod")))
+    monkeypatch.setenv("DISTJOB_CONFIG", str(write("namespace: prod\nredis:")))
     assert load().namespace == load(None).namespace == "prod"
-    assert load({}).namespace == "default"
-    monkeypatch.setenv("DISTJOB_CONFIG", "")
-    assert load().namespace == "default"
-
-
-@pytest.mark.parametrize("text", ["", "# nothing\n", "---\n"])
-def test_empty_file_logs_a_warning(
-    write: Write, text: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    path = write(text)
-    load(path)
-    [message] = caplog.messages
-    assert message.startswith("no store is named")
-    assert str(path) in message
+    assert load({"redis": {}}).namespace == "default"
 
 
 def test_variable_with_undecodable_bytes_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -423,7 +409,7 @@ def test_variable_with_undecodable_bytes_is_rejected(monkeypatch: pytest.MonkeyP
 def test_variable_without_braces_is_kept_and_logs_a_warning(
     write: Write, caplog: pytest.LogCaptureFixture
 ) -> None:
-    path = write("controller: $HOST_NAME\nbackend: sqlite\n")
+    path = write("controller: $HOST_NAME\nbackend: memory\n")
     assert load(path).controller == "$HOST_NAME"
     warning = "'$NAME' is not expanded; write ${NAME} for an environment variable"
     assert [record.getMessage() for record in caplog.records] == [

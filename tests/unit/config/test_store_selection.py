@@ -1,7 +1,5 @@
 """A value that would select another store by accident is refused."""
 
-import os
-
 import pytest
 
 from distjob.config import load
@@ -10,7 +8,7 @@ from distjob_zookeeper import ZookeeperSettings
 
 STRAY = ["\n{}", "{}\nx", "{} \n", "{} ", "{}\t", " {}", "{}\xa0", "\ufeff{}", "{}\u200b", '"{}"']
 SELECTORS = {
-    "namespace": ("prod", lambda value: {"namespace": value}),
+    "namespace": ("prod", lambda value: {"namespace": value, "backend": "memory"}),
     "absolute path": ("/srv/jobs.db", lambda value: {"sqlite": {"path": value}}),
     "relative path": ("jobs.db", lambda value: {"sqlite": {"path": value}}),
     "redis url": ("redis://redis1/1", lambda value: {"redis": {"url": value}}),
@@ -44,14 +42,25 @@ def test_blank_line_in_a_path_file_is_refused_and_named(tmp_path):
         load({"sqlite": {"path_file": file}})
 
 
-@pytest.mark.parametrize("suffix", ["\r", " "], ids=ascii)
-@pytest.mark.parametrize("variable", ["XDG_STATE_HOME", "HOME"])
-def test_stray_characters_in_the_default_path_are_refused(variable, suffix, monkeypatch):
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
-    monkeypatch.setenv(variable, f"/srv/eve{suffix}")
-    with pytest.raises(ConfigError, match=rf"\${variable} .*another store"):
-        load({})
+@pytest.mark.parametrize(
+    "path", ["jobs.db", "./jobs.db", "../data/jobs.db", "%2E/jobs.db", "./a/jobs.db", "~/jobs.db"]
+)
+def test_sqlite_url_that_looks_relative_is_refused(path):
+    with pytest.raises(ConfigError, match=r"not in the current directory.*four slashes"):
+        load(f"sqlite:///{path}")
+
+
+@pytest.mark.parametrize(
+    ("url", "path"),
+    [
+        ("sqlite:////jobs.db", "/jobs.db"),
+        ("sqlite:///srv/jobs.db", "/srv/jobs.db"),
+        ("sqlite:////srv/jobs.db", "/srv/jobs.db"),
+        ("sqlite:///.state/jobs.db", "/.state/jobs.db"),
+    ],
+)
+def test_absolute_sqlite_url_selects_its_file(url, path):
+    assert load(url).section.path == path
 
 
 def test_blanks_and_letters_inside_a_path_are_kept():

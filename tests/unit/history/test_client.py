@@ -460,6 +460,7 @@ def test_json_has_every_field_and_the_summary(server) -> None:
 )
 def test_the_setting_loads_and_survives_a_dump(text: str, expected: Any, tmp_path) -> None:
     file = tmp_path / "distjob.yaml"
+    text += "\nredis:"
     for _ in range(2):
         file.write_text(text)
         assert load(file).history == expected

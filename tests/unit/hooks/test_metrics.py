@@ -190,7 +190,7 @@ def test_shipped_alerts_and_dashboard_use_only_exported_metrics(
     text = (DEPLOYMENTS / file).read_text()
     assert yaml.safe_load(text)
     exported = {metric.name for metric in samples.registry.collect()}
-    served = text_string_to_metric_families(exposition(Poller(load({}), 0.5)))
+    served = text_string_to_metric_families(exposition(Poller(load({"backend": "memory"}), 0.5)))
     exported |= {family.name for family in served}
     exported |= {f"distjob_placement_{name}" for name in METRICS}
     referenced = set(re.findall(r"\bdistjob_\w+?(?=_total|_bucket|\b)", text))

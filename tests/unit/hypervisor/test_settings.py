@@ -20,12 +20,13 @@ def test_defaults_make_every_check():
     [
         ({}, "DISTJOB_CONFIG is not set"),
         ({"distjob_config": "a"}, "did you mean DISTJOB_CONFIG"),
-        ({"DISTJOB_CONFIG": os.devnull}, "names none"),
+        ({"DISTJOB_CONFIG": os.devnull}, "no store is named"),
         ({"DISTJOB_CONFIG": "redis://store", "DISTJOB_HOOK_HOST": "a"}, "mean DISTJOB_HOST"),
         ({"DISTJOB_HOOK_NO_STORE": "alow"}, "must be allow or refuse"),
         ({"DISTJOB_HOOK_PATIENCE": "ten"}, "must be a number of seconds"),
     ],
 )
+@pytest.mark.usefixtures("old_default_files")
 def test_wrong_variable_is_an_error(variables, error):
     with pytest.raises(ConfigError, match=error):
         HostSettings(variables).store()

@@ -192,11 +192,12 @@ def test_call_that_has_succeeded_returns_although_the_end_of_its_job_is_unknown(
     ("text", "cause"),
     [
         (None, "no distjob settings name a store"),
-        ("", "no distjob settings name a store"),
-        ("namespace: prod", "no distjob settings name a store"),
+        ("", "no store is named"),
+        ("namespace: prod", "no store is named"),
         ("sqlit: {}", "sqlit"),
     ],
 )
+@pytest.mark.usefixtures("old_default_files")
 def test_without_a_store_changes_are_refused_and_queries_work(
     env, libvirt, tmp_path, monkeypatch, text, cause
 ):
@@ -232,22 +233,6 @@ def test_settings_file_can_be_named_after_install(env, tmp_path, monkeypatch):
         monkeypatch.setenv("DISTJOB_CONFIG", str(tmp_path / "distjob.yaml"))
         env.raw.suspend()
     assert (tmp_path / "jobs.db").exists()
-
-
-@pytest.mark.parametrize("is_loaded", [True, False])
-def test_default_store_is_accepted_if_it_is_chosen(env, monkeypatch, is_loaded):
-    module, source = import_module("distjob.libvirt.installed"), {"backend": "sqlite"}
-    monkeypatch.setattr(module, "connect", lambda _: env.jobs)
-    with installed(import_module("distjob.config").load(source) if is_loaded else source):
-        env.raw.suspend()
-        assert env.pop_begun_jobs() == ["suspend"]
-
-
-def test_ignored_section_is_accepted_with_a_warning(env, monkeypatch, caplog):
-    monkeypatch.setattr(import_module("distjob.libvirt.installed"), "connect", lambda _: env.jobs)
-    with installed({"backend": "sqlite", "redis": {}}):
-        env.raw.suspend()
-    assert "'redis:' is ignored" in caplog.text
 
 
 FORKS = """

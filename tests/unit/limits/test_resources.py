@@ -109,7 +109,7 @@ def test_limits_in_the_settings_apply_to_shared_requests_only(tmp_path) -> None:
 
 
 def test_the_limits_setting_may_be_empty_but_not_zero() -> None:
-    assert load({"limits": None}).limits == {}
+    assert load({"backend": "memory", "limits": None}).limits == {}
     with pytest.raises(ConfigError, match=r"limits\.pool: must be a whole number from 1 to 1000"):
         load({"limits": {"pool": 0}})
 

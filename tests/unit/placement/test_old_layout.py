@@ -198,7 +198,7 @@ def test_dashboard_shows_the_refusal_and_recovers(server, monkeypatch):
 
     async def main():
         nonlocal polling
-        dashboard = poller.Poller(load({"backend": "sqlite"}), 0.01)
+        dashboard = poller.Poller(load({"backend": "memory"}), 0.01)
         polling = asyncio.create_task(dashboard.run())
         with dashboard.count_stream():
             await poll_until(lambda: dashboard.ready)

@@ -274,6 +274,8 @@ def test_yaml_blocks_load(block: Block, tmp_path: Path, monkeypatch: pytest.Monk
         text = text.replace(path, str(secret_file))
     for name in re.findall(r"\$\{(\w+)\}", text):
         monkeypatch.setenv(name, "10")
+    if not re.search(r"(?m)^(backend|sqlite|redis|etcd|zookeeper):", text):
+        text += "\nredis:"  # the block shows keys to add to a file
     file = tmp_path / "distjob.yaml"
     file.write_text(text)
     assert load(file).section is not None

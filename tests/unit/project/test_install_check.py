@@ -44,7 +44,8 @@ def python(tmp_path: Path) -> Callable[..., tuple[str, str]]:
 
 Python = Callable[..., tuple[str, str]]
 COMMAND = (
-    "import sys; from distjob.cli import main; sys.argv = ['distjob', 'config', 'path']; main()"
+    "import sys; from distjob.cli import main;"
+    " sys.argv = ['distjob', 'config', 'path', '--store', 'redis://localhost']; main()"
 )
 ENTRY_SCRIPTS = [
     "import distjob.client",
@@ -60,9 +61,6 @@ ENTRY_SCRIPTS = [
 @pytest.mark.parametrize("script", ["import distjob", *ENTRY_SCRIPTS])
 def test_clean_installation_does_not_warn(python: Python, script: str, tmp_path: Path) -> None:
     _, stderr = python(script, "-W", "error", "-OO")
-    if script == COMMAND:  # it runs without settings
-        first_line, _, stderr = stderr.partition("\n")
-        assert first_line.startswith("distjob: no store is named")
     assert stderr == ""
     location = python(f"{script}; import distjob; print(distjob.__file__)")
     assert script == COMMAND or location == (f"{tmp_path}/distjob/__init__.py\n", "")

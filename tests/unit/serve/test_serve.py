@@ -210,7 +210,7 @@ def test_token_file_is_read_on_every_lookup(tmp_path: Path, caplog: Any) -> None
 
 
 def test_metrics_count_vms_and_jobs() -> None:
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     both = (job("both", seconds=3), job("both", slot=Slot.AGENT, seconds=3))
     poller.snapshot.update([vm("a", 1, *both, waiters=2), vm("b", 1, job("c", seconds=8))], NOW)
     samples = {
@@ -238,7 +238,7 @@ def test_metrics_count_vms_and_jobs() -> None:
 def test_only_a_manual_hold_is_neither_lost_nor_unowned(
     kind: str, left: Left, labels: dict[str, str], on_hold: bool
 ) -> None:
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     held = job(job=f"async {kind}", slot=Slot.ASYNC, alive=False, left=left, labels=labels)
     poller.snapshot.update([vm("a", 1, held)], NOW)
     (sent,) = changes(poller.snapshot, 0)["vms"]
@@ -249,7 +249,7 @@ def test_only_a_manual_hold_is_neither_lost_nor_unowned(
 
 
 def test_unreadable_vm_is_reported_with_the_reason() -> None:
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     broken = unreadable_status("b", RecordError("it is broken"))
     poller.snapshot.update([vm("a"), vm("b")], NOW)
     revision = poller.snapshot.revision
@@ -300,7 +300,7 @@ def test_vm_is_sent_again_when_its_request_for_a_permit_changes(change: dict[str
 
 
 def test_metrics_count_a_request_for_a_permit_only_for_its_resource() -> None:
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     poller.snapshot.update([waiting_vm()], NOW, [resource("out", waiters=1)])
     text = exposition(poller)
     assert 'resource_requests{resource="out",state="waits"} 1.0' in text
@@ -309,7 +309,7 @@ def test_metrics_count_a_request_for_a_permit_only_for_its_resource() -> None:
 
 def test_metrics_describe_the_resources_with_the_most_waiters(monkeypatch: Any) -> None:
     monkeypatch.setattr(metrics_module, "MAX_RESOURCES", 2)
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     broken = msgspec.structs.replace(resource("broken"), holders=(), unreadable="it is broken")
     found = [resource("a", None, seconds=4), resource("b"), resource('z"\n', 1, waiters=3), broken]
     poller.snapshot.update([], NOW, found)
@@ -335,7 +335,7 @@ def test_metrics_describe_the_resources_with_the_most_waiters(monkeypatch: Any) 
 
 
 def test_one_scan_finds_the_vms_and_the_resources(monkeypatch: Any) -> None:
-    server, poller = MemoryServer(), Poller(load({}), 0.5)
+    server, poller = MemoryServer(), Poller(load({"backend": "memory"}), 0.5)
     scan = Mock(wraps=server.scan)
     monkeypatch.setattr(server, "scan", scan)
 

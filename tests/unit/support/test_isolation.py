@@ -45,10 +45,10 @@ def test_search_for_libvirt_is_refused(used_host_paths):
     assert "/libvirt" in used_host_paths.pop()
 
 
-def test_default_store_is_refused(used_host_paths):
+def test_look_at_the_old_default_files_is_refused(used_host_paths):
     with pytest.raises(pytest.fail.Exception, match="must not use this machine's"):
         distjob.connect()
-    assert Path(used_host_paths.pop()).name == "distjob"
+    assert Path(used_host_paths.pop()).name == "jobs.db"
 
 
 @pytest.mark.third_tier

@@ -26,7 +26,7 @@ def test_accepted_job_is_not_red_in_the_command_the_page_or_the_metrics(jobs):
     [row] = job_rows(jobs.list())
     assert (row["left"], row_color(row)) == ("waiting for a worker", "dim")
     assert vm_state(jobs.status("vm")) == "held"
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     poller.snapshot.update(jobs.list(), 0.0)
     lines = exposition(poller).splitlines()
     assert "distjob_serve_unowned 0.0" in lines
@@ -52,7 +52,7 @@ def test_jobs_count_as_stalled_only_while_no_running_one_is_active(jobs, event, 
     for vm, kind in ("vm-1", "backup"), ("vm-2", "backup"), ("other", "dump"):
         worker.accept(jobs, vm, kind)
     lease, other = keep(jobs.adopt("vm-1", "backup")), keep(jobs.adopt("other", "dump"))
-    poller = Poller(load({}), 0.5)
+    poller = Poller(load({"backend": "memory"}), 0.5)
     poller.snapshot.update(jobs.list(), 1000.0)
     match event:
         case "query":
@@ -113,7 +113,7 @@ def test_public_status_has_neither_the_errors_text_nor_the_resources(jobs, delay
 
 def test_job_that_waits_for_permits_lacks_a_worker_only_once_they_are_free(jobs, delayed):
     def metrics():
-        poller = Poller(load({}), 0.5)
+        poller = Poller(load({"backend": "memory"}), 0.5)
         poller.snapshot.update(jobs.list(), 0.0, resources=jobs.resources())
         return exposition(poller)
 
