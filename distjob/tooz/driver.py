@@ -15,10 +15,12 @@ from tooz.coordination import Characteristics
 
 from distjob._util.redact import parsing_secrets
 from distjob.client import Client, connect
+from distjob.config import Settings
 from distjob.errors import BackendUnavailable, OutcomeUnknown
 from distjob.hooks.logs import LogHook
 from distjob.tooz.lock import Lock, tooz_errors
 from distjob.tooz.naming import settings_from_url
+from distjob.tooz.store_locks import EtcdLock, FileLock, ZooKeeperLock
 
 log = logging.getLogger("distjob")
 
@@ -48,6 +50,7 @@ class Driver(coordination.CoordinationDriver):
         self._url = parsed_url
         self._options = options
         self._client: Client | None = None
+        self._settings = Settings()
         self._acquired: set[Lock] = set()
         """The locks that are held."""
 
@@ -61,13 +64,16 @@ class Driver(coordination.CoordinationDriver):
             A new lock object. All locks with the same name exclude each other, unless both are
             acquired shared.
         """
-        return Lock(self._started_client, utils.to_binary(name), self._acquired)
+        return self._new_lock(utils.to_binary(name))
+
+    def _new_lock(self, name: bytes) -> Lock:
+        return Lock(self._started_client, name, self._acquired)
 
     def _start(self) -> None:
         with tooz_errors():
             with parsing_secrets():
-                settings = settings_from_url(self._url, self._options, self._member_id)
-            self._client = connect(settings, hooks=[LogHook()])
+                self._settings = settings_from_url(self._url, self._options, self._member_id)
+            self._client = connect(self._settings, hooks=[LogHook()])
 
     def _stop(self) -> None:
         client, self._client = self._client, None
@@ -100,6 +106,11 @@ class SqliteDriver(Driver):
 
     CHARACTERISTICS = (*_SINGLE_HOST, Characteristics.LINEARIZABLE, Characteristics.SERIALIZABLE)
 
+    def _new_lock(self, name: bytes) -> Lock:
+        if self._url.scheme != "distjob+file":
+            return super()._new_lock(name)
+        return FileLock(self._started_client, name, self._acquired, lambda: self._settings)
+
 
 class EtcdDriver(Driver):
     """The coordinator for ``distjob+etcd://host1,host2,host3`` and ``distjob+etcd3+http://``."""
@@ -110,6 +121,9 @@ class EtcdDriver(Driver):
         Characteristics.SERIALIZABLE,
         Characteristics.SAME_VIEW_UNDER_PARTITIONS,
     )
+
+    def _new_lock(self, name: bytes) -> Lock:
+        return EtcdLock(self._started_client, name, self._acquired)
 
 
 class RedisDriver(Driver):
@@ -129,3 +143,6 @@ class ZooKeeperDriver(Driver):
         Characteristics.SEQUENTIAL,
         Characteristics.SAME_VIEW_UNDER_PARTITIONS,
     )
+
+    def _new_lock(self, name: bytes) -> Lock:
+        return ZooKeeperLock(self._started_client, name, self._acquired)
