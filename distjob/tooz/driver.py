@@ -16,7 +16,7 @@ from tooz.coordination import Characteristics
 from distjob._util.redact import parsing_secrets
 from distjob.client import Client, connect
 from distjob.config import Settings
-from distjob.errors import BackendUnavailable, OutcomeUnknown
+from distjob.errors import BackendUnavailable, ConfigError, OutcomeUnknown
 from distjob.hooks.logs import LogHook
 from distjob.tooz.lock import Lock, tooz_errors
 from distjob.tooz.naming import settings_from_url
@@ -73,7 +73,12 @@ class Driver(coordination.CoordinationDriver):
         with tooz_errors():
             with parsing_secrets():
                 self._settings = settings_from_url(self._url, self._options, self._member_id)
-            self._client = connect(self._settings, hooks=[LogHook()])
+            try:
+                self._client = connect(self._settings, hooks=[LogHook()])
+            except ConfigError as error:
+                if "session.ttl" not in str(error):
+                    raise
+                raise ConfigError(f"{error}, which is at least twice tooz's timeout") from error
 
     def _stop(self) -> None:
         client, self._client = self._client, None

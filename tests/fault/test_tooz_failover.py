@@ -104,3 +104,9 @@ def test_holder_keeps_its_lock_in_a_failover_of_zookeeper(
     until(lambda: is_owner(lock))
     assert not start(url).get_lock(name).acquire(blocking=False)
     assert lock.release()
+
+
+@pytest.mark.third_tier
+def test_timeout_that_zookeeper_cannot_match_is_refused(start, zookeeper_server):
+    with pytest.raises(coordination.ToozConnectionError, match=r"maxSessionTimeout.*twice tooz's"):
+        start(f"zookeeper://{zookeeper_server.hosts}?timeout=1h")
