@@ -88,7 +88,7 @@ def test_warns_if_the_other_project_was_installed_later(
     stdout, stderr = python(script)
     assert stderr.count(MIXED_WARNING) == 1
     assert "Traceback" not in stderr
-    assert script != COMMAND or stdout.startswith("configuration: none\n")
+    assert script != COMMAND or stdout.startswith("configuration: redis://localhost\n")
 
 
 @pytest.mark.parametrize("script", ENTRY_SCRIPTS)
