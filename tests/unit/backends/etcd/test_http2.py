@@ -131,6 +131,17 @@ def test_headers_larger_than_a_frame_arrive_in_both_directions() -> None:
     assert peer.reported == [(stream_id, expected), (stream_id, None)]
 
 
+@pytest.mark.parametrize("length", [0, 126, 127, 128, 254, 255, 256, 16_000])
+def test_header_is_encoded_without_a_log_record(length: int, caplog) -> None:
+    caplog.set_level("DEBUG")
+    headers = (("token", "x" * length), (":path", "/"))
+    client = Http2()
+    client.data_to_send()
+    client.open_stream(headers)
+    assert caplog.records == []
+    assert tuple(hpack.Decoder().decode(client.data_to_send()[9:])) == headers
+
+
 def test_padding_priorities_and_extensions_are_skipped() -> None:
     peer = Peer()
     peer.open()
