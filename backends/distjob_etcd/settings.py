@@ -13,10 +13,12 @@ from typing import Annotated, Any
 
 import msgspec
 
+from distjob._util.url import scheme_pattern
 from distjob.backend.sections import InvalidSetting, host_and_port
 from distjob.backend.transport import CaFile, CertFile, KeyFile, Private, Word, check_tls_keys
 from distjob.store import Guarantees
 
+DEFAULT_PORT = 2379
 MAX_VALUE_BYTES = 1_000_000
 """The size limit of a record. etcd accepts requests of up to 1.5 MiB by default."""
 
@@ -42,7 +44,8 @@ _Endpoint = Annotated[
     str,
     msgspec.Meta(
         max_length=300,
-        pattern=r"^(https?://)?(([A-Za-z0-9._-]|[^\x00-\xb6\s\u2000-\u206f\ufeff])+|\[[0-9A-Fa-f:.]+(%[A-Za-z0-9._-]+)?\]):[0-9]{1,5}/?\Z",
+        pattern=rf"^({scheme_pattern('http', 'https')})?"
+        r"(([A-Za-z0-9._-]|[^\x00-\xb6\s\u2000-\u206f\ufeff])+|\[[0-9A-Fa-f:.]+(%[A-Za-z0-9._-]+)?\])(:[0-9]{1,5})?/?\Z",
         extra={"right": "host:port, such as localhost:2379, or https://host:port for TLS"},
     ),
 ]
@@ -57,8 +60,9 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             min_length=1,
             max_length=20,
             extra={"also": "host port hosts url server servers members"},
-            description="The members, as `host:port`, or `https://host:port` for TLS. List all of "
-            "them, so that distjob can fail over when one is down, hangs or is partitioned.",
+            description="The members, as `host:port`, or `https://host:port` for TLS; the default "
+            "port is 2379. List all of them, so that distjob can fail over when one is down, hangs "
+            "or is partitioned.",
         ),
     ] = ("localhost:2379",)
     timeout: Annotated[
@@ -94,19 +98,18 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def secure(self) -> bool:
         """Whether TLS is used."""
-        return self.endpoints[0].startswith("https://")
+        return _uses_tls(self.endpoints[0])
 
     @property
     def names(self) -> tuple[str, ...]:
         """The endpoints as ``host:port``, without duplicates."""
-        plain = (endpoint.rpartition("//")[2].rstrip("/") for endpoint in self.endpoints)
-        return tuple(dict.fromkeys(plain))
+        return tuple(dict.fromkeys(map(_name_of, self.endpoints)))
 
     def __post_init__(self) -> None:
         """Reject keys that contradict each other."""
-        for name in self.names:
-            host_and_port(name, None, "endpoints")
-        if any(endpoint.startswith("https://") != self.secure for endpoint in self.endpoints):
+        for endpoint in self.endpoints:
+            _name_of(endpoint)
+        if any(_uses_tls(endpoint) != self.secure for endpoint in self.endpoints):
             problem = "must all begin with https:// or none, or tokens would be sent unencrypted"
             raise InvalidSetting("endpoints", problem)
         tls_hint = "all etcd.endpoints must begin with https://"
@@ -117,6 +120,16 @@ class EtcdSettings(Private, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             raise InvalidSetting("cert_file", "requires etcd.key_file: set both or none")
         if self.password and not self.user:
             raise InvalidSetting("password", "requires etcd.user: set both or none")
+
+
+def _uses_tls(endpoint: str) -> bool:
+    return endpoint.lower().startswith("https://")
+
+
+def _name_of(endpoint: str) -> str:
+    """Return an endpoint as ``host:port``. Raises `InvalidSetting`."""
+    host, port = host_and_port(endpoint.rpartition("//")[2].rstrip("/"), DEFAULT_PORT, "endpoints")
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 class _WithClient(EtcdSettings, frozen=True, kw_only=True):

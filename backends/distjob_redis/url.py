@@ -20,6 +20,14 @@ from distjob._util.text import suggestion
 from distjob._util.url import split_url
 from distjob.backend.sections import InvalidSetting, host_and_port
 
+SCHEMES = {
+    "redis": "redis",
+    "rediss": "rediss",
+    "valkey": "redis",
+    "valkeys": "rediss",
+    "unix": "unix",
+}
+"""Maps each accepted scheme to the one that redis-py has for it."""
 MAX_DB = 65535
 _MAX_SOCKET_PATH = 107
 """Linux's limit, in bytes, on the path of a Unix socket."""
@@ -97,11 +105,11 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
 def parse_url(url: str) -> Url:
     """Parse a Redis URL. Raises `InvalidSetting` if it is invalid."""
     parts = split_url(url)
-    if parts is None or parts.scheme not in ("redis", "rediss", "unix"):
+    if parts is None or parts.scheme not in SCHEMES:
         raise _invalid_url(
             f"must begin with redis://, rediss:// for TLS or unix:// ({_TCP_EXAMPLE})"
         )
-    scheme, host_port, path = parts.scheme, parts.hosts, parts.path
+    scheme, host_port, path = SCHEMES[parts.scheme], parts.hosts, parts.path
     # An unencoded "/", "?" or "#" in the password ends the authority early.
     ends_early = "@" in path or (not parts.login and "@" in parts.query)
     # A socket's path may contain "@".

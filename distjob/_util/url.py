@@ -18,6 +18,7 @@ class SplitUrl(NamedTuple):
     """The parts of a URL, neither decoded nor validated. An absent part is empty."""
 
     scheme: str
+    """In lower case."""
     login: str
     """``user:password@``, up to the last ``@`` before the path."""
     hosts: str
@@ -52,4 +53,10 @@ class SplitUrl(NamedTuple):
 def split_url(text: str) -> SplitUrl | None:
     """Return the parts of ``text``, or None if it does not begin with ``scheme://``."""
     match = _URL.fullmatch(text)
-    return SplitUrl(*match.groups("")) if match else None
+    return SplitUrl(match[1].lower(), *match.groups("")[1:]) if match else None
+
+
+def scheme_pattern(*schemes: str) -> str:
+    """Return a pattern for ``scheme://`` in any case. JSON Schema has no flag for that."""
+    names = ("".join(f"[{letter.upper()}{letter}]" for letter in scheme) for scheme in schemes)
+    return f"({'|'.join(names)})://"

@@ -183,7 +183,7 @@ def mismatch_message(value: object, annotation: Any, hint: str) -> str:
     elif isinstance(value, str) and is_duration(annotation):
         hint = " (write a number of seconds, or add a unit: ms, s, m, h or d)"
     elif isinstance(value, str) and "number" in expected:
-        hint = " (numbers are written like 10 or 2.5, without quotes and units)"
+        hint = " (numbers are written like 10 or 2.5, without units)"
     elif isinstance(value, str) and expected == "a list":
         hint = "; write it in brackets: [...]"
     elif isinstance(value, str) and not hint and (struct := find_struct(union_members(annotation))):

@@ -26,6 +26,11 @@ from distjob.errors import ConfigError
 Schema = dict[str, Any]
 _VARIABLE = "variable"
 _DURATION = "duration"
+_QUOTED = {
+    "integer": "^[0-9]+$",
+    "boolean": "^([Tt]rue|TRUE|[Ff]alse|FALSE|[Yy]es|YES|[Nn]o|NO|[Oo]n|ON|[Oo]ff|OFF|[01])$",
+}
+"""The patterns for values in quotes. That of a duration covers the other numbers."""
 _ANNOTATION_KEYS = ("description", "default")
 _STRING_CONSTRAINTS = ("pattern", "minLength", "maxLength", "format")
 
@@ -89,7 +94,7 @@ def nested_structs(annotation: Any) -> Iterator[type[msgspec.Struct]]:
 
 
 def _with_variables(schema: Any) -> Any:
-    """Return ``schema``, extended to allow ``${VAR}`` wherever it rejects arbitrary text."""
+    """Return ``schema``, extended to allow ``${VAR}`` and quotes wherever it rejects free text."""
     if isinstance(schema, list):
         return [_with_variables(item) for item in schema]
     if not isinstance(schema, dict):
@@ -103,7 +108,10 @@ def _with_variables(schema: Any) -> Any:
     )
     if constrained or "enum" in schema or schema.get("type") in ("integer", "number", "boolean"):
         annotations = {key: schema.pop(key) for key in _ANNOTATION_KEYS if key in schema}
-        return {"anyOf": [schema, {"$ref": f"#/$defs/{_VARIABLE}"}], **annotations}
+        forms = [schema, {"$ref": f"#/$defs/{_VARIABLE}"}]
+        if quoted := _QUOTED.get(schema.get("type", "")):
+            forms.append({"type": "string", "pattern": quoted})
+        return {"anyOf": forms, **annotations}
     return schema
 
 

@@ -28,7 +28,7 @@ class Node(msgspec.Struct, kw_only=False):
     template: str | None = None
     """The text before variables were expanded; None if the value is literal."""
     bare: str | None = None
-    """The value without the line break at the end of each variable; None if none has one."""
+    """The value without the final line break of each variable and of a YAML block, if any."""
 
     def __repr__(self) -> str:
         return f"Node(line={self.line})"  # any value may be a secret

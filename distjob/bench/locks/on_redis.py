@@ -78,11 +78,14 @@ def _async_lock_factory(connections: int | None) -> AsyncLockFactory:
     ) -> AsyncIterator[Sequence[AsyncLock]]:
         from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis
 
+        from distjob_redis.url import SCHEMES
+
         parts = split_url(settings.section.url)
         if parts is None or settings.section.sentinel or settings.section.cluster:
             raise MeasurementFailed("this lock can only be measured on a single server")
         # redis-py refuses some characters in a password unless they are percent-encoded.
-        url = parts._replace(login=quote(parts.login, safe=":@%")).with_hosts(parts.hosts)
+        login = quote(parts.login, safe=":@%")
+        url = parts._replace(scheme=SCHEMES[parts.scheme], login=login).with_hosts(parts.hosts)
         pool: Any = ConnectionPool.from_url(url, max_connections=len(names) + 10)
         if connections:
             pool = BlockingConnectionPool.from_url(url, max_connections=connections, timeout=600)

@@ -95,8 +95,8 @@ test:
         ("session: {ttl: 0.01}", "session.ttl: must be a number from 0.1 to 86400"),
         ("session: {ttl: 86401}", "session.ttl: must be a number from 0.1 to 86400"),
         (
-            "job: {max_queued: '3'}",
-            "got text (numbers are written like 10 or 2.5, without quotes and units)",
+            "job: {max_queued: three}",
+            "got text (numbers are written like 10 or 2.5, without units)",
         ),
         ("session: {ttl: 12:30}", "base 60"),
         ("session: {ttl: 010}", "octal"),
@@ -125,9 +125,13 @@ test:
         ("? [a]\n: 3", "a key must be text"),
         ("a: 1\nnamespace: b\na: 2", "3: a: given twice, first in line 1"),
         ("redis: {url: a, url: b}", "1: redis.url: given twice"),
-        ("a: &x 1\nb: *x", "2: b: aliases"),
-        ("a: &a [*a]", "aliases"),
-        ("<<: {a: 1}", "merge keys"),
+        ("job: {max_queued: '010'}", "job.max_queued: must be a whole number"),
+        ("job: {max_queued: '1,000'}", "job.max_queued: must be a whole number"),
+        ("test: {tls: 'maybe'}", "test.tls: must be true or false"),
+        ("a: &a [*a]", "1: a[0]: an alias (*name) is inside its own value"),
+        ("job: &a {<<: *a}", "is inside its own value"),
+        ("job: {<<: [1]}", "1: job: << must have a mapping"),
+        ("job:\n  <<: {wait: 1}\n  <<: {wait: 2}", "3: job: << is given twice"),
         ("a: !!python/object:os.system x", "1: a: tags"),
         ("a: !!binary aGk=", "tags"),
         ("a: !!int x", "not a valid number"),
@@ -206,7 +210,7 @@ def test_unusable_settings_file_is_reported(tmp_path: Path, write: Write) -> Non
     message = error_of(write(b"SQLite format 3\0" + bytes(2 << 20)))
     assert f"is an SQLite store, not a settings file; give the URL sqlite://{tmp_path}/" in message
     assert "got int" in error_of(3)
-    assert "did you mean 'redis'?" in error_of(f"Redis://u:{SECRET}@h")
+    assert "did you mean 'redis'?" in error_of(f"Reddis://u:{SECRET}@h")
     assert "redis:***@h" in error_of(f"redis:/u:{SECRET}@h")
     assert "for a server give its URL, such as redis://" in error_of("localhost:6379")
 
@@ -244,7 +248,10 @@ def test_store_url_loads_like_the_equivalent_mapping(url: str, section: dict[str
         ("zookeeper:///chroot", "must be zookeeper://host1"),
         ("zookeeper://h:0", "zookeeper.hosts"),
         ("reddis://h", "unknown store URL scheme reddis://; did you mean 'redis'?"),
-        ("mysql://h", "etcd://, memory://, redis://, rediss://, sqlite://, unix://, zookeeper://"),
+        (
+            "mysql://h",
+            "etcd://, memory://, redis://, rediss://, sqlite://, unix://, valkey://, valkey",
+        ),
         (f"etcd://me:{SECRET}@@h", "must be etcd://"),
         (f"reddis://me:{SECRET}@h", "unknown store URL scheme"),
     ],
@@ -370,7 +377,7 @@ def test_settings_constructed_in_code_are_validated() -> None:
         ("backend = 'redis'\n[redis]\nurl = 'redis://h'\n", "'namespace: prod'; this is not YAML"),
         ("redis: redis://h\n", "redis: must be a mapping, got text; write {url: ...}"),
         ("sqlite: /jobs.db\n", "sqlite: must be a mapping, got text; write {path: ...}"),
-        ("etcd: {endpoints: h}\n", "endpoints[0]: must be host:port"),
+        ("etcd: {endpoints: h/x}\n", "endpoints[0]: must be host:port"),
         ("backend:redis\n", "such as 'namespace: prod'; is a space missing after the ':'?"),
         (
             "redis:\nurl: redis://h\nbackend: redis\n",

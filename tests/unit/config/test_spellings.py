@@ -1,4 +1,4 @@
-"""Durations and lists are accepted in the forms in which people and deployment tools write them."""
+"""Settings are accepted in the forms in which people and deployment tools write them."""
 
 from datetime import timedelta
 from functools import cache
@@ -6,11 +6,13 @@ from functools import cache
 import jsonschema
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from distjob import BadRequest, ConfigError
 from distjob.config import json_schema, load
 from distjob.config.dump import as_yaml
 from distjob.history.times import parse_time
+from distjob_redis.settings import connection_of
 
 
 def nested(path, value):
@@ -68,7 +70,7 @@ def test_duration_is_converted_to_seconds(text, seconds):
     assert load({"backend": "memory", "job": {"wait": text}}).job.wait == seconds
 
 
-@pytest.mark.parametrize("text", ["", "s", "soon", "1m30", "1,5s", "-1s", "1 month", "nan"])
+@pytest.mark.parametrize("text", ["", "s", "soon", "1m30", "1,5s", "-1s", "1 month"])
 def test_other_text_is_not_a_duration(text):
     with pytest.raises(ConfigError, match=r"job\.wait: must be a number .* add a unit"):
         load({"job": {"wait": text}})
@@ -98,7 +100,7 @@ def test_list_with_commas_matches_the_schema():
     validator().validate({"etcd": {"endpoints": "a:1,b:2"}})
 
 
-@pytest.mark.parametrize(("text", "key"), [("", "endpoints:"), ("a:1,b", r"endpoints\[1\]:")])
+@pytest.mark.parametrize(("text", "key"), [("", "endpoints:"), ("a:1,b:", r"endpoints\[1\]:")])
 def test_invalid_list_from_a_variable_is_refused(text, key, monkeypatch):
     monkeypatch.setenv("HOSTS", text)
     with pytest.raises(ConfigError, match=key):
@@ -110,6 +112,88 @@ def test_number_and_boolean_from_a_variable_may_end_with_a_line_break(monkeypatc
     monkeypatch.setenv("TLS", "true\n")
     settings = load({"job": {"max_queued": "${COUNT}"}, "zookeeper": {"tls": "${TLS}"}})
     assert (settings.job.max_queued, settings.section.tls) == (3, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "plain"),
+    [
+        ("limits: {a: &n 2, b: *n}", "limits: {a: 2, b: 2}"),
+        (
+            "redis: {<<: &login {user: u, password: p}, sentinel: {user: s, <<: *login, hosts: h}}",
+            "redis: {user: u, password: p, sentinel: {user: s, password: p, hosts: h}}",
+        ),
+        ("limits: {<<: [{a: 1}, {a: 2, b: 2}]}", "limits: {a: 1, b: 2}"),
+        ("job: {wait: '1.5', max_queued: '8'}", "job: {wait: 1.5, max_queued: 8}"),
+        ("limits: {a: '2'}", "limits: {a: 2}"),
+        ("history: 'True'", "history: true"),
+        ("zookeeper: {tls: 'yes'}", "zookeeper: {tls: true}"),
+        ("redis: {failover_pause: 'off'}", "redis: {failover_pause: false}"),
+        ("namespace: '12'", "namespace: ${NUMBER}"),
+    ],
+)
+def test_yaml_with_one_meaning_loads_like_its_plain_form(write, text, plain):
+    settings, expected = load(write(text)), load(write(plain))
+    assert replace(settings, templates={}) == replace(expected, templates={})
+    validator().validate(yaml.safe_load(text))
+
+
+@pytest.mark.parametrize("style", [">", "|", ">-", ">+"])
+@pytest.mark.parametrize(
+    ("path", "text", "value"),
+    [
+        ("redis.url", "redis://h/1", "redis://h/1"),
+        ("redis.url", "redis://h/${NUMBER}", "redis://h/12"),
+        ("sqlite.path", "/srv/jobs.db", "/srv/jobs.db"),
+        ("job.max_queued", "3", 3),
+        ("zookeeper.hosts", "a:1,\n    b:2", "a:1,b:2"),
+        ("etcd.endpoints", "a:1,\n    b:2", ("a:1", "b:2")),
+    ],
+)
+def test_yaml_block_loses_its_line_breaks(write, style, path, text, value):
+    section, key = path.split(".")
+    assert value_at(load(write(f"{section}:\n  {key}: {style}\n    {text}\n\n")), path) == value
+
+
+def test_password_in_a_yaml_block_keeps_its_line_break_with_a_warning(write, caplog):
+    assert load(write("etcd:\n  user: u\n  password: >\n    p\n")).section.password == "p\n"
+    assert "line break" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("first", "next_one", "count"),
+    [
+        ("[x, x]", "[*k{0}, *k{0}]", 40),
+        ("{a: 1}", "{{<<: [*k{0}, *k{0}]}}", 40),
+        ("x" * 20_000, "[*k{0}, *k{0}]", 8),
+    ],
+    ids=["lists", "merge keys", "long text"],
+)
+def test_alias_bomb_is_refused(write, first, next_one, count):
+    lines = [f"k{n + 1}: &k{n + 1} {next_one.format(n)}" for n in range(count)]
+    with pytest.raises(ConfigError, match=r"aliases .* repeat too much"):
+        load(write("\n".join([f"k0: &k0 {first}", *lines])))
+
+
+@pytest.mark.parametrize(
+    ("url", "plain"),
+    [
+        ("REDIS://u:P@h/1", "redis://u:P@h/1"),
+        ("Rediss://h", "rediss://h"),
+        ("UNIX:///run/A.sock", "unix:///run/A.sock"),
+        ("valkey://u:P@h/1", "redis://u:P@h/1"),
+        ("valkeys://h", "rediss://h"),
+    ],
+)
+def test_other_spelling_of_a_redis_scheme_selects_the_same_server(url, plain):
+    for source in url, {"redis": {"url": url}}:
+        assert connection_of(load(source).section) == connection_of(load(plain).section)
+    validator().validate({"redis": {"url": url}})
+
+
+@pytest.mark.parametrize("url", ["ETCD://h", "ZooKeeper://h/A", "SQLite:///srv/A.db"])
+def test_case_of_a_store_urls_scheme_is_ignored(url):
+    scheme, _, rest = url.partition(":")
+    assert load(url) == load(f"{scheme.lower()}:{rest}")
 
 
 def test_password_variable_with_a_line_break_is_kept_with_a_warning(monkeypatch, caplog):

@@ -42,7 +42,6 @@ def test_valid_endpoint_is_accepted(endpoint: str) -> None:
     "endpoints",
     [
         [],
-        ["localhost"],
         ["localhost:"],
         [":2379"],
         ["ftp://x:1"],
@@ -54,6 +53,16 @@ def test_valid_endpoint_is_accepted(endpoint: str) -> None:
 def test_invalid_endpoints_are_rejected(endpoints: list[str]) -> None:
     with pytest.raises(msgspec.ValidationError):
         read(endpoints=endpoints)
+
+
+def test_endpoint_without_a_port_has_the_client_port_of_etcd() -> None:
+    settings = read(endpoints=["a", "a:2379", "http://b/", "[::1]", "c:7"])
+    assert settings.names == ("a:2379", "b:2379", "[::1]:2379", "c:7")
+
+
+def test_scheme_in_upper_case_turns_tls_on() -> None:
+    settings = read(endpoints=["HTTPS://a", "https://b:7"])
+    assert (settings.secure, settings.names) == (True, ("a:2379", "b:7"))
 
 
 def test_repr_hides_the_password() -> None:
@@ -70,7 +79,7 @@ TLS = "requires TLS: all etcd.endpoints must begin with https://"
 @pytest.mark.parametrize(
     ("settings", "key", "message"),
     [
-        ({"endpoints": ["a:1", "b"]}, "endpoints[1]", ENDPOINT),
+        ({"endpoints": ["a:1", "b:"]}, "endpoints[1]", ENDPOINT),
         ({"endpoints": [f"u:{SECRET}@h:1"]}, "endpoints[0]", ENDPOINT),
         ({"endpoints": [1]}, "endpoints[0]", f"{ENDPOINT}, got a whole number"),
         ({"endpoints": ["a:0"]}, "endpoints", "the port after ':' must be a number"),
