@@ -114,7 +114,8 @@ def _check_access(name: str, server: Server, read: Command, remedy: str) -> Iter
 def _answers_without_login(server: Server, read: Command) -> bool:
     """Return whether the server permits ``read`` on a new connection that sends no password."""
     no_login = dict.fromkeys(("username", "password", "credential_provider"))
-    connector = BlockingConnector(server.client.connection_pool, lambda: no_login)
+    pool, name = server.client.connection_pool, server.connector.server_name
+    connector = BlockingConnector(pool, lambda: no_login, name)
     anonymous = BlockingServer(server.client, None, connector)
     try:
         run_sync(anonymous.execute(*read))

@@ -92,6 +92,7 @@ class Url(msgspec.Struct, frozen=True, kw_only=True):
     ca_file: str = ""
     cert_file: str = ""
     key_file: str = ""
+    server_name: str = ""
     tls_options: Mapping[str, str] = {}
     """Further ``ssl_*`` options of redis-py, as written in the URL."""
 

@@ -39,3 +39,4 @@ redis:
   # ca_file: /etc/distjob/tls/ca.pem
   # cert_file: /etc/distjob/tls/client.pem
   # key_file: /etc/distjob/tls/client.key
+  # server_name: redis.example.org    # name in the server certificates, if not the host name

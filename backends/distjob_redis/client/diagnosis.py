@@ -87,7 +87,9 @@ def _connect(address: Address, timeout: float, tls: Url | None) -> socket.socket
     context = client_context("redis", tls.ca_file, tls.cert_file, tls.key_file, password)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with _open_socket(address, timeout) as sock:  # the TLS socket takes over the descriptor
-        return wrap_socket(context, sock, server_hostname=server_name(address[0]))
+        return wrap_socket(
+            context, sock, server_hostname=server_name(tls.server_name or address[0])
+        )
 
 
 def _open_socket(address: Address, timeout: float) -> socket.socket:

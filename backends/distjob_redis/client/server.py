@@ -172,6 +172,7 @@ class Server(Router):
         main: Self | None = None,
     ) -> None:
         self.client = client
+        self.connector = connector
         self._pool = connector or client.connection_pool
         self._check_connection = check_connection
         self._group = group

@@ -25,7 +25,7 @@ EXAMPLES: list[dict[str, Any]] = [
         "backend": "sqlite",
         "sqlite": {"path": "/srv/jobs.db"},
     },
-    {"redis": {"url": "rediss://redis1/1", **_LOGIN}},
+    {"redis": {"url": "rediss://redis1/1", "server_name": "redis", **_LOGIN}},
     {"redis": {"sentinel": _SENTINEL}},
     {"redis": {"cluster": {"hosts": "n1:6379"}}},
     {"etcd": {"endpoints": "https://etcd1:2379", "server_name": "etcd", **_LOGIN}},
