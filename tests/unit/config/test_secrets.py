@@ -113,7 +113,9 @@ def test_redacted_removes_any_password_from_a_url(
     assert shown.startswith(f"{scheme}{user}:***@")
 
 
-@pytest.mark.parametrize("text", ["redis://h:6379/0", "redis://me@h:6379/0", "/var/lib/x.db", ""])
+@pytest.mark.parametrize(
+    "text", ["redis://h:6379/0", "unix:///run/a@1.sock", "api@host", "/srv/a@b.db", ""]
+)
 def test_redacted_keeps_text_without_a_password(text: str) -> None:
     assert redacted(text) == text
 

@@ -27,7 +27,7 @@ from distjob_redis.url import Url, parse_url
     ("url", "shown"),
     [
         ("redis://localhost:6379/0", "redis://localhost:6379/0"),
-        ("redis://user@host/0", "redis://user@host/0"),
+        ("redis://user@host/0", "redis://***@host/0"),
         ("redis://user:secret@host:1/0", "redis://user:***@host:1/0"),
         ("rediss://:secret@host", "rediss://:***@host"),
         ("redis://user:se@cret@host", "redis://user:***@host"),
