@@ -98,6 +98,7 @@ class _Group(AdvisingGroup):
         return [*items, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def invoke(self, ctx: click.Context) -> Any:
+        arguments = list(ctx.args)  # those of the subcommand, which click removes
         try:
             return super().invoke(ctx)
         except DistjobError as error:
@@ -106,10 +107,13 @@ class _Group(AdvisingGroup):
             fail("; ".join((str(error), *notes)), exit_code(error))
         except click.UsageError as error:
             from distjob._util.redact import redacted  # imported late: --help needs no msgspec
+            from distjob._util.scrub import scrubbed
 
-            # click quotes a store's URL that lacks its --store.
-            message = error.format_message()
-            hidden = re.sub(r"(?s)[A-Za-z]+://.*", lambda url: redacted(url[0]), message)
+            # click quotes a store's address that lacks its --store.
+            hidden = message = error.format_message()
+            for argument in arguments:
+                hidden = hidden.replace(argument, redacted(argument))
+            hidden = scrubbed(re.sub(r"(?s)[A-Za-z]+://.*", lambda url: redacted(url[0]), hidden))
             if hidden != message:
                 raise click.UsageError(hidden, error.ctx) from None
             raise

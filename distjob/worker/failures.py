@@ -2,6 +2,7 @@
 
 A replay must enter the ``except`` blocks that the first run entered, so an exception returns with
 its own class. Stored data never causes an import, nor a call of a user's constructor.
+Every client can read stored data, so the secrets in an exception are hidden.
 """
 
 from __future__ import annotations
@@ -13,12 +14,16 @@ from typing import Any, Literal
 
 import msgspec
 
+from distjob._util.redact import HIDDEN
+from distjob._util.scrub import scrubbed, scrubbed_data
 from distjob.errors import BadRequest, JobFailed
 from distjob.worker import rules
 from distjob.worker.stop import is_cancellation
 
 NOT_JSON = TypeError, ValueError, RecursionError
 """The errors of `to_json`."""
+_MAX_SCANNED = 1 << 16
+"""Long output is scrubbed before it is cut, because a password is known by the text after it."""
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -50,9 +55,9 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
             "timeout" if isinstance(error, TimeoutError) else "failed",
             text,
             _name_of(type(error)),
-            to_json({name: _shortened(value) for name, value in attributes}),
+            _scrubbed_json({name: _shortened(value) for name, value in attributes}),
             _arguments_of(error),
-            {name: value[: rules.MAX_TEXT] for name, value in attributes if type(value) is bytes},
+            {name: _shortened_bytes(value) for name, value in attributes if type(value) is bytes},
         )
 
     def exception(self) -> Exception:
@@ -66,7 +71,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
             with suppress(TypeError):  # a group or a class of an extension needs other arguments
                 error = self._instance(cls, json.loads(self.arguments))
                 # Another text shows that the class depends on state that was not stored.
-                if _text_for(error) == self.text:
+                # But a hidden secret can change the text too, and must not change the class.
+                if (text := _text_for(error)) == self.text or HIDDEN in text:
                     return error
         return self._instance(TimeoutError if self.kind == "timeout" else JobFailed, [self.text])
 
@@ -87,12 +93,22 @@ def _text_for(error: BaseException) -> str:
 
 
 def _attributes_of(error: BaseException) -> str:
-    return to_json({name: value for name, value in vars(error).items() if _is_small_json(value)})
+    return _scrubbed_json(
+        {name: value for name, value in vars(error).items() if _is_small_json(value)}
+    )
+
+
+def _scrubbed_json(value: object) -> str:
+    return to_json(scrubbed_data(json.loads(to_json(value))))
+
+
+def _shortened_bytes(value: bytes) -> bytes:
+    return scrubbed(value[:_MAX_SCANNED].decode("latin-1")).encode("latin-1")[: rules.MAX_TEXT]
 
 
 def _shortened(value: object) -> object:
     if isinstance(value, str):
-        return value[: rules.MAX_TEXT]
+        return scrubbed(value[:_MAX_SCANNED])[: rules.MAX_TEXT]
     if _is_small_json(value):
         return value
     return [] if isinstance(value, list) else None  # `add_note` needs a list
@@ -104,7 +120,7 @@ def _arguments_of(error: BaseException) -> str:
     arguments = base.__reduce__(error)[1]
     # JSON turns a tuple into a list, which would change the text.
     if _is_small_json(arguments) and json.loads(to_json(arguments)) == list(arguments):
-        return to_json(arguments)
+        return _scrubbed_json(arguments)
     return to_json([rules.describe(error).partition(": ")[2]])
 
 

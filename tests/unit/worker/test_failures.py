@@ -50,6 +50,13 @@ def test_error_keeps_its_class_and_attributes(error):
     assert getattr(new, "errno", None) == getattr(error, "errno", None)
 
 
+def test_error_that_was_stored_with_its_password_keeps_its_class():
+    text = "https://me:word@host"
+    described = f"a step has failed -- errors: ValueError: {text}"
+    failure = Failure("failed", described, "builtins.ValueError", arguments=json.dumps([text]))
+    assert repr(failure.exception()) == repr(ValueError(text))
+
+
 def test_error_that_needs_unstored_state_becomes_a_failure():
     error = ReplyError()
     error.reply = bytearray(b"denied")

@@ -1,0 +1,77 @@
+"""Hide secrets in free text, such as the message of a user's exception.
+
+A secret is recognized by its surroundings: the login of a URL, a name such as ``password``, or an
+HTTP authorization scheme. The rest of the text stays, because an operator needs it. Scrubbing a
+result again does not change it.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import traceback
+from typing import Any
+
+from distjob._util.redact import HIDDEN
+
+_NAME = (
+    r"(?:pass(?:word|wd|phrase)|(?<![a-z])pass|requirepass|pwd|secret|authorization"
+    r"|(?:access|account|api|private|secret)[_-]?key"
+    r"|(?:access|api|auth|private|refresh|security|session|vault)[_-]?token)"
+)
+"""The end of a secret's name. A plain ``key`` or ``token`` often names other things."""
+_VALUE = r"""(?:(?<=')[^'\n]+(?=')|(?<=")[^"\n]+(?=")|(?!['"])\S+?(?=&\w+=|['")\]},]*+(?!\S)))"""
+"""Text in quotes, or else a word up to the next option of a URL or its closing punctuation."""
+_USER_SCHEME = r"[\w+]{0,20}(?:ssh|sftp|scp|rsync|qemu)"
+_FLAGS = re.IGNORECASE | re.ASCII
+_SECRETS = [
+    re.compile(pattern, _FLAGS)
+    for pattern in (
+        # ://user:password@, but not ://host:port/path@
+        r"""(://[^\s:/@\[]{0,256}:)(?![0-9]{1,5}[/'"])\S{1,4096}(?=@)""",
+        # ://password@, except in the schemes where that is usually a user
+        rf"""((?<![\w+])(?!{_USER_SCHEME})[\w+]{{1,20}}://)[^\s:/'"]{{1,4096}}(?=@)""",
+        rf"""(authorization['"]?[:=] *['"]?(?:basic|bearer|token) +){_VALUE}""",
+        rf"""({_NAME}(?: ?= ?|['"]: ?(?=['"]))['"]?)(?!basic |bearer |token ){_VALUE}""",
+        rf"""([?&](?:key|sig|[\w-]{{0,20}}signature)=|token=(?![0-9]+\b)['"]?){_VALUE}""",
+        # An argument of a command, also in the repr of a list.
+        rf"""(--[\w-]{{0,20}}(?:{_NAME}|token)(?:['"], ['"]| +['"]?))(?!-){_VALUE}""",
+    )
+]
+_SECRET_KEY = re.compile(rf"{_NAME}\Z", _FLAGS)
+_SECRET_FLAG = re.compile(rf"--[\w-]*(?:{_NAME}|token)\Z", _FLAGS)
+
+
+def scrubbed(text: str) -> str:
+    """Return ``text`` with ``***`` in place of each secret that can be recognized."""
+    for pattern in _SECRETS:
+        text = pattern.sub(rf"\1{HIDDEN}", text)
+    return text
+
+
+def scrubbed_data(value: Any, *, is_secret: bool = False) -> Any:
+    """Return a copy of JSON data without secrets. Only text changes."""
+    if isinstance(value, str):
+        return HIDDEN if is_secret and value else scrubbed(value)
+    if isinstance(value, dict):
+        return {
+            scrubbed(key): scrubbed_data(item, is_secret=bool(_SECRET_KEY.search(key)))
+            for key, item in value.items()
+        }
+    if isinstance(value, list):
+        follows_flag = [False, *(bool(_SECRET_FLAG.match(str(item))) for item in value)]
+        return [scrubbed_data(item, is_secret=follows_flag[i]) for i, item in enumerate(value)]
+    return value
+
+
+def scrub_traceback(record: logging.LogRecord) -> bool:
+    """Replace a record's exception by the text of its traceback, if that has to be scrubbed.
+
+    This is a filter for a logger. It keeps every record.
+    """
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        messages = "".join(traceback.format_exception(error, limit=0))  # without source lines
+        if scrubbed(messages) != messages:
+            record.exc_text = scrubbed("".join(traceback.format_exception(error))).rstrip("\n")
+            record.exc_info = None
+    return True

@@ -1,0 +1,51 @@
+"""Scrubbing keeps what is no secret. tests/fault/test_secret_invariant.py tests what it hides."""
+
+import logging
+
+import pytest
+
+from distjob._util.scrub import scrub_traceback, scrubbed, scrubbed_data
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "qemu+ssh://root@host-2/system",
+        "rbd://pool/image@snapshot",
+        "https://host:8443/users/anna@example.org",
+        "https://[::1]:8443/a@b",
+        "token=12 is stale (token 12)",
+        "KeyError: key=vda",
+        "cpu mode=host-passthrough bypass=on password_file=/run/a secret_uuid=1",
+        "wrong password: try again",
+        "['login', '--password', '--verbose']",
+    ],
+)
+def test_text_without_a_secret_is_kept(text):
+    assert scrubbed(text) == text
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "['curl', 'https://me:{}@host/vm', 'a@b']",
+        "['mysql', '--password={}', 'db']",
+        "['mysql', '--password', '{}', 'db']",
+        "https://host/?a=1&token={}&b=2 has failed",
+        '{{"password": "{}", "user": "me"}}',
+        "Authorization: Bearer {} was refused",
+    ],
+)
+def test_only_the_secret_is_hidden(form):
+    assert scrubbed(form.format("s3cret")) == scrubbed(form.format("***")) == form.format("***")
+
+
+def test_only_text_changes_in_data():
+    data = {"token": "a", "key": "b", "secret": None, "password": 1, "list": [1.5, "--pass"]}
+    assert scrubbed_data(data) == data
+
+
+def test_record_without_a_secret_keeps_its_exception():
+    record = logging.makeLogRecord({"exc_info": (info := (OSError, OSError("down"), None))})
+    assert scrub_traceback(record)
+    assert record.exc_info == info
