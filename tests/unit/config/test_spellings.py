@@ -125,6 +125,7 @@ def test_number_and_boolean_from_a_variable_may_end_with_a_line_break(monkeypatc
         ("limits: {<<: [{a: 1}, {a: 2, b: 2}]}", "limits: {a: 1, b: 2}"),
         ("job: {wait: '1.5', max_queued: '8'}", "job: {wait: 1.5, max_queued: 8}"),
         ("limits: {a: '2'}", "limits: {a: 2}"),
+        ("job: {max_queued: 8.0}", "job: {max_queued: 8}"),
         ("history: 'True'", "history: true"),
         ("zookeeper: {tls: 'yes'}", "zookeeper: {tls: true}"),
         ("redis: {failover_pause: 'off'}", "redis: {failover_pause: false}"),
