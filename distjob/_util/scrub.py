@@ -20,7 +20,7 @@ _NAME = (
     r"|(?:access|api|auth|private|refresh|security|session|vault)[_-]?token)"
 )
 """The end of a secret's name. A plain ``key`` or ``token`` often names other things."""
-_VALUE = r"""(?:(?<=')[^'\n]+(?=')|(?<=")[^"\n]+(?=")|(?!['"])\S+?(?=&\w+=|['")\]},]*+(?!\S)))"""
+_VALUE = r"""(?:(?<=')[^'\n]+(?=')|(?<=")[^"\n]+(?=")|(?!['"])\S+?(?=&\w+=|['")\]},]{0,8}(?!\S)))"""
 """Text in quotes, or else a word up to the next option of a URL or its closing punctuation."""
 _USER_SCHEME = r"[\w+]{0,20}(?:ssh|sftp|scp|rsync|qemu)"
 _FLAGS = re.IGNORECASE | re.ASCII
