@@ -240,7 +240,7 @@ from distjob_etcd.settings import _WithClient
 host, _, port = sys.argv[1].rpartition(":")
 client = pyetcd.client(host=host, port=int(port), user="distjob", password=sys.argv[2])
 section = _WithClient(client=client)
-store = open_backend(Settings(backend="etcd", namespace="ns", section=section))
+store = open_backend(Settings(backend="etcd", namespace="ns", disposable=True, section=section))
 session = store.open_session(10.0, "me")
 reply = store.commit("vm", 0, b"x", session, (session,))
 assert [event.version for event in store.receive(session, 5.0)] == [reply.version]

@@ -30,7 +30,7 @@ def attempt(api, section):
     def attempt(query="", client=None, **keys):
         kind = RedisSettings if client is None else with_arguments(api, ssl=True, **client)
         combined = kind(**section | {"url": f"{section['url']}?{query}"} | keys)
-        settings = Settings(backend="redis", section=combined)
+        settings = Settings(backend="redis", section=combined, disposable=True)
         on_loop = partial(open_backend_async, settings)
         with closing(OnLoop(on_loop) if api == "asyncio" else open_backend(settings)) as store:
             assert store.read("vm").value is None
