@@ -24,6 +24,7 @@ from distjob.cli.options import (
     ParamType,
     Seconds,
     Source,
+    Wait,
     store_options,
     vm_argument,
 )
@@ -84,7 +85,7 @@ def _parse_datetime(text: str) -> datetime | None:
 @click.option(
     "--until", type=_FutureTime(), metavar="T", help="Expected end: 2h, 18:30, 2026-12-24."
 )
-@click.option("--wait", type=Seconds(), metavar="S", help="How long to wait for running jobs.")
+@click.option("--wait", type=Wait(), metavar="S", help="How long to wait for running jobs.")
 @store_options
 def hold(vm: str, reason: str, until: datetime | None, wait: float | None, source: Source) -> None:
     """Put VM on hold, to block jobs during manual work.
