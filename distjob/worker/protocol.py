@@ -16,7 +16,13 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from distjob._util.validation import Seconds, check_vm, check_wait
+from distjob._util.validation import (
+    Seconds,
+    check_spelling,
+    check_vm,
+    check_wait,
+    is_misspelled_uuid,
+)
 from distjob.drivers import arguments
 from distjob.errors import (
     BackendUnavailable,
@@ -113,6 +119,10 @@ def accept(
     # The call queues once, before it looks for its key, and that time counts towards its `wait`.
     timeout = max(0.0, timeout - (yield from admit(state, Priority.NEW_JOB, timeout or None)))
     request = replace(request, continues=True)
+    if is_misspelled_uuid(vm):
+        is_repeat = has_key and (yield from _find_key(state, vm, ticket_of(request)))
+        if not is_repeat:
+            check_spelling(vm)
     ticket = yield from accept_unless_found(
         state, vm, request, timeout, _find_key if has_key else None
     )

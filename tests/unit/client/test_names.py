@@ -106,11 +106,10 @@ def test_invalid_duration_is_rejected(check: object, seconds: object) -> None:
         ("vm\r\n", "outer white space", "'vm'"),
         ("vm\N{NO-BREAK SPACE}", "outer white space", "'vm'"),
         (" ", "outer white space", "a name with visible characters"),
-        (UUID.upper(), "an upper-case UUID", repr(UUID)),
         (UUID.upper().replace("-", ""), "an upper-case UUID", repr(UUID.replace("-", ""))),
         (f"Prod/{UUID.title()}", "an upper-case UUID", f"'Prod/{UUID}'"),
         ("cafe\u0301", "a Unicode form other than NFC", r"'caf\xe9'"),
-        (f"{UUID.upper()}\n", "outer white space and an upper-case UUID", repr(UUID)),
+        (f"a/{UUID.upper()}\n", "outer white space and an upper-case UUID", f"'a/{UUID}'"),
     ],
 )
 def test_an_unusual_spelling_is_kept_and_logged_once(vm, cause, advice, caplog):
@@ -153,6 +152,6 @@ def test_both_clients_warn_about_a_spelling_and_use_the_name_unchanged(caplog):
 def test_the_command_warns_about_a_spelling_on_stderr(args, tmp_path):
     command = ["--", "true"] if args[0] == "run" else []
     store = f"sqlite://{tmp_path}/jobs.db"
-    result = process(*args, "--store", store, UUID.upper(), *command, capture_output=True)
+    result = process(*args, "--store", store, f"a/{UUID.upper()}", *command, capture_output=True)
     assert result.returncode == 0
-    assert result.stderr.count(f"use {UUID!r} on all controllers") == 1
+    assert result.stderr.count(f"use 'a/{UUID}' on all controllers") == 1

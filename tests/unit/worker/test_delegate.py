@@ -248,3 +248,10 @@ def test_parent_is_lost_only_if_the_scan_has_reached_every_shard(is_complete):
     scan = Scan()
     scan.is_complete = is_complete
     assert scan.has_lost_parent(Acceptance("part", parent=("host", "drain"))) == is_complete
+
+
+def test_new_call_refuses_another_spelling_of_a_uuid_and_accepts_no_job(other, drain):
+    vms = {"vm": None, "6F1C2A9E-03BD-4E57-A1C8-5D2F7B90E4AA": None}
+    with pytest.raises(BadRequest, match="use '6f1c2a9e-"):
+        worker.delegate(drain, "save", vms)
+    assert [status.vm for status in other.list()] == ["host"]
