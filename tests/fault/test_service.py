@@ -25,6 +25,7 @@ import yaml
 
 import distjob
 from distjob.worker import accept, outcome
+from support.plugins.isolation import TEST_LIBVIRT
 from support.servers import free_port, sql, wait_for
 from support.sql_recipes import recipe
 from support.workers import Worker
@@ -314,6 +315,7 @@ def test_command_of_the_guide_starts_the_service_and_ctrl_c_stops_it(start, tmp_
     guide = (ROOT / "docs" / "reference" / "examples.md").read_text()
     [command] = re.findall(r"^pg_virtualenv .*", guide, re.MULTILINE)
     env = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
+    env |= TEST_LIBVIRT
     env |= {"PGPORT": str(free_port()), "PYTHONDONTWRITEBYTECODE": "1"}
     process = start([*shlex.split(command), str(api.port)], cwd=ROOT, env=env, process_group=0)
     try:

@@ -15,6 +15,7 @@ import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from support.plugins.isolation import TEST_LIBVIRT
 from support.servers import debian
 from support.servers.machine import output
 from support.servers.plan import NEWER_ETCD, compose_command, official, prepared, run, skip_missing
@@ -56,6 +57,7 @@ def shell(script, folder, *, check=True, **variables):
     A command that reads standard input would swallow the lines after it, so that is an error.
     """
     env = {name: text for name, text in os.environ.items() if name.startswith(("DOCKER_", "HOME"))}
+    env |= TEST_LIBVIRT
     env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     lines = script.rstrip() + "\n"
     done = subprocess.run(

@@ -11,6 +11,7 @@ import termios
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from support.plugins.isolation import TEST_LIBVIRT
 from support.plugins.processes import started
 from support.production import ROOT, blocks_of
 
@@ -31,6 +32,8 @@ class Terminal:
     def __init__(self, config, wrap=list, *, has_guests=False, **variables):
         self._config, self._wrap, self._has_guests = config, wrap, has_guests
         self._variables = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"} | variables
+        if not has_guests:
+            self._variables = TEST_LIBVIRT | self._variables
 
     def execute(self, script):
         """Return the exit code and the output of ``script``. Any question is answered with yes."""

@@ -25,7 +25,6 @@ def settings(harness: RunHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     more = {"limits": {"*/out": 3}, "history": {"keep": 10}}
     harness.config.write_text(json.dumps(json.loads(harness.config.read_text()) | more))
     monkeypatch.setenv("DISTJOB_CONFIG", str(harness.config))
-    monkeypatch.delenv("LIBVIRT_DEFAULT_URI", raising=False)
 
 
 def start(harness: RunHarness, *args: str) -> subprocess.Popen[str]:

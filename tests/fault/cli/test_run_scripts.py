@@ -20,6 +20,7 @@ import pytest
 from distjob._util import clock
 from support.cli import process
 from support.fixtures.stores import create_namespace
+from support.plugins.isolation import TEST_LIBVIRT
 from support.run_command import DISTJOB, TIMEOUT, RunHarness, wait_for_exit
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -195,7 +196,8 @@ def test_script_without_an_interpreter_line_runs_in_sh(harness: RunHarness) -> N
 
 @pytest.mark.parametrize("locale", [(), ("LC_CTYPE=C",)], ids=["unset", "C"])
 def test_command_keeps_the_c_locale(harness: RunHarness, locale: tuple[str, ...]) -> None:
-    wrapper = ("env", "-i", f"PATH={os.environ['PATH']}", *locale)
+    libvirt = map("=".join, TEST_LIBVIRT.items())
+    wrapper = ("env", "-i", f"PATH={os.environ['PATH']}", *libvirt, *locale)
     _, out, _ = wait_for_exit(harness.run("env", wrapper=wrapper))
     assert tuple(line for line in out.splitlines() if line.startswith("LC_")) == locale
 

@@ -12,7 +12,9 @@ import builtins
 import io
 import os
 import re
+import shutil
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +23,16 @@ import pytest
 from support.plugins.tiers import TIER
 
 USER_SETTINGS = re.compile(
-    r"DISTJOB|DISTJOB_(CONFIG|HOST|LITERAL|(EXEC|HOOK|SERVE)_\w+)|LIBVIRT_\w+"
+    r"DISTJOB|DISTJOB_(CONFIG|HOST|LITERAL|(EXEC|HOOK|SERVE)_\w+)|(LIBVIRT|VIRSH)_\w+"
     r"|DISTJOB_(COUNT|FENCE|TICKET|VM)(_\d+)?"  # the tests may be a command of `distjob run`
     r"|OTEL_\w+|FORCE_COLOR|NO_COLOR|TTY_COMPATIBLE"
 )
+_HAS_LIBVIRT = shutil.which("virsh") or find_spec("libvirt")
+TEST_LIBVIRT = {"LIBVIRT_DEFAULT_URI": "test:///default"} if _HAS_LIBVIRT else {}
+"""Points the command's lookup of a guest's name at libvirt's built-in test driver.
+
+All tests inherit it. A test that builds a child's environment from scratch must add it.
+"""
 
 
 def _user_folder(variable: str, default: str) -> str:
@@ -54,6 +62,7 @@ _FUNCTIONS = {
 def pytest_configure() -> None:
     for name in filter(USER_SETTINGS.fullmatch, list(os.environ)):
         del os.environ[name]
+    os.environ.update(TEST_LIBVIRT)
 
 
 def _check(path: str, used: set[str]) -> None:

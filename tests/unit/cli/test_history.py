@@ -28,7 +28,6 @@ NOON = 1_700_049_600.0
 @pytest.fixture(autouse=True)
 def settings(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISTJOB_CONFIG", str(config))
-    monkeypatch.delenv("LIBVIRT_DEFAULT_URI", raising=False)
 
 
 @pytest.fixture

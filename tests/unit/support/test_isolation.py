@@ -66,8 +66,9 @@ def test_refusal_that_is_caught_still_fails_the_test(tmp_path):
 
 def test_only_the_users_settings_are_removed_from_the_environment(monkeypatch):
     removed = ["DISTJOB_CONFIG", "DISTJOB_HOOK_STATE", "LIBVIRT_DEFAULT_URI", "FORCE_COLOR"]
+    removed.append("VIRSH_DEFAULT_CONNECT_URI")
     kept = ["PATH", "DISTJOB_TEST_SERVERS", "DISTJOB_REDIS_IMAGE", "DISTJOB_REQUIRE_LIBVIRT"]
     with monkeypatch.context() as patch:
         patch.setattr(os, "environ", environment := dict.fromkeys(removed + kept, "1"))
         isolation.pytest_configure()
-    assert list(environment) == kept
+    assert environment == dict.fromkeys(kept, "1") | isolation.TEST_LIBVIRT
