@@ -97,9 +97,9 @@ def ls(
     On a terminal each job takes one line, and "distjob status VM" shows the rest. Other output is
     that of "distjob status". Without VM names, it reads the whole namespace.
 
-    On a terminal, "vm" is the guest's name if it is known, and "host" is the controller's host.
-    There, ls, status and "placement ls" ignore case when they sort names, and web-2 comes before
-    web-10.
+    On a terminal, "vm" is the guest's name if it is known, "id" is its UUID or the start of that,
+    and "host" is the controller's host. There, ls, status and "placement ls" ignore case when they
+    sort names, and web-2 comes before web-10.
 
     A VM or resource must match all filters that you give, but one with an unreadable record is
     always shown. --orphans omits manual holds and jobs that wait for a worker or a step, and lists

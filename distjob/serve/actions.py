@@ -143,8 +143,8 @@ class ActionHandlers:
         client = self._poller.client
         if client is None:
             raise HTTPException(503, snapshot.error)
-        if body.vm:
-            body.vm = busy_vm_named(body.vm, snapshot.names)
+        if body.vm:  # a job's label must not select the VM, because any program can set it
+            body.vm = busy_vm_named(body.vm, snapshot.placed_names)
         kind, name = _target(body)
         description = f"{body_type.__name__.lower()} on {kind} {name!r} by {user}"
         try:

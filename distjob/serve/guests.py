@@ -10,7 +10,7 @@ from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.errors import BadRequest
 from distjob.placement.conflicts import Conflict, find_conflicts
-from distjob.placement.names import find_named, is_uuid, name_in_labels, placed_names
+from distjob.placement.names import find_named, is_uuid, placed_names
 from distjob.rules.status import VMStatus
 
 CONFLICT_INTERVAL = 5.0
@@ -22,15 +22,15 @@ class Guests:
 
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
-        """The name in the placement of each busy VM whose jobs have none; "" if it has none."""
+        """The name in the placement of each busy VM that is a UUID; "" if it has none."""
         self.conflicts: Sequence[Conflict] = ()
         self._due = float("-inf")
 
     async def update(self, client: AsyncClient, statuses: Sequence[VMStatus]) -> None:
         """Read what is missing for the busy VMs in ``statuses``. Raises BackendUnavailable."""
-        unnamed = [one.vm for one in statuses if is_uuid(one.vm) and not name_in_labels(one)]
-        self.names = {vm: self.names[vm] for vm in unnamed if vm in self.names}
-        unknown = [vm for vm in unnamed if vm not in self.names]
+        guests = [one.vm for one in statuses if is_uuid(one.vm)]
+        self.names = {vm: self.names[vm] for vm in guests if vm in self.names}
+        unknown = [vm for vm in guests if vm not in self.names]
         self.names |= await read_by_shard_async(client, unknown, placed_names)
         if clock.monotonic() >= self._due:
             shards = await run_on_all_shards_async(client, find_conflicts)

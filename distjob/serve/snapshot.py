@@ -98,6 +98,8 @@ class NamespaceSnapshot:
         self.vms, self.resources = self._vms.entries, self._resources.entries
         self.names: dict[str, str] = {}
         """The guest's name of each busy VM, or "" if it is unknown."""
+        self.placed_names: dict[str, str] = {}
+        """The same as `names`, but without the names that only a job's label has."""
         self.conflicts: Sequence[Conflict] = ()
         self.error = ""
         """The error of the latest poll, or "" if it succeeded."""
@@ -123,7 +125,8 @@ class NamespaceSnapshot:
         next_revision = self.revision + 1
         busy = {status.vm: status for status in statuses}
         vm_changes = self._vms.update(busy, next_revision)
-        names = {vm: name_in_labels(busy[vm]) or placed_names.get(vm, "") for vm in busy}
+        names = {vm: placed_names.get(vm) or name_in_labels(busy[vm]) for vm in busy}
+        self.placed_names = {vm: placed_names.get(vm, "") for vm in busy}
         renamed = {vm for vm, name in names.items() if name != self.names.get(vm, name)}
         vm_changes.changed.extend(renamed.difference(vm_changes.changed))
         self.names = names

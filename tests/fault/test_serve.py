@@ -17,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from distjob import Client, connect
 from distjob._util import clock
 from distjob.config import load, open_backend
+from distjob.placement.host import Host
 from distjob.serve.middleware import SECURITY_HEADERS
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve
 from support.leases import keep
@@ -142,6 +143,22 @@ def test_abort_passes_the_users_name_to_the_owner(jobs: Client, server: ServePro
     assert "abort on VM 'vm' by anna: async backup of ctl-a" in server.log.read_text()
     response = server.request("/v1/abort", {"vm": "vm"}, token=TOKEN)
     assert (response.status, "there is no async job" in response.json["error"]) == (409, True)
+
+
+@pytest.mark.second_tier
+def test_action_selects_a_vm_by_its_placement_but_not_by_a_label(
+    jobs: Client, server: ServeProcess
+) -> None:
+    vm = "0b5c2a1e-7d43-4f0a-9c11-5e8f3a6d2b90"
+    other = vm.replace("0", "1")
+    Host(jobs, "host-a").start(vm, "web-1")
+    jobs.begin_async(vm, "snapshot", labels={"name": "nightly"}).detach()
+    jobs.begin_async(other, "snapshot", labels={"name": "web-2"}).detach()
+    until(lambda: server.request("/v1/vms/web-2").json["vm"] == other)
+    assert server.request(f"/v1/vms/{vm}").json["name"] == "web-1"
+    assert server.request("/v1/discard", {"vm": "web-2"}, token=TOKEN).status == 409
+    assert server.request("/v1/discard", {"vm": "web-1"}, token=TOKEN).status == 200
+    assert [status.vm for status in jobs.list()] == [other]
 
 
 def test_evict_spares_a_waiter_that_holds_the_vm_by_now(jobs: Client, server: ServeProcess) -> None:

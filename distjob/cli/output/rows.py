@@ -118,10 +118,10 @@ def describe_subject(status: Status) -> str:
 
 
 def domain_name(status: Status) -> str:
-    """Return the guest's name from the VM's jobs or from its placement, or ""."""
+    """Return the guest's name from its placement, or else from the VM's jobs, or ""."""
     if isinstance(status, ResourceStatus):
         return ""
-    return name_in_labels(status) or known_names().get(status.vm, "")
+    return known_names().get(status.vm) or name_in_labels(status)
 
 
 def natural_key(name: str) -> tuple[list[tuple[int, int, str]], str]:

@@ -260,6 +260,8 @@ _LIST_OPTIONAL = ("seconds", "controller", "api", "token", "pid", "id")
 """The columns that are added while they fit, the most useful first."""
 _NARROW_LIMITS = {"vm": 36, "job": 20, "host": 12}
 """The maximum widths on a terminal that is too narrow. A UUID has 36 characters."""
+_SHORT_ID = 8
+"""The characters of a UUID that are shown if there is no room for all."""
 _LONG_DETAILS = 90
 """The most characters reserved for the details before optional columns get the rest."""
 
@@ -289,10 +291,18 @@ class JobList:
         widths = _measure([titles, *lines], [n for n in _LIST if n in (*required, *optional)])
         available = width - min(_measure(lines, ["details"])["details"], _LONG_DETAILS)
         shown = _fit_columns(widths, optional, available, skip=True)
+        # A name may come from a job's label, so the start of the UUID precedes other columns.
+        if is_id_short := "id" in optional and "id" not in shown:
+            optional.sort(key=lambda name: name != "id")
+            shown = _fit_columns(widths | {"id": _SHORT_ID}, optional, available, skip=True)
         if cell_len(_align(titles, shown)) > available:
             lines, gap = [_list_cells(row, short=True) for row in rows], 1
             widths = _measure([titles, *lines], required)
             shown = {name: min(widths[name], _NARROW_LIMITS.get(name, width)) for name in required}
+        if is_id_short:
+            lines = [{**line, "id": line["id"][:_SHORT_ID]} for line in lines]
+            if len({line["vm"] for line in lines}) < len({row["vm"] for row in rows}):
+                shown = {"vm": shown["vm"], "id": _SHORT_ID} | shown  # two VMs have the same name
 
         def format_line(cells: Row) -> str:
             return _truncate((_align(cells, shown, gap) + cells["details"]).rstrip(), width)

@@ -8,12 +8,15 @@ import { amountText, displayName, hostsText, isResource, mainJob, percentText, p
 
 const COLUMNS = 8; // as in index.html
 const KEPT_CHARACTERS = 6;
+const SHORT_ID = 8;
 
 export function renderRow(item, vm, isOpen) {
   const job = mainJob(vm);
   const waiters = waiterCount(vm);
   const name = displayName(vm);
   const toggle = element("button", { type: "button", "data-key": "toggle", "aria-expanded": String(isOpen), "aria-label": name, title: name }, withMiddleEllipsis(name));
+  // A label can give two VMs the same name, so the start of the UUID follows it.
+  if (vm.name && vm.name !== vm.vm) toggle.dataset.id = vm.vm.slice(0, SHORT_ID);
   const line = element(
     "tr",
     { class: "line" },

@@ -25,6 +25,7 @@ from distjob.rules.ticket import Left, Progress
 from support.cli import invoke
 
 UUID = "0b5c2a1e-7d43-4f0a-9c11-5e8f3a6d2b90"
+OTHER = "f0e1d2c3-7d43-4f0a-9c11-5e8f3a6d2b90"
 ROUTE = {"name": "web-1", "source": "hv1.example.org", "target": "hv2.example.org"}
 
 
@@ -141,14 +142,14 @@ def test_ls_on_a_terminal_sorts_by_the_names_that_it_shows(
     config: Path, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with (
-        client.begin("id-1", "modify", labels={"name": "web"}),
-        client.begin("id-2", "modify", labels={"name": "db"}),
+        client.begin(UUID, "modify", labels={"name": "web"}),
+        client.begin(OTHER, "modify", labels={"name": "db"}),
     ):
         piped = invoke("ls", "--config", config).stdout
         for module in ("ls", "output.jobs"):
             monkeypatch.setattr(f"distjob.cli.{module}.shows_table", lambda *_, **__: True)
         table = invoke("ls", "--config", config).stdout
-    assert [line.split()[0] for line in piped.splitlines()] == ["vm", "id-1", "id-2"]
+    assert [line.split()[0] for line in piped.splitlines()] == ["vm", UUID, OTHER]
     assert [line.split()[0] for line in table.splitlines()] == ["vm", "db", "web"]
 
 
@@ -166,3 +167,14 @@ def test_scripts_get_unscaled_progress_and_can_select_the_new_columns(
     assert before - 1 <= datetime.fromisoformat(started).timestamp() <= clock.wall()
     assert float(age) >= 0
     assert 0 <= data["holders"][0]["progress_seconds"] <= data["holders"][0]["seconds"]
+
+
+def test_a_label_does_not_hide_the_name_of_a_vm() -> None:
+    snapshot = job("async snapshot", labels={"name": "nightly"})
+    assert render(80, vm("vm-1", snapshot))[1].startswith("vm-1 ")
+    assert render(80, vm(UUID, snapshot))[1].split()[:2] == ["nightly", UUID[:8]]
+
+
+def test_vms_with_the_same_label_differ_even_if_the_details_are_cut_off() -> None:
+    _, *lines = render(80, vm(UUID, *MIGRATING.holders), vm(OTHER, *MIGRATING.holders))
+    assert [line.split()[1] for line in lines] == [UUID[:8], OTHER[:8]]
