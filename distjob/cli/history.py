@@ -92,7 +92,7 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
     mute_controller_warnings()
     settings = load(source)
     with connect(settings) as client:
-        whole = client.history(resolve(client, vm))
+        whole = client.history(resolve(client, vm, by_label=True))
     result = select(whole if json_ else for_display(whole), *parse_period(since, at))
     location = location_suffix(settings)
     if json_:

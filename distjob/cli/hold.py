@@ -101,8 +101,7 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
     The hold needs no running process, and never expires: --until is only displayed. Release the
     hold with "distjob discard VM". "distjob ls --held" lists all holds.
 
-    For a libvirt guest, give the UUID from "virsh domuuid". A hold on its name may not protect the
-    guest.
+    For a libvirt guest, give its UUID, or its name if this is the guest's host.
 
     Warning: A hold does not stop libvirt's autostart. Before work on a disk, run "virsh autostart
     --disable", or a reboot of the host starts the guest on the half-changed disk.

@@ -98,7 +98,7 @@ def show(vm: str, json_: bool, source: Source) -> None:
     mute_controller_warnings()
     settings = _load(source)
     with connect(settings) as client:
-        found = client.placement(resolve(client, vm))
+        found = client.placement(resolve(client, vm, by_label=True))
     _print([found], f"no host claims VM {vm!r}{location_suffix(settings)}", json_=json_)
 
 

@@ -8,5 +8,6 @@ protocol.py     read and change placements
 index.py        find the placements of a host, or of a guest's name
 host.py         a host's changes to its own claims, for the libvirt hook and ``sync``
 names.py        find a VM by its name in libvirt
+virsh.py        ask the local libvirt for such a name
 twins.py        which VMs a command uses when it is given such a name
 """

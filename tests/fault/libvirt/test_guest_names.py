@@ -43,8 +43,8 @@ def test_runbook_sees_and_frees_the_job_on_the_uuid(qemu_host, config, terminal,
 
         assert "async backup" in book.run("status")
         book.run("echo ok", codes=(75,))
-        by_name = " ".join(book.run("status", VM="web-1").split())
-        assert re.search("is idle.* If it is a libvirt guest, give its UUID", by_name)
+        assert "async backup" in book.run("status", VM="web-1")
+        book.run("echo ok", codes=(75,), VM="web-1")
 
         backup.detach()
         book.run("discard", TICKET=re.search(r"ticket\s+([\w.-]+)", book.run("status"))[1])

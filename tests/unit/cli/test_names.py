@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import socket
 import sys
+import tempfile
 import uuid
 from pathlib import Path
 
@@ -11,6 +15,7 @@ import pytest
 
 from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout
 from distjob.cli.names import resolve, resolve_for_begin
+from distjob.placement import twins, virsh
 from distjob.placement.host import Host
 from distjob.placement.twins import begin_async_jobs
 from distjob.rules.shards import shard_of
@@ -28,7 +33,6 @@ TEST_DOMAIN = "6695eb01-f6a4-8304-79aa-97f2502e193f"
 @pytest.fixture(autouse=True)
 def settings(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISTJOB_CONFIG", str(config))
-    monkeypatch.delenv("LIBVIRT_DEFAULT_URI", raising=False)
 
 
 @pytest.fixture
@@ -143,12 +147,10 @@ def test_a_hold_of_an_unknown_name_says_so_only_if_there_are_placements(client) 
     assert (result.exit_code, "runs a guest named 'db-2'" in result.stderr) == (0, True)
 
 
-@pytest.mark.parametrize(
-    "command", [("status",), ("ls",), ("abort",), ("evict", "--all", "--yes")], ids=lambda c: c[0]
-)
-def test_the_label_of_a_job_resolves_a_name(client: Client, command: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("command", ["status", "ls"])
+def test_the_label_of_a_job_resolves_a_name_for_display(client: Client, command: str) -> None:
     lease = client.begin_async(UUID, "backup", labels={"name": 'web "1"'})
-    result = invoke(*command, 'web "1"')
+    result = invoke(command, 'web "1"')
     assert (result.exit_code, "async backup" in result.stdout) == (0, True), result.output
     lease._drop()
 
@@ -267,6 +269,154 @@ def test_name_of_a_busy_guest_without_a_placement_gets_advice(client, command) -
     assert (result.exit_code, "give its UUID (see distjob ls)" in result.stderr) == (1, True)
 
 
-def test_retry_finds_a_stopped_guest_by_the_label_of_its_job(client) -> None:
-    store_job(client, UUID, labels={"name": "web-1"}, given_up=True)
-    assert invoke("retry", "web-1").exit_code == 0
+# -- the label "name" -----------------------------------------------------------------------------
+
+CHANGES = ["discard", "abort", "retry", "evict --all --yes", "adopt migration-out -- true"]
+
+
+def change(command: str, vm: str):
+    verb, *rest = command.split()
+    if verb == "adopt":
+        return process(verb, vm, *rest, capture_output=True)
+    return invoke(verb, vm, *rest)
+
+
+@pytest.mark.parametrize("command", CHANGES)
+def test_a_label_selects_no_job_to_change_and_the_error_has_the_uuid(client, command) -> None:
+    store_job(client, UUID, labels={"name": "web-2"}, given_up=True)
+    before = client.status(UUID).version
+    assert f"'{UUID}' has that name in a label" in change(command, "web-2").stderr
+    assert client.status(UUID).version == before
+    change(command, UUID)
+    assert client.status(UUID).version != before
+
+
+def test_a_query_that_has_followed_a_label_does_not_confirm_it(client: Client) -> None:
+    client.begin_async(UUID, "snapshot", labels={"name": "web-2"}).detach()
+    labels = twins.resolve_for_begin(client, ["web-2"])
+    with client.begin_many(dict.fromkeys(labels, "query"), labels=labels):
+        assert invoke("discard", "web-2").exit_code == 1
+    assert busy(client) == [UUID]
+
+
+def test_a_label_neither_hides_nor_replaces_the_guest_of_that_name(client, host) -> None:
+    client.begin_async(UUID, "snapshot", labels={"name": "nightly"}).detach()
+    client.begin_async(OTHER, "snapshot", labels={"name": "web-1"}).detach()
+    assert invoke("ls", UUID, "--columns", "name", "--no-header").stdout == "web-1\n"
+    assert invoke("discard", "web-1").exit_code == 0
+    assert busy(client) == [OTHER]
+
+
+def test_libvirt_takes_precedence_over_a_label(client: Client) -> None:
+    require_libvirt()
+    client.begin_async(TEST_DOMAIN, "backup").detach()
+    client.begin_async(OTHER, "snapshot", labels={"name": "test"}).detach()
+    assert invoke("discard", "test").exit_code == 0
+    assert busy(client) == [OTHER]
+
+
+# -- spellings of a UUID --------------------------------------------------------------------------
+
+SPELLINGS = [TEST_DOMAIN.upper(), f"{{{TEST_DOMAIN}}}", f" {TEST_DOMAIN}", f"{TEST_DOMAIN}\r\n"]
+
+
+@pytest.mark.parametrize("literal", [[], ["--literal"]], ids=["lookup", "literal"])
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_a_spelling_waits_for_the_canonical_uuid(client, spelling, literal) -> None:
+    with client.begin(TEST_DOMAIN, "modify"):
+        for command, *rest in ("hold", "--reason", "x"), ("run", "--job", "modify", "--", "true"):
+            assert invoke(command, spelling, "--wait", "0", *literal, *rest).exit_code == 75
+        assert "modify" in invoke("status", spelling).stdout
+
+
+@pytest.mark.parametrize("by_spelling", [False, True])
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_a_hold_has_both_spellings_and_one_discard_ends_it(client, spelling, by_spelling) -> None:
+    assert invoke("hold", spelling, "--reason", "new disk").exit_code == 0
+    assert {*busy(client)} == {spelling, TEST_DOMAIN}
+    assert invoke("discard", spelling if by_spelling else TEST_DOMAIN).exit_code == 0
+    assert busy(client) == []
+
+
+def test_a_stored_job_under_a_spelling_takes_precedence(client: Client) -> None:
+    spelling = TEST_DOMAIN.upper()
+    options = {"orphaning": [spelling], "api": "", "wait": 0}
+    begin_async_jobs(client, {spelling: {}}, AsyncJob.BACKUP, **options)[spelling].detach()
+    client.begin_async(TEST_DOMAIN, "backup").detach()
+    assert invoke("discard", spelling).exit_code == 0
+    assert busy(client) == [TEST_DOMAIN]
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize("name", ["web-1", TEST_DOMAIN.upper()])
+def test_a_failed_run_keeps_both_names_locked_until_one_discard(client, name) -> None:
+    Host(client, "host-a").start(TEST_DOMAIN, "web-1")
+    options = "--async", "maintenance", "--on-owner-loss", "orphan"
+    result = process("run", name, *options, "--", "false", capture_output=True)
+    assert result.stderr.count("stays without an owner") == 1
+    assert {*busy(client)} == {name, TEST_DOMAIN}
+    assert invoke("discard", name).exit_code == 0
+    assert busy(client) == []
+
+
+# -- the local libvirt ----------------------------------------------------------------------------
+
+
+@pytest.fixture
+def default_daemon(tmp_path, monkeypatch):
+    """Provide a function that makes a URI virsh's default, as on a host without the variable."""
+    if not (real := shutil.which("virsh")):
+        pytest.skip("virsh is not installed")
+
+    def choose(uri: str) -> None:
+        (tmp_path / "virsh").write_text(f'#!/bin/sh\nexec {real} --connect "{uri}" "$@"\n')
+        (tmp_path / "virsh").chmod(0o755)
+        monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+        monkeypatch.delenv("LIBVIRT_DEFAULT_URI")
+
+    return choose
+
+
+def test_the_default_daemon_resolves_a_name_but_no_id(client, default_daemon) -> None:
+    default_daemon("test:///default")
+    for name in ("1", "a b; list", "é"):  # the test driver's guest has the id 1
+        assert list(twins.resolve_for_begin(client, [name])) == [name]
+    assert invoke("hold", "test", "--reason", "new disk").exit_code == 0
+    assert busy(client) == [TEST_DOMAIN, "test"]
+
+
+def test_a_name_works_without_a_default_daemon(client, default_daemon, tmp_path) -> None:
+    default_daemon(f"qemu+unix:///system?socket={tmp_path}/missing")
+    result = invoke("hold", "vm-42", "--reason", "new disk")
+    assert (result.exit_code, result.stderr, busy(client)) == (0, "", ["vm-42"])
+
+
+@pytest.mark.parametrize("command", ["hold --reason x", "status", "discard"])
+def test_a_daemon_that_hangs_is_an_error(client, default_daemon, monkeypatch, command) -> None:
+    monkeypatch.setattr(virsh, "TIMEOUT", 0.3)
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as daemon:
+        daemon.bind(f"{folder}/sock")  # tmp_path can be too long for a socket
+        daemon.listen()
+        default_daemon(f"qemu+unix:///system?socket={folder}/sock")
+        result = invoke(*command.split(), "web-1")
+        assert (result.exit_code, busy(client)) == (75, [])
+        assert "has not answered" in result.stderr
+        assert invoke("hold", UUID, "--reason", "x").exit_code == 0
+
+
+@pytest.mark.second_tier
+def test_libvirt_python_answers_without_virsh(tmp_path, monkeypatch) -> None:
+    require_libvirt()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert (virsh.uuid_of("test"), virsh.uuid_of("-web")) == (TEST_DOMAIN, None)
+    monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")
+    with pytest.raises(BackendUnavailable, match="failed to connect"):
+        virsh.uuid_of("test")
+
+
+def test_a_chosen_daemon_needs_a_client(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("LIBVIRT_DEFAULT_URI", "test:///default")
+    monkeypatch.setattr(virsh, "find_spec", lambda _: None)
+    with pytest.raises(BackendUnavailable, match="neither virsh nor libvirt-python"):
+        virsh.uuid_of("test")

@@ -257,7 +257,8 @@ def test_waiting_request_is_found_by_the_name_of_its_domain(client: Client) -> N
     with ThreadPoolExecutor(1) as pool, client.acquire("out"):
         call = pool.submit(client.begin_async, uuid, "backup", limits={"out": 1}, labels=labels)
         until(partial(has_waiters, client, uuid))
-        assert invoke("abort", "web-1").exit_code == 0
+        assert uuid in invoke("status", "web-1").stdout
+        assert invoke("abort", uuid).exit_code == 0
         assert isinstance(call.exception(30), errors.JobEvicted)
 
 
