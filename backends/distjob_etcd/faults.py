@@ -197,6 +197,15 @@ class Failure(NamedTuple):
         """Whether the request might succeed on another member."""
         return not self.rejected or self.text == _NO_LEADER or "learner" in self.text
 
+    def suggests_election(self, endpoints: int) -> bool:
+        """Return whether a member runs, but may lack a leader, given the number of endpoints."""
+        if self.unsent or self.advice or self.permanent:  # no member was reached
+            return False
+        if self.code is Code.UNAVAILABLE and self.text.startswith("etcdserver: "):
+            return True  # such as "no leader", "leader changed" or "request timed out"
+        # A follower forwards requests to a dead leader until its election timeout.
+        return endpoints > 1 and (self.code is Code.DEADLINE_EXCEEDED or self.disconnected)
+
     @property
     def stale_token(self) -> bool:
         """Whether the auth token is missing or outdated, so that logging in again may help."""

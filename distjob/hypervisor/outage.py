@@ -24,7 +24,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
-from distjob._util import clock
+from distjob._util import clock, failover
 from distjob.errors import BackendUnavailable, DistjobError, OutcomeUnknown, RecordError
 from distjob.hypervisor.incoming import state_folder
 from distjob.hypervisor.settings import HostSettings
@@ -110,7 +110,8 @@ def ask(
     brief_ticks = 0
 
     def attempt() -> T:
-        client = connect()
+        with failover.not_waiting():  # this module retries, and needs the result of each attempt
+            client = connect()
         if settings.allow_without_store or follows_outage:  # only then does an answer matter
             with suppress(RecordError):
                 client.placement(vm)

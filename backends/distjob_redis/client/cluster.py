@@ -181,6 +181,10 @@ class ClusterRouter(DiscoveringRouter):
             raise StoreError(msg, why=FaultKind.LOST)
         return None
 
+    async def expects_failover(self) -> bool:
+        # The failover of any primary can stop the whole cluster. A slot map omits failed replicas.
+        return len(self._nodes) > len(self._primaries)
+
     def invalidate(self, server: Server) -> None:
         self._suspects.add(server)
         super().invalidate(server)

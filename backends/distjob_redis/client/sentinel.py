@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
+from distjob._util import failover
 from distjob.backend.connection import StoreError, Subscription
 from distjob.store import Event
 from distjob_redis.client.discovery import DiscoveringRouter
@@ -71,6 +72,20 @@ class SentinelRouter(DiscoveringRouter):
 
     async def confirm_primary(self) -> None:
         await self._refresh()
+
+    async def expects_failover(self) -> bool:
+        if self._current is None:  # too few sentinels have answered, or they disagree
+            return False
+        for sentinel in self._order:
+            with suppress(StoreError):
+                replicas = await sentinel.execute("SENTINEL", "REPLICAS", self._primary_name)
+                # This comes second, because the end of a failover changes the list of replicas.
+                state = await self.state(sentinel)
+                if (state["ip"], int(state["port"])) != self._current.address:
+                    return True
+                fields = ({_text(key): _text(text) for key, text in pairs(one)} for one in replicas)
+                return any("s_down" not in replica["flags"] for replica in fields)
+        return False
 
     def feeds(self) -> Sequence[Subscription]:
         command = ("SUBSCRIBE", b"+switch-master")
@@ -129,9 +144,11 @@ class SentinelRouter(DiscoveringRouter):
                 return self._latest_address(reports)
         if len(reports) >= majority:
             msg = f"Redis Sentinel: fewer than {majority} sentinels agree on the primary"
-            raise StoreError(
+            disagreement = StoreError(
                 f"{msg} {self._primary_name!r}", "a failover is in progress", why=FaultKind.LOST
             )
+            failover.mark(disagreement)
+            raise disagreement
         # Permanent errors, such as a wrong password, are the cause if they rule out a majority.
         permanent = [failure for failure in failures if failure.permanent]
         if len(self.sentinels) - len(permanent) < majority:

@@ -129,6 +129,10 @@ class Router(ABC):
         """
         yield await self.server()
 
+    async def expects_failover(self) -> bool:
+        """Return whether another server may replace the primary, after a request has failed."""
+        return False
+
     def is_current(self, server: Server) -> bool:  # noqa: ARG002
         """Return whether ``server`` is the shard's primary according to the last discovery."""
         return True

@@ -18,14 +18,22 @@ from typing import TYPE_CHECKING, Any
 from kazoo.exceptions import WriterNotClosedException
 from kazoo.protocol.states import KazooState, KeeperState
 
+from distjob._util import failover
 from distjob._util.locks import signal_safe
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime
+from distjob.backend.tls import Cause
 from distjob.backend.transport import stays_here
-from distjob_zookeeper.client.probes import Server, diagnose
+from distjob_zookeeper.client.probes import NOT_SERVING, Server, diagnose, has_running_server
 from distjob_zookeeper.client.requests import InflightLimiter, Request, Requester
 from distjob_zookeeper.client.sockets import SocketHandler
-from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, LOGIN_REFUSED, UNREACHABLE_ADVICE
+from distjob_zookeeper.faults import (
+    CLOSED_BY_SERVER_ADVICE,
+    ERRORS,
+    LOGIN_REFUSED,
+    UNREACHABLE_ADVICE,
+)
+from distjob_zookeeper.layout import ELECTION_ZXID_STEP
 from distjob_zookeeper.settings import format_address
 
 if TYPE_CHECKING:
@@ -109,7 +117,10 @@ class Connection(Requester):
             await self._wait_for(self._has_login_result, deadline - self.runtime.monotonic())
         if not self._check_login():
             waited = self.runtime.monotonic() - started_at
-            raise cause.fault(self.where) if cause else self.connect_fault(waited)
+            fault = cause.fault(self.where) if cause else self.connect_fault(waited)
+            if not fault.permanent and await self._may_be_electing(cause):
+                failover.mark(fault)
+            raise fault
 
     async def request_from(self, server: Server, request: Request) -> Any:
         """Send a request to one specific server with a temporary client, and return the result.
@@ -169,6 +180,12 @@ class Connection(Requester):
         advice += self._last_warning() or " (no answer)"
         return StoreError(f"{self.where}: no connection within {seconds:.1f} s", advice)
 
+    def suggests_election(self, fault: StoreError) -> bool:
+        """Return whether an ensemble has accepted this client, and then stopped to serve it."""
+        is_ensemble = len(self.client.hosts) > 1 or self.client.last_zxid >= ELECTION_ZXID_STEP
+        was_interrupted = self.generation > 1 or isinstance(fault.__cause__, ERRORS)
+        return is_ensemble and was_interrupted and not fault.refused
+
     async def stop(self, *, end_session: bool) -> None:
         """Stop the client for good.
 
@@ -178,6 +195,14 @@ class Connection(Requester):
             self._closed = True
             client = self.client
         await self.runtime.run_blocking(partial(self._stop_client, client, end_session=end_session))
+
+    async def _may_be_electing(self, cause: Cause | None) -> bool:
+        """Return whether a member of an ensemble runs, although none has accepted this client."""
+        if cause and NOT_SERVING in cause.text:
+            return True
+        # The followers of a silent leader still answer a probe, but cannot open a session.
+        probe = partial(has_running_server, self.client)
+        return len(self.client.hosts) > 1 and await self.runtime.run_blocking(probe)
 
     async def _try_each_address(self) -> bool:
         """Start the client, and return whether it logs in during its first round of attempts.

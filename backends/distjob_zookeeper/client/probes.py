@@ -22,6 +22,10 @@ from distjob_zookeeper.settings import format_address
 if TYPE_CHECKING:
     from kazoo.client import KazooClient
 
+NOT_SERVING = "the server is not serving requests"
+"""The cause for a server that runs without a leader."""
+_BRIEF_TIMEOUT = 0.2
+"""Seconds for a probe that must not noticeably delay the report of a silent ensemble."""
 _MAX_RESPONSE_BYTES = 4096
 _TLS = TlsDiagnosis(
     "zookeeper",
@@ -90,6 +94,16 @@ def diagnose(client: KazooClient, timeout: float) -> Cause | None:
     )
 
 
+def has_running_server(client: KazooClient) -> bool:
+    """Return whether any server answers as ZooKeeper at once, with or without a leader."""
+    for (host, _), answer in _resolve(client).items():
+        for server in _servers(host, answer) if isinstance(answer, list) else ():
+            with suppress(OSError):
+                if _is_zookeeper(query(client, server, _BRIEF_TIMEOUT)):
+                    return True
+    return False
+
+
 def _resolve(client: KazooClient) -> dict[tuple[str, int], Answer]:
     """Return the addresses of each configured host, or the error of its lookup."""
     return dict(zip(client.hosts, client.handler.resolve(client.hosts), strict=True))
@@ -127,7 +141,7 @@ def _diagnose_server(client: KazooClient, server: Server, timeout: float) -> Cau
         return Cause(*outage)
     if "not currently serving" in response:
         advice = "it is starting or has no majority; check that the other servers are up"
-        return Cause("the server is not serving requests", advice)
+        return Cause(NOT_SERVING, advice)
     if _is_zookeeper(response):
         return None
     if response and not response.encode().startswith(ALERT):
