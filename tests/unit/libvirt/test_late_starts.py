@@ -9,12 +9,13 @@ from importlib import import_module
 
 import pytest
 
-from distjob import BackendUnavailable, Client, ConfigError
+from distjob import AsyncJob, BackendUnavailable, Client, ConfigError
 from distjob.hypervisor import boot, kept_off, late_starts, pending
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from distjob.placement.saves import Save
+from distjob.placement.twins import begin_async_jobs
 from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.store_requests import raises
@@ -139,7 +140,9 @@ def test_orphan_with_a_phase_delays_the_start_unless_it_is_a_backup(env, repeat,
 @pytest.mark.parametrize("spelling", ["name", "upper case", "digits"])
 def test_start_waits_for_a_hold_under_any_name_of_the_guest(env, repeat, spelling):
     names = {"name": env.raw.name(), "upper case": env.vm.upper(), "digits": uuid.UUID(env.vm).hex}
-    env.jobs.begin_async(names[spelling], "maintenance").detach()
+    vm, options = names[spelling], {"orphaning": names.values(), "api": "", "wait": 0}
+    # The API refuses upper case for a new job, but a stored hold can have it.
+    begin_async_jobs(env.jobs, {vm: {}}, AsyncJob.MAINTENANCE, **options)[vm].detach()
     assert repeat() == "pending"
     env.jobs.discard(names[spelling])
     assert repeat() == "running"
