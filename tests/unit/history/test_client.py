@@ -442,6 +442,15 @@ def test_json_has_every_field_and_the_summary(server) -> None:
     assert list(data["entries"][0]) == [*HistoryEntry.__struct_fields__, "summary"]
 
 
+def test_json_hides_a_password_in_an_error_that_was_stored_with_it(server) -> None:
+    with Client(MemoryStore(server), history=True) as jobs:
+        jobs.begin("vm", "modify").end()
+        history = jobs.history("vm")
+    entry = msgspec.structs.replace(history.entries[0], error="E", reason="https://me:hunter2@host")
+    [shown] = history_data(msgspec.structs.replace(history, entries=(entry,))).entries
+    assert (shown.reason, "hunter2" in shown.summary) == ("https://me:***@host", False)
+
+
 # -- settings ------------------------------------------------------------------------------------
 
 
