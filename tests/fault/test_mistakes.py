@@ -56,7 +56,9 @@ class Request(NamedTuple):
 def blocking(request, folder):
     try:
         with distjob.connect(request.source) as jobs:
-            return GRANTED if jobs.try_begin(request.vm, "modify") else BUSY
+            if lease := jobs.try_begin(request.vm, "modify"):
+                lease.end()
+            return GRANTED if lease else BUSY
     except distjob.DistjobError as error:
         return str(error)
 
@@ -64,7 +66,9 @@ def blocking(request, folder):
 def on_asyncio(request, folder):
     async def ask():
         async with distjob.aio.connect(request.source) as jobs:
-            return GRANTED if await jobs.try_begin(request.vm, "modify") else BUSY
+            if lease := await jobs.try_begin(request.vm, "modify"):
+                await lease.end()
+            return GRANTED if lease else BUSY
 
     try:
         return asyncio.run(ask())
@@ -73,16 +77,9 @@ def on_asyncio(request, folder):
 
 
 def command(request, folder):
-    config = request.config(folder)
-    result = invoke(
-        "hold",
-        request.vm,
-        "--reason",
-        "repair",
-        "--wait",
-        0,
-        *(["--config", config] * bool(config)),
-    )
+    option = {dict: "--config", str: "--store"}.get(type(request.source))
+    store = [option, request.config(folder)] if option else []
+    result = invoke("hold", request.vm, "--reason", "repair", "--wait", 0, *store)
     return {0: GRANTED, 75: BUSY}.get(result.exit_code, result.output)
 
 
@@ -196,7 +193,7 @@ def test_mistake_gives_no_second_holder(
         monkeypatch.setenv("VIRSH_DEFAULT_CONNECT_URI", "test:///default")
     settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
     right = Request(create_namespace(settings))
-    with closing(distjob.connect(settings | {"session": {"ttl": 120}})) as first:
+    with closing(distjob.connect(settings | {"session": {"ttl": 40}})) as first:
         host, lease = Host(first, "a"), first.begin(VM, "modify")
         if interface is hook:  # it compares hosts, and not jobs
             host.start(VM, GUEST)
