@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from distjob._util.redact import parsing_secrets
 from distjob.config import Settings, _section
-from distjob.config.backends import _find_and_check, explain_missing_library
+from distjob.config.backends import _explain_missing_library, _find_and_check
 from distjob.config.hints import BACKEND_BY_LIBRARY, backend_of_client
 from distjob.errors import ConfigError
 
@@ -85,7 +85,7 @@ def _section_for(settings: Settings, client: object, *, asyncio: bool) -> Any:
             " pass the settings that all controllers share: connect('distjob.yaml', client=client)"
         )
     backend = _find_and_check(name, section, settings.session.ttl)
-    with explain_missing_library(name, backend):
+    with _explain_missing_library(name, backend):
         adapter = import_module(f"distjob_{name}._own_client")
 
     # In an existing client, these arguments serve the application. Here they would serve nothing.
