@@ -12,12 +12,16 @@ import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
+from pathlib import Path
 
 from distjob.errors import BackendUnavailable
 
 TIMEOUT = 10.0
 """Seconds after which a daemon counts as hanging."""
+DEFINITIONS = Path("/etc/libvirt/qemu")
+"""The folder in which the system's daemon keeps a file for each persistent guest."""
 
+_URI = "LIBVIRT_DEFAULT_URI"
 _NO_GUEST, _NO_DAEMON = "failed to get domain", "failed to connect"
 """The words of virsh's errors, in the C locale."""
 _WITHOUT_VIRSH = f"""
@@ -41,19 +45,50 @@ def uuid_of(name: str) -> str | None:
     """Return the UUID of the guest ``name``, or None if libvirt has none or does not run here.
 
     Raises:
-        BackendUnavailable: The daemon hangs or fails, or that of LIBVIRT_DEFAULT_URI is down.
+        BackendUnavailable: The daemon hangs or fails. Or it is down, although a variable has chosen
+            it, or this host has a definition of the guest.
     """
-    command, is_chosen = _command(name), bool(os.environ.get("LIBVIRT_DEFAULT_URI"))
-    if command is None and is_chosen:
-        raise BackendUnavailable("neither virsh nor libvirt-python is installed")
-    if command is None or "\0" in name:
+    if "\0" in name:
         return None
-    # Without a URI, libvirt would start a session daemon for any user but root.
-    variables = {"LC_ALL": "C"} if is_chosen else {"LC_ALL": "C", "LIBVIRT_AUTOSTART": "0"}
+    if chosen := os.environ.get("VIRSH_DEFAULT_CONNECT_URI") or os.environ.get(_URI):
+        return _ask(name, {_URI: chosen}, is_required=True)
+    # By default, any user but root asks a session daemon, which libvirt would start if necessary.
+    is_root = os.geteuid() == 0
+    is_defined = os.access(f"{DEFINITIONS}/{name}.xml", os.F_OK)
+    uuid = _ask(name, {"LIBVIRT_AUTOSTART": "0"}, is_required=is_defined and is_root)
+    if uuid is None and not is_root and DEFINITIONS.parent.exists():
+        return _ask(name, {_URI: "qemu:///system"}, is_required=is_defined)
+    return uuid
+
+
+def _ask(name: str, variables: dict[str, str], *, is_required: bool) -> str | None:
+    """Look up a guest. A daemon that is unreachable has no guests, unless it ``is_required``."""
+    command = _command(name)
+    if command is None and is_required:
+        raise BackendUnavailable("neither virsh nor libvirt-python is installed")
+    if command is None:
+        return None
+    output, problem = _run(command, variables)
+    if found := _DOMINFO.search(output):
+        if name.lstrip(" ") == found[1]:
+            return found[2]
+        # virsh has taken a number for the id of a running guest, and cannot be told otherwise.
+        names, _ = _run([command[0], "--readonly", "list", "--all", "--name"], variables)
+        if name in names.splitlines():
+            raise BackendUnavailable(f"that name is also the id of the guest {found[1]!r}")
+        return None
+    # Many machines have a client, but no daemon.
+    if _NO_GUEST in problem or (_NO_DAEMON in problem and not is_required):
+        return None
+    raise BackendUnavailable(problem.rpartition("\n")[2].removeprefix("error: ") or "no answer")
+
+
+def _run(command: list[str], variables: dict[str, str]) -> tuple[str, str]:
+    """Return the standard output and the standard error of ``command``."""
     try:
         done = subprocess.run(  # noqa: S603  no shell reads the name
             [word.encode(errors="surrogateescape") for word in command],
-            env=os.environ | variables,
+            env=os.environ | variables | {"LC_ALL": "C"},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=TIMEOUT,
@@ -63,15 +98,7 @@ def uuid_of(name: str) -> str | None:
         raise BackendUnavailable(f"it has not answered within {TIMEOUT:g} s") from None
     except OSError as error:
         raise BackendUnavailable(str(error)) from None
-    if found := _DOMINFO.search(done.stdout.decode(errors="replace")):
-        # virsh takes a number for the id of a running guest, which is not that guest's name.
-        return found[2] if found[1] == name.lstrip(" ") else None
-    problem = done.stderr.decode(errors="replace").strip()
-    if _NO_GUEST in problem:
-        return None
-    if _NO_DAEMON in problem and not is_chosen:  # many machines have a client, but no daemon
-        return None
-    raise BackendUnavailable(problem.rpartition("\n")[2].removeprefix("error: ") or "no answer")
+    return done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace").strip()
 
 
 def _command(name: str) -> list[str] | None:

@@ -373,8 +373,37 @@ def default_daemon(tmp_path, monkeypatch):
         (tmp_path / "virsh").chmod(0o755)
         monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
         monkeypatch.delenv("LIBVIRT_DEFAULT_URI")
+        monkeypatch.setattr(virsh, "DEFINITIONS", tmp_path)
 
     return choose
+
+
+def test_a_stopped_daemon_is_an_error_only_for_a_guest_of_this_host(
+    client, default_daemon, tmp_path
+) -> None:
+    default_daemon("qemu+unix:///system?socket=/nonexistent/sock")
+    (tmp_path / "web-1.xml").touch()
+    assert (invoke("hold", "web-1", "--reason", "x").exit_code, busy(client)) == (75, [])
+    assert invoke("hold", "web-2", "--reason", "x").exit_code == 0
+
+
+def test_another_user_than_root_also_asks_the_systems_daemon(default_daemon, tmp_path, monkeypatch):
+    # Each URI is replaced, so that no daemon of this machine is asked.
+    is_system = "[ x$LIBVIRT_DEFAULT_URI = xqemu:///system ]"
+    default_daemon(f"test:///$({is_system} && echo default || echo missing)")
+    for user, expected in (0, None), (1000, TEST_DOMAIN):
+        monkeypatch.setattr(os, "geteuid", lambda user=user: user)
+        assert virsh.uuid_of("test") == expected
+
+
+def test_a_name_that_is_the_id_of_another_guest_is_an_error(default_daemon, tmp_path) -> None:
+    guest = (
+        "<domain type='test'><name>{}</name><memory>1</memory><os><type>hvm</type></os></domain>"
+    )
+    (tmp_path / "node").write_text(f"<node>{guest.format('web-1')}{guest.format(1)}</node>")
+    default_daemon(f"test://{tmp_path}/node")
+    with pytest.raises(BackendUnavailable, match="also the id of the guest 'web-1'"):
+        virsh.uuid_of("1")
 
 
 def test_the_default_daemon_resolves_a_name_but_no_id(client, default_daemon) -> None:
@@ -420,3 +449,21 @@ def test_a_chosen_daemon_needs_a_client(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(virsh, "find_spec", lambda _: None)
     with pytest.raises(BackendUnavailable, match="neither virsh nor libvirt-python"):
         virsh.uuid_of("test")
+
+
+def test_doctor_reports_a_stored_job_that_only_has_a_misspelled_uuid(client) -> None:
+    assert invoke("hold", TEST_DOMAIN.upper(), "--reason", "x").exit_code == 0
+    assert "do not exclude" not in invoke("doctor").stdout
+    client.discard(TEST_DOMAIN)
+    result = invoke("doctor")
+    assert (result.exit_code, f"{TEST_DOMAIN.upper()!r} do not exclude" in result.stdout) == (
+        1,
+        True,
+    )
+
+
+@pytest.mark.parametrize("command", ["ls --columns last_error", "status vm --json", "ls --json"])
+def test_error_that_was_stored_with_a_password_is_shown_without_it(client, command) -> None:
+    store_job(client, "vm", error="E: postgres://u:hunter2@db", last_error="E: password=hunter2")
+    output = invoke(*command.split()).stdout
+    assert ("u:***@db" in output, "hunter2" in output) == (True, False)
