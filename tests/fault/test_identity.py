@@ -12,6 +12,7 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from redis import RedisCluster
 
 import distjob
 from distjob._util import clock
@@ -24,7 +25,7 @@ from distjob.store import Void
 from distjob.testing.contract import committed, try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob.testing.tcp_proxy import Proxy
-from support.backends.redis import connection_of, raw_client
+from support.backends.redis import connection_of, create_unmigrated, raw_client
 from support.cli import invoke, process
 from support.fixtures.stores import plain_settings_of
 from support.namespaces import erase
@@ -159,7 +160,11 @@ def test_connected_client_does_not_reopen_an_emptied_store(site, api):
 
 
 @pytest.mark.parametrize("site", ["redis-cluster"], indirect=True)
-def test_emptied_shard_is_refused_while_the_others_work(site):
+@pytest.mark.parametrize("is_migrated", [True, False])
+def test_emptied_shard_is_refused_while_the_others_work(site, is_migrated):
+    if not is_migrated:
+        with RedisCluster(*site.server("redis_cluster").startup[0]) as admin:
+            create_unmigrated(admin, site.namespace, load(site.settings).section.cluster.shards)
     store_id, settings = site.init(), load(site.settings)
     for node in site.server("redis_cluster").primaries():
         with raw_client(node) as admin:
