@@ -50,10 +50,8 @@ class EtcdLock(Lock):
             raise
         return lease
 
-    def heartbeat(self) -> bool:
-        """Return whether the lock is certain to be held. This sends nothing."""
-        lease = self._lease
-        return lease is not None and not (lease.lost or lease._is_overdue)  # noqa: SLF001
+    def _is_lost(self, lease: Lease) -> bool:
+        return lease.lost or lease._is_overdue  # noqa: SLF001
 
 
 class ZooKeeperLock(Lock):

@@ -115,6 +115,8 @@ def tooz(request, folder):
         return (
             GRANTED if coordinator.get_lock(request.vm.encode()).acquire(blocking=False) else BUSY
         )
+    except coordination.tooz.ToozError as error:
+        return str(error)
     finally:
         coordinator.stop()
 
@@ -165,9 +167,9 @@ MISTAKES = {
         ("sqlite",),
         (*LIBRARY, command, tooz),  # the hook's settings name a file
     ),
-    # libvirt gives the hook the canonical UUID, and the name of a tooz lock is not that of a VM.
+    # libvirt gives the hook the canonical UUID.
     **{
-        f"{how} in a call": Mistake(spelled(vm), VM, STORES, LIBRARY)
+        f"{how} in a call": Mistake(spelled(vm), VM, STORES, (*LIBRARY, tooz))
         for how, vm in SPELLINGS.items()
     },
     **{

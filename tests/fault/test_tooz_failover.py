@@ -75,6 +75,17 @@ def test_overdue_member_asks_etcd_before_it_trusts_a_grant(start, spawn_etcd, mo
     server.start()
 
 
+def test_overdue_member_does_not_enter_a_shared_lock_again(start, spawn_etcd):
+    server = spawn_etcd()
+    member = start(f"etcd3+http://{server.address}")
+    assert (lock := member.get_lock(b"volume")).acquire(shared=True)
+    server.kill()
+    age_session(member, 600)
+    with pytest.raises((coordination.ToozConnectionError, coordination.OperationTimedOut)):
+        lock.acquire(blocking=False, shared=True)
+    server.start()
+
+
 @pytest.mark.third_tier
 def test_holder_keeps_its_lock_in_a_failover_of_redis(start, redis_sentinel, fresh_namespace):
     first, *others = (f"{host}:{port}" for host, port in redis_sentinel.sentinels)
