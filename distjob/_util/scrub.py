@@ -12,17 +12,16 @@ import re
 import traceback
 from typing import Any
 
-from distjob._util.redact import HIDDEN
+from distjob._util.redact import HIDDEN, USER_SCHEME
 
 _NAME = (
-    r"(?:pass(?:word|wd|phrase)|(?<![a-z])pass|requirepass|pwd|secret|authorization"
+    r"(?:pass(?:word|wd|phrase)|(?<![a-z])pass|(?:admin|require|root)pass|pwd|secret|authorization"
     r"|(?:access|account|api|private|secret)[_-]?key"
     r"|(?:access|api|auth|private|refresh|security|session|vault)[_-]?token)"
 )
 """The end of a secret's name. A plain ``key`` or ``token`` often names other things."""
 _VALUE = r"""(?:(?<=')[^'\n]+(?=')|(?<=")[^"\n]+(?=")|(?!['"])\S+?(?=&\w+=|['")\]},]{0,8}(?!\S)))"""
 """Text in quotes, or else a word up to the next option of a URL or its closing punctuation."""
-_USER_SCHEME = r"[\w+]{0,20}(?:ssh|sftp|scp|rsync|qemu)"
 _FLAGS = re.IGNORECASE | re.ASCII
 _SECRETS = [
     re.compile(pattern, _FLAGS)
@@ -30,9 +29,14 @@ _SECRETS = [
         # ://user:password@, but not ://host:port/path@
         r"""(://[^\s:/@\[]{0,256}:)(?![0-9]{1,5}[/'"])\S{1,4096}(?=@)""",
         # ://password@, except in the schemes where that is usually a user
-        rf"""((?<![\w+])(?!{_USER_SCHEME})[\w+]{{1,20}}://)[^\s:/'"]{{1,4096}}(?=@)""",
+        rf"""((?<![\w+])(?!{USER_SCHEME})[\w+]{{1,20}}://)[^\s:/'"]{{1,4096}}(?=@)""",
         rf"""(authorization['"]?[:=] *['"]?(?:basic|bearer|token) +){_VALUE}""",
         rf"""({_NAME}(?: ?= ?|['"]: ?(?=['"]))['"]?)(?!basic |bearer |token ){_VALUE}""",
+        # An HTTP header or a line of YAML. In a sentence, more words follow the colon.
+        rf"""({_NAME}: +)[^\s'"]+(?=['")\]]{{0,8}}[ \r]*(?:\n|\Z))""",
+        # The repr of bytes, and JSON inside a JSON string.
+        rf"""({_NAME}['"]?[:=] ?b['"]|{_NAME}\\": ?\\")[^'"\\\n]+""",
+        rf"""(:key=){_VALUE}""",  # in QEMU's rbd: addresses
         rf"""([?&](?:key|sig|[\w-]{{0,20}}signature)=|token=(?![0-9]+\b)['"]?){_VALUE}""",
         # An argument of a command, also in the repr of a list.
         rf"""(--[\w-]{{0,20}}(?:{_NAME}|token)(?:['"], ['"]| +['"]?))(?!-){_VALUE}""",

@@ -12,6 +12,7 @@ from typing import Annotated
 
 import msgspec
 
+from distjob._util.scrub import scrubbed
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
@@ -164,7 +165,7 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
         progress=job.progress,
         progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),
         on_hold=job.on_hold,
-        accepted=job.accepted,
+        accepted=job.accepted and _without_secrets(job.accepted),
         awaits_worker=job.awaits_worker,
         reservation=job.reservation,
         abort=job.abort,
@@ -179,3 +180,10 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
 def _permit_data(permit: PermitStatus, place: int | None) -> PermitData:
     inherited = msgspec.structs.asdict(_job_data(permit, place))
     return PermitData(**inherited, shared=permit.shared, limit=permit.limit, vms=permit.vms)
+
+
+def _without_secrets(accepted: Acceptance) -> Acceptance:
+    """Hide the secrets in errors that were stored with them."""
+    return msgspec.structs.replace(
+        accepted, error=scrubbed(accepted.error), last_error=scrubbed(accepted.last_error)
+    )

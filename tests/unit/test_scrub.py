@@ -34,6 +34,12 @@ def test_text_without_a_secret_is_kept(text):
         "https://host/?a=1&token={}&b=2 has failed",
         '{{"password": "{}", "user": "me"}}',
         "Authorization: Bearer {} was refused",
+        "login failed, password: {}",
+        "X-Auth-Token: {}\r\nAccept: */*",
+        "{{'password': b'{}'}}",
+        "{{'adminPass': '{}'}}",
+        r"{{\"password\": \"{}\"}}",
+        "rbd:pool/disk:id=nova:key={}",
     ],
 )
 def test_only_the_secret_is_hidden(form):

@@ -17,6 +17,7 @@ from datetime import datetime
 from itertools import groupby
 
 from distjob._util import clock
+from distjob._util.scrub import scrubbed
 from distjob.cli.output import known_names, printable
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import MAX_NAMED_HOLDERS, PermitStatus
@@ -253,7 +254,7 @@ def _accepted_values(job: JobStatus) -> dict[str, str]:
         "job_name": accepted.name,
         "accepted_ticket": accepted.ticket,
         "attempt": str(accepted.attempts or ""),
-        "last_error": accepted.error or accepted.last_error,
+        "last_error": scrubbed(accepted.error or accepted.last_error),
         "next_try": _format_time(accepted.retry_at) if has_backoff else "",
         "waits_in": ", ".join(accepted.waits_for),
         "failed_parts": str(accepted.failed_parts or ""),

@@ -1,5 +1,6 @@
 """Settings are accepted in the forms in which people and deployment tools write them."""
 
+import re
 from datetime import timedelta
 from functools import cache
 
@@ -133,7 +134,8 @@ def test_number_and_boolean_from_a_variable_may_end_with_a_line_break(monkeypatc
     ],
 )
 def test_yaml_with_one_meaning_loads_like_its_plain_form(write, text, plain):
-    settings, expected = load(write(text)), load(write(plain))
+    store = "" if re.search("sqlite|redis|etcd|zookeeper", plain) else "\nbackend: memory"
+    settings, expected = load(write(text + store)), load(write(plain + store))
     assert replace(settings, templates={}) == replace(expected, templates={})
     validator().validate(yaml.safe_load(text))
 
@@ -152,7 +154,9 @@ def test_yaml_with_one_meaning_loads_like_its_plain_form(write, text, plain):
 )
 def test_yaml_block_loses_its_line_breaks(write, style, path, text, value):
     section, key = path.split(".")
-    assert value_at(load(write(f"{section}:\n  {key}: {style}\n    {text}\n\n")), path) == value
+    store = "backend: memory\n" if section == "job" else ""
+    file = write(f"{store}{section}:\n  {key}: {style}\n    {text}\n\n")
+    assert value_at(load(file), path) == value
 
 
 def test_password_in_a_yaml_block_keeps_its_line_break_with_a_warning(write, caplog):
