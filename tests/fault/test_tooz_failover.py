@@ -78,7 +78,8 @@ def test_overdue_member_asks_etcd_before_it_trusts_a_grant(start, spawn_etcd, mo
 def test_overdue_member_does_not_enter_a_shared_lock_again(start, spawn_etcd):
     server = spawn_etcd()
     member = start(f"etcd3+http://{server.address}")
-    assert (lock := member.get_lock(b"volume")).acquire(shared=True)
+    lock = member.get_lock(b"volume")
+    assert lock.acquire(shared=True)
     server.kill()
     age_session(member, 600)
     with pytest.raises((coordination.ToozConnectionError, coordination.OperationTimedOut)):
