@@ -45,16 +45,19 @@ def uuid_of(name: str) -> str | None:
     """Return the UUID of the guest ``name``, or None if libvirt has none or does not run here.
 
     Raises:
-        BackendUnavailable: The daemon hangs or fails. Or it is down, although a variable has chosen
-            it, or this host has a definition of the guest.
+        BackendUnavailable: The daemon hangs or fails. Or it is down, although LIBVIRT_DEFAULT_URI
+            is set, or this host has a definition of the guest.
     """
     if "\0" in name:
         return None
-    if chosen := os.environ.get("VIRSH_DEFAULT_CONNECT_URI") or os.environ.get(_URI):
-        return _ask(name, {_URI: chosen}, is_required=True)
+    virsh_uri, uri = os.environ.get("VIRSH_DEFAULT_CONNECT_URI"), os.environ.get(_URI)
+    if uri:
+        return _ask(name, {_URI: virsh_uri or uri}, is_required=True)
+    is_defined = os.access(f"{DEFINITIONS}/{name}.xml", os.F_OK)
+    if virsh_uri:
+        return _ask(name, {_URI: virsh_uri}, is_required=is_defined)
     # By default, any user but root asks a session daemon, which libvirt would start if necessary.
     is_root = os.geteuid() == 0
-    is_defined = os.access(f"{DEFINITIONS}/{name}.xml", os.F_OK)
     uuid = _ask(name, {"LIBVIRT_AUTOSTART": "0"}, is_required=is_defined and is_root)
     if uuid is None and not is_root and DEFINITIONS.parent.exists():
         return _ask(name, {_URI: "qemu:///system"}, is_required=is_defined)
