@@ -75,7 +75,8 @@ def _sample(bench: BenchContext, fleet: Fleet, size: int, name: str) -> dict[str
     """Run one command on the first host of ``fleet``."""
     fleet.grow(size)
     settings = msgspec.structs.replace(bench.settings, namespace=fleet.namespace)
-    config = {key: _plain(getattr(settings, key)) for key in ("namespace", "backend", "session")}
+    keys = "namespace", "disposable", "backend", "session"
+    config = {key: _plain(getattr(settings, key)) for key in keys}
     config[settings.backend] = _plain(settings.section)
     domains = "".join(_DOMAIN.format(guest(number)) for number in range(GUESTS_PER_HOST))
     with tempfile.TemporaryDirectory() as folder:  # only its owner can read the passwords
@@ -97,6 +98,7 @@ def _run(name: str, folder: str) -> dict[str, float]:
         "DISTJOB_HOOK_REQUIRE_JOB": "no",
         "DISTJOB_HOOK_STATE": f"{folder}/state",
         "DISTJOB_HOOK_DEFINITIONS": folder,
+        "VIRSH_DEFAULT_CONNECT_URI": "test:///default",  # not this machine's daemon
         "watchdog": "yes",  # as the hook's launcher sets it
     }
     success, xml = (_HOOK_ALLOWS, _DOMAIN.format(_NEW_GUEST)) if name == "hook" else (0, "")
