@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from compat.releases import LAST_RELEASE, environment_for
-from support.fixtures.stores import plain_settings_of
+from support.fixtures.stores import create_namespace, plain_settings_of
 
 
 @pytest.fixture(scope="module")
@@ -31,8 +31,11 @@ def store():
 
 
 @pytest.fixture
-def settings(store, request, quick_folder, fresh_namespace):
-    return plain_settings_of(store, request, quick_folder, fresh_namespace) | {"history": True}
+def settings(store, request, quick_folder, fresh_namespace, release):
+    settings = plain_settings_of(store, request, quick_folder, fresh_namespace)
+    if release == LAST_RELEASE:  # an earlier one goes first, and creates its own layout
+        create_namespace(settings)
+    return settings | {"history": True}
 
 
 @pytest.fixture

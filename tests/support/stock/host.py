@@ -55,13 +55,8 @@ class Host(ABC):
         self.run(f"printf %s {shlex.quote(text)} >{path}")
 
     def use_store(self, address: str) -> None:
-        """Name the Redis at ``address`` in `CONFIG`, and create the namespace there.
-
-        ``distjob init`` would wait for the TTL, and some hosts do not have the command yet.
-        """
-        url = f"redis://{address}"
-        self.run(f"redis-cli -u {url} setnx 'distjob:{{default}}:identity' {uuid.uuid4()}")
-        settings = {"redis": {"url": url}, "session": {"ttl": 60}}
+        """Name the Redis at ``address`` in `CONFIG`."""
+        settings = {"redis": {"url": f"redis://{address}"}, "session": {"ttl": 60}}
         self.write(CONFIG, json.dumps(settings))
 
     def await_boot(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import tempfile
+import uuid
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -24,6 +25,9 @@ class Network:
         until((self._folder / "up").exists)
         self._enter = "nsenter", f"--net=/proc/{keeper.pid}/ns/net"
         self.start_store()
+        # This creates the namespace. `distjob init` would wait for one TTL.
+        create = f"redis-cli set 'distjob:{{default}}:identity' {uuid.uuid4()}"
+        assert self._script(create).wait() == 0
 
     def new_folder(self) -> Path:
         """Return an empty folder for a host."""
