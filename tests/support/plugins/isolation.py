@@ -20,6 +20,7 @@ from typing import Any
 
 import pytest
 
+from distjob.placement import virsh
 from support.plugins.tiers import TIER
 
 USER_SETTINGS = re.compile(
@@ -63,6 +64,7 @@ def pytest_configure() -> None:
     for name in filter(USER_SETTINGS.fullmatch, list(os.environ)):
         del os.environ[name]
     os.environ.update(TEST_LIBVIRT)
+    virsh.DEFINITIONS = Path("/nonexistent/qemu")  # a machine without a client has no such variable
 
 
 def _check(path: str, used: set[str]) -> None:
