@@ -378,6 +378,7 @@ def default_daemon(tmp_path, monkeypatch):
     return choose
 
 
+@pytest.mark.second_tier
 def test_a_stopped_daemon_is_an_error_only_for_a_guest_of_this_host(
     client, default_daemon, tmp_path
 ) -> None:
@@ -387,6 +388,7 @@ def test_a_stopped_daemon_is_an_error_only_for_a_guest_of_this_host(
     assert invoke("hold", "web-2", "--reason", "x").exit_code == 0
 
 
+@pytest.mark.second_tier
 def test_another_user_than_root_also_asks_the_systems_daemon(default_daemon, tmp_path, monkeypatch):
     # Each URI is replaced, so that no daemon of this machine is asked.
     is_system = "[ x$LIBVIRT_DEFAULT_URI = xqemu:///system ]"
@@ -396,6 +398,7 @@ def test_another_user_than_root_also_asks_the_systems_daemon(default_daemon, tmp
         assert virsh.uuid_of("test") == expected
 
 
+@pytest.mark.second_tier
 def test_a_name_that_is_the_id_of_another_guest_is_an_error(default_daemon, tmp_path) -> None:
     guest = (
         "<domain type='test'><name>{}</name><memory>1</memory><os><type>hvm</type></os></domain>"
@@ -406,6 +409,7 @@ def test_a_name_that_is_the_id_of_another_guest_is_an_error(default_daemon, tmp_
         virsh.uuid_of("1")
 
 
+@pytest.mark.second_tier
 def test_the_default_daemon_resolves_a_name_but_no_id(client, default_daemon) -> None:
     default_daemon("test:///default")
     for name in ("1", "a b; list", "é"):  # the test driver's guest has the id 1
@@ -414,6 +418,7 @@ def test_the_default_daemon_resolves_a_name_but_no_id(client, default_daemon) ->
     assert busy(client) == [TEST_DOMAIN, "test"]
 
 
+@pytest.mark.second_tier
 def test_a_name_works_without_a_default_daemon(client, default_daemon, tmp_path) -> None:
     default_daemon(f"qemu+unix:///system?socket={tmp_path}/missing")
     result = invoke("hold", "vm-42", "--reason", "new disk")
@@ -421,6 +426,7 @@ def test_a_name_works_without_a_default_daemon(client, default_daemon, tmp_path)
 
 
 @pytest.mark.parametrize("command", ["hold --reason x", "status", "discard"])
+@pytest.mark.second_tier
 def test_a_daemon_that_hangs_is_an_error(client, default_daemon, monkeypatch, command) -> None:
     monkeypatch.setattr(virsh, "TIMEOUT", 0.3)
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as daemon:
