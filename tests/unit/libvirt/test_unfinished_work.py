@@ -12,6 +12,7 @@ from importlib import import_module
 import pytest
 
 import distjob
+from distjob.placement.twins import begin_async_jobs
 from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt import DOMAIN, LibvirtEnv
@@ -189,7 +190,9 @@ def test_reconciliation_keeps_the_name_of_the_crashed_controller(env, me, libvir
 
 def test_reconciliation_skips_another_spelling_of_a_uuid(env, me):
     with distjob.Client(MemoryStore(env.server)) as jobs:
-        lease = jobs.begin_async(f"{{{env.vm}}}", "migration out", on_owner_loss="orphan")
+        vm, kind = f"{{{env.vm}}}", distjob.AsyncJob.MIGRATION_OUT
+        # The API refuses this spelling for a new job, but a stored one can have it.
+        lease = begin_async_jobs(jobs, {vm: {}}, kind, orphaning=[vm], api="", wait=0)[vm]
     assert env.jobs.status(lease.vm).long.left == "orphaned"
     assert me.do(me.domains.reconcile(env.conn)) == []
 
