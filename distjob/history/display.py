@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from distjob._util.scrub import scrubbed
 from distjob.history.rules import History, HistoryEntry, Outcome, is_reservation
 from distjob.rules.ticket import Left
 
@@ -34,7 +35,12 @@ def for_display(history: History) -> History:
             shown.append(entry)
     for key, operation in operations.items():
         shown += _with_steps(operation, sorted(owners[key], key=lambda entry: entry.token or 0))
-    return replace(history, entries=tuple(shown))
+    return replace(history, entries=tuple(map(without_secrets, shown)))
+
+
+def without_secrets(entry: HistoryEntry) -> HistoryEntry:
+    """Return ``entry`` with the secrets hidden, in case its error was stored with them."""
+    return replace(entry, reason=scrubbed(entry.reason)) if entry.error and entry.reason else entry
 
 
 def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list[HistoryEntry]:

@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import asdict, replace
 
-from distjob._util.scrub import scrubbed
+from distjob.history.display import without_secrets
 from distjob.history.rules import History, HistoryEntry
 
 _Version = Annotated[str, msgspec.Meta(pattern=r"^1\.[0-9]+$", description="Format version.")]
@@ -33,12 +33,6 @@ class HistoryData(History, frozen=True, kw_only=True):
 
 def history_data(history: History) -> HistoryData:
     """Return ``history`` in the form to pass to `msgspec.json.encode`."""
-    entries = tuple(map(_entry_data, history.entries))
+    shown = map(without_secrets, history.entries)
+    entries = tuple(EntryData(**asdict(entry), summary=entry.summary) for entry in shown)
     return replace(HistoryData(**asdict(history)), entries=entries)
-
-
-def _entry_data(entry: HistoryEntry) -> EntryData:
-    # The dashboard has no login, and a stored error can be older than the rules for secrets.
-    if entry.error and entry.reason:
-        entry = replace(entry, reason=scrubbed(entry.reason))
-    return EntryData(**asdict(entry), summary=entry.summary)

@@ -99,7 +99,7 @@ class NamespaceSnapshot:
         self.names: dict[str, str] = {}
         """The guest's name of each busy VM, or "" if it is unknown."""
         self.placed_names: dict[str, str] = {}
-        """The same as `names`, but without the names that only a job's label has."""
+        """The guest's name of each busy VM, as far as its placement has one."""
         self.conflicts: Sequence[Conflict] = ()
         self.error = ""
         """The error of the latest poll, or "" if it succeeded."""

@@ -37,7 +37,7 @@ STORES = ("sqlite", *SERVERS)
 
 
 class Request(NamedTuple):
-    """What the second party has: settings, a URL or nothing, and its name for the VM."""
+    """A request has settings, a URL or no store at all, and the caller's name for the VM."""
 
     source: dict | str | None
     vm: str = VM

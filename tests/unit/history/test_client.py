@@ -34,6 +34,7 @@ from distjob.config.dump import as_yaml
 from distjob.history import codec as history_codec
 from distjob.history import protocol as history_ops
 from distjob.history.codec import Stamp, StoredHistory
+from distjob.history.display import for_display
 from distjob.history.json_form import history_data
 from distjob.history.rules import crash_gaps, entry_of, merge
 from distjob.hooks import HistoryDropped
@@ -442,13 +443,14 @@ def test_json_has_every_field_and_the_summary(server) -> None:
     assert list(data["entries"][0]) == [*HistoryEntry.__struct_fields__, "summary"]
 
 
-def test_json_hides_a_password_in_an_error_that_was_stored_with_it(server) -> None:
+def test_output_hides_a_password_in_an_error_that_was_stored_with_it(server) -> None:
     with Client(MemoryStore(server), history=True) as jobs:
         jobs.begin("vm", "modify").end()
         history = jobs.history("vm")
     entry = msgspec.structs.replace(history.entries[0], error="E", reason="https://me:hunter2@host")
-    [shown] = history_data(msgspec.structs.replace(history, entries=(entry,))).entries
-    assert (shown.reason, "hunter2" in shown.summary) == ("https://me:***@host", False)
+    for prepare in history_data, for_display:
+        [shown] = prepare(msgspec.structs.replace(history, entries=(entry,))).entries
+        assert (shown.reason, "hunter2" in shown.summary) == ("https://me:***@host", False)
 
 
 # -- settings ------------------------------------------------------------------------------------
