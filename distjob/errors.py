@@ -75,17 +75,12 @@ class DistjobError(Exception):
 _Error = TypeVar("_Error", bound=DistjobError)
 
 
-class _Details(str):
-    """The attributes of an error as JSON. It is a str because programs join ``args`` to a text."""
-
-    __slots__ = ()
-
-
 def _details_in_args(cls: type[_Error]) -> type[_Error]:
     """Make ``cls(*error.args)`` restore the keyword arguments, and not apply their defaults.
 
     The details are added when ``args`` is read. So `str`, `repr` and pickles, which use the stored
-    arguments, have only the message.
+    arguments, have only the message. The details are JSON in a plain str, because programs join
+    ``args`` to a text, and many serializers refuse a subclass of str.
     """
     init: Any = cls.__init__
     stored_args = vars(BaseException)["args"]
@@ -107,11 +102,18 @@ def _details_in_args(cls: type[_Error]) -> type[_Error]:
         if type(error).__init__ is not init_or_rebuild:  # a program's subclass has other parameters
             return args
         details = {name: _to_json(getattr(error, name, None)) for name in defaults}
-        return args if details == defaults else (*args, _Details(json.dumps(details)))
+        return args if details == defaults else (*args, json.dumps(details))
+
+    def is_details(argument: object) -> bool:
+        try:
+            decoded = json.loads(argument) if isinstance(argument, str) else None
+        except ValueError:
+            return False
+        return isinstance(decoded, dict) and decoded.keys() == defaults.keys()
 
     def set_args(error: _Error, args: Iterable[object]) -> None:
         # A program that edits the message passes the details back: (text, *error.args[1:]).
-        stored_args.__set__(error, [each for each in args if not isinstance(each, _Details)])
+        stored_args.__set__(error, [each for each in args if not is_details(each)])
 
     cls.__init__ = init_or_rebuild  # type: ignore[assignment, method-assign]
     cls.args = property(get_args, set_args)  # type: ignore[assignment]

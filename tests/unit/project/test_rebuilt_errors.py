@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import inspect
 import json
+import marshal
 import pickle
+import xmlrpc.client
 
+import msgspec
 import pytest
+import yaml
 
 from distjob import errors
 from distjob.errors import BackendUnavailable, JobTimeout, StepRefused
@@ -69,6 +73,21 @@ def test_error_rebuilt_from_json_has_true_or_unknown_details(cls):
         assert_true_or_unknown(through_json(through_json(error)), error)
 
 
+ROUND_TRIPS = {
+    "msgspec": lambda args: msgspec.msgpack.decode(msgspec.msgpack.encode(args)),
+    "yaml": lambda args: yaml.safe_load(yaml.safe_dump(args)),
+    "xmlrpc": lambda args: xmlrpc.client.loads(xmlrpc.client.dumps(args))[0],
+    "marshal": lambda args: marshal.loads(marshal.dumps(args)),
+}
+
+
+@each_class
+@pytest.mark.parametrize("serializer", ROUND_TRIPS)
+def test_serializer_that_refuses_subclasses_of_str_accepts_the_args(cls, serializer):
+    for error in samples(cls):
+        assert_true_or_unknown(cls(*ROUND_TRIPS[serializer](error.args)), error)
+
+
 @pytest.mark.second_tier
 def test_error_rebuilt_by_celery_has_true_or_unknown_details():
     require_package("celery")
@@ -106,6 +125,22 @@ def test_edited_message_keeps_the_details_out_of_the_text():
     error.args = ("more text", *error.args[1:])
     assert str(error) == "more text"
     assert through_json(error).reason == "late"
+
+
+def test_details_stay_out_of_the_text_if_an_attribute_changes_during_the_edit():
+    error = StepRefused("the text", reason="late")
+    _, *rest = error.args
+    error.vm = "vm-1"
+    error.args = ("more text", *rest)
+    assert (str(error), through_json(error).vm) == ("more text", "vm-1")
+
+
+@pytest.mark.parametrize("extra", [7, "context", "7", '{"request": 7}'])
+def test_argument_that_a_program_appends_is_kept(extra):
+    error = StepRefused("the text", reason="late")
+    message, details = error.args
+    error.args += (extra,)
+    assert error.args == (message, extra, details)
 
 
 def test_details_of_another_release_are_unknown_if_missing_and_ignored_if_new():
