@@ -130,7 +130,7 @@ def sync(
 
     A guest whose process lives keeps its claim and is reported, even if libvirt shows it as off.
 
-    Repeats the starts of libvirt's autostart and of libvirt-guests that an outage has refused.
+    Repeats the starts of libvirt's autostart and of libvirt-guests that an outage or a job delayed.
 
     With the lock driver, it resumes a stranded guest (one that a failed migration has left paused)
     as soon as no other copy can have run, and reports the guest until then.

@@ -10,7 +10,7 @@ identity.py     the machine's fingerprint and its former names
 saves.py        refuse the restore of an outdated managed save
 outage.py       a request with a time limit, and when a store counts as unreachable
 boot.py         recognize a boot, its starts, and a shutdown
-pending.py      the starts of a boot that an outage has refused
+pending.py      the starts of a boot that wait for the store or for a job
 hook.py         the hook's decisions
 launchers.py    which of several copies of the launcher counts
 kept_off.py     report the guests whose start was refused or has failed

@@ -96,10 +96,16 @@ def find_in(state: Path, host: Host | None, conn: Any) -> Iterator[Guest]:
     for file in notes_in(state):
         with suppress(FileNotFoundError):
             notes[file.stem] = _read(file)
-    waiting = {start.vm for start in pending.find(state)}
+    waiting = {start.vm: start for start in pending.find(state)}
     for domain in conn.listAllDomains(_INACTIVE) if notes or waiting else ():
         vm, name = domain.UUIDString(), domain.name()
-        if vm in waiting:
+        if vm in waiting and waiting[vm].waits_for_job():
+            yield Guest(
+                f"guest {name!r} was kept off after the boot by a job that may change its disks",
+                "distjob libvirt sync starts it when that job has ended",
+                is_fault=True,
+            )
+        elif vm in waiting:
             yield Guest(
                 f"guest {name!r} was kept off by an outage after the boot",
                 "distjob libvirt sync starts it when the outage is over and no job holds the VM",

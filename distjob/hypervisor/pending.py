@@ -1,19 +1,22 @@
-"""The starts of a boot that an outage has refused. They are *pending* until ``sync`` repeats them.
+"""The starts of a boot that have to wait. They are *pending* until ``sync`` repeats them.
 
+A start waits for the end of an outage, or of a job that may change the guest's disks.
 libvirt's autostart and libvirt-guests try each guest once, and report a failure to no manager. Any
 other start has a caller that has seen the error, so it never becomes pending.
 
 A pending start is a file in the hook's folder. Each later start of the guest, by any caller,
-removes the file unless it is refused by an outage too. The lock driver asks the store again after
-the hook. So the hook renames the file of a start that it admits, and the agent can rename it back.
+removes the file unless it has to wait too. The lock driver asks the store again after the hook.
+So the hook renames the file of a start that it admits, and the agent can rename it back.
 
 No function raises OSError, because a full or read-only folder must not prevent a start.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,6 +39,7 @@ class Start:
         self.vm = vm
         self._pending = state / _FOLDER / f"{vm}.pending"
         self._admitted = self._pending.with_suffix(".admitted")
+        self._job = self._pending.with_suffix(".job")
 
     def read(self) -> Refusal | None:
         """Return the last refusal, or None if the start is not pending."""
@@ -47,6 +51,35 @@ class Start:
     def postpone(self, cause: str) -> None:
         """Make the start pending."""
         self._write(self._pending, cause)
+
+    def note_job(self, *, is_waiting: bool) -> None:
+        """Record whether the start waits for a job. In an outage, the store could not tell."""
+        with suppress(OSError):
+            if is_waiting:
+                self._job.touch()
+            else:
+                self._job.unlink()
+
+    def waits_for_job(self) -> bool:
+        """Return whether a job has delayed the start when the store was last asked."""
+        return os.path.lexists(self._job)
+
+    @contextmanager
+    def repeating(self) -> Iterator[None]:
+        """Tell the hook that a start in the block is this one, and not that of a job's holder."""
+        with ExitStack() as stack:
+            with suppress(OSError):  # unlike a further file, a lock cannot outlast a killed sync
+                fcntl.flock(stack.enter_context(self._pending.open("rb")), fcntl.LOCK_SH)
+            yield
+
+    def is_repeating(self) -> bool:
+        """Return whether a process is in the block of `repeating`."""
+        with suppress(OSError), self._pending.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
 
     def admit(self, cause: str) -> None:
         """Record that the hook has admitted the start, which is then no longer pending."""
@@ -60,7 +93,7 @@ class Start:
 
     def forget(self) -> None:
         """Remove the start, if there is one."""
-        for file in self._admitted, self._pending:
+        for file in self._admitted, self._pending, self._job:
             with suppress(OSError):
                 file.unlink()
 

@@ -64,6 +64,22 @@ def test_allow_needs_no_store(settings, repeat):
     assert repeat(BackendUnavailable("down")) == "running"
 
 
+def test_allow_does_not_start_a_guest_that_has_waited_for_a_job(env, settings, repeat):
+    settings.allow_without_store = True
+    env.jobs.begin_async(env.vm, "maintenance").detach()
+    assert (repeat(), repeat(BackendUnavailable("down"))) == ("pending", "pending")
+    assert ["by a job" in text for text in reports(env, settings)] == [True]
+    env.jobs.discard(env.vm)
+    assert repeat() == "running"
+
+
+def test_hook_can_tell_that_a_start_is_repeated(env, start, repeat, monkeypatch):
+    seen = []
+    monkeypatch.setattr(type(env.raw), "create", lambda _: seen.append(start.is_repeating()))
+    repeat()
+    assert seen == [True]
+
+
 def test_hook_decides_after_an_error_that_is_no_outage(repeat):
     assert repeat(ConfigError("wrong store")) == "running"
 
@@ -84,7 +100,7 @@ def test_start_of_an_undefined_guest_is_forgotten(repeat, tmp_path):
 
 
 def test_guest_that_was_started_and_stopped_during_the_sync_stays_off(start, repeat, monkeypatch):
-    monkeypatch.setattr(late_starts, "_obstacle", lambda *_: start.forget())
+    monkeypatch.setattr(late_starts, "find_obstacle", lambda *_: start.forget())
     assert repeat() == "off"
 
 
