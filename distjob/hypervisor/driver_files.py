@@ -23,6 +23,8 @@ DRIVER_CONF = LIBVIRT / "qemu-distjob.conf"
 SOCKET = "/run/distjob-agent/socket"
 STATUS_CHECK = "distjob_knows_status"
 """A function of the library. An outdated one, which keeps no markers, lacks it."""
+_SILENCE_SECONDS = 10.0
+"""How long the driver waits for a silent agent; see SILENCE_MS in data/lock_driver.c."""
 _LIBRARY = Path("lock-driver/distjob.so")
 _LINE = f'lock_manager = "{NAME}"\n'.encode()
 _SOCKET_LINE = f'socket = "{SOCKET}"'
@@ -82,6 +84,28 @@ def has_library(tree: Tree) -> bool:
 
 def markers_of(uri: str) -> Markers | None:
     """Return the markers of a local daemon that uses the driver, or else None. Raises OSError."""
+    return Markers(path) if (path := _socket_of(uri)) else None
+
+
+def lacks_agent(uri: str) -> bool:
+    """Return whether a local daemon uses the driver, and its agent is stopped or hangs."""
+    try:
+        if (path := _socket_of(uri)) is None:
+            return False
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
+            agent.settimeout(_SILENCE_SECONDS)
+            agent.connect(str(path))
+            # The kernel also accepts a connection for an agent that hangs. A live one closes it.
+            agent.shutdown(socket.SHUT_WR)
+            agent.recv(1)
+    except PermissionError:  # the driver may have the right that this process lacks
+        return False
+    except OSError:
+        return True
+    return False
+
+
+def _socket_of(uri: str) -> Path | None:
     tree, folder = Tree(Path("/")), daemons.settings_folder(uri, LIBVIRT)
     if folder is None or not folder.is_absolute():
         return None
@@ -90,7 +114,7 @@ def markers_of(uri: str) -> Markers | None:
         is_used = path and lock_manager(tree, folder / QEMU_CONF.name) == NAME
     except PermissionError:  # a user who may only connect to the daemon still repairs its claims
         return None
-    return Markers(Path(path)) if is_used else None
+    return Path(path) if is_used else None
 
 
 def check_agent(tree: Tree) -> None:

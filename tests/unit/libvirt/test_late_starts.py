@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import uuid
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
 from distjob import AsyncJob, BackendUnavailable, Client, ConfigError
-from distjob.hypervisor import boot, kept_off, late_starts, pending
+from distjob.hypervisor import boot, driver_files, kept_off, late_starts, pending
 from distjob.hypervisor.outage import OutageMemory
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
@@ -197,6 +199,39 @@ def test_start_that_fails_after_the_hook_is_reported_while_it_is_wanted(
     env.raw.setAutostart(0)
     env.raw.managedSaveRemove()
     assert bool(reports(env, settings)) == (cause == pending.ONCE)
+
+
+@pytest.mark.parametrize("agent", ["absent", "ended", "hanging"])
+def test_start_is_not_tried_while_the_agent_does_not_answer(repeat, monkeypatch, tmp_path, agent):
+    monkeypatch.chdir(tmp_path)  # the path of a socket must be short
+    with (
+        monkeypatch.context() as patch,
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as own,
+    ):
+        patch.setattr(driver_files, "_socket_of", lambda _: Path("agent"))
+        patch.setattr(driver_files, "_SILENCE_SECONDS", 0.01)
+        if agent != "absent":
+            own.bind("agent")
+        if agent == "hanging":
+            own.listen()
+        assert repeat() == "pending"
+    assert repeat() == "running"
+
+
+@pytest.mark.parametrize(("is_admitted", "result"), [(True, "pending"), (False, "off")])
+def test_admitted_start_stays_pending_if_the_agent_ends_whatever_libvirt_reports(
+    env, start, repeat, monkeypatch, is_admitted, result
+):
+    def fail(_domain):
+        if is_admitted:
+            start.admit(pending.AUTOSTART)
+        else:
+            start.forget()
+        monkeypatch.setattr(driver_files, "lacks_agent", lambda _: True)
+        raise import_module("libvirt").libvirtError("Process exited prior to exec")
+
+    monkeypatch.setattr(type(env.raw), "create", fail)
+    assert repeat() == result
 
 
 def test_guest_without_autostart_is_not_reported_once_it_has_moved(
