@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from distjob.hypervisor.settings import SETTINGS_FILE
 from support.stock.host import CONFIG, SETUP, SYNC, until
 
@@ -93,6 +95,45 @@ def test_start_stays_pending_if_the_store_fails_after_the_hook(boot, network) ->
 
     host.fails(f"virsh destroy web; systemctl stop {AGENT}; virsh start web")
     assert "by the lock driver" in host.fails("distjob libvirt sync")
+
+
+@pytest.mark.parametrize("option", ["", "--lock-driver"], ids=["hook", "lock driver"])
+def test_guest_stays_off_after_a_power_cut_until_its_half_done_job_ends(boot, option) -> None:
+    host, distjob = boot(), f"distjob --config {CONFIG}"
+    autostart(host, "no-job", "backed-up", "half-written")
+    settings = json.loads(host.run(f"cat {CONFIG}"))
+    settings["session"]["ttl"] = 20  # the test waits for it
+    host.write(CONFIG, json.dumps(settings))
+    host.run(f"{SETUP} {option}")
+    for guest, kind in ("backed-up", "backup"), ("half-written", "maintenance"):
+        work = f"sh -c 'touch /run/{guest}; exec sleep infinity'"
+        host.run(f"systemd-run {distjob} run {guest} --async {kind} -- {work}")
+    until(lambda: host.works("test -e /run/backed-up; test -e /run/half-written"))
+    host.cut_power()
+    host.power_on()
+    host.await_boot()
+    until(lambda: host.running() >= {"no-job", "backed-up"})
+    assert "the job 'async maintenance'" in host.fails(f"{STOP_TIMER}; distjob libvirt sync")
+    assert host.running() == host.claims().keys() == {"no-job", "backed-up"}
+
+    until(lambda: host.works(f"{distjob} discard half-written"))  # it needs an ended session
+    host.run("systemctl start distjob-libvirt-sync.timer")
+    until(lambda: "half-written" in host.running())
+
+
+@pytest.mark.parametrize("option", ["", "--lock-driver"], ids=["hook", "lock driver"])
+def test_libvirt_guests_restores_a_saved_guest_only_after_its_hold(boot, option) -> None:
+    host, distjob = boot(), f"distjob --config {CONFIG}"
+    host.define("no-job", "held")
+    host.run(f"{SETUP} {option}; virsh start no-job; virsh start held")
+    host.run("printf 'ON_BOOT=start\\nON_SHUTDOWN=suspend\\n' >>/etc/default/libvirt-guests")
+    host.run("systemctl stop libvirt-guests")  # in a container, the daemon would stop first
+    host.run(f"{distjob} hold held --reason disks")
+    host.reboot()
+    assert "the job 'async maintenance'" in host.fails(f"{STOP_TIMER}; distjob libvirt sync")
+    assert host.running() == {"no-job"}
+    host.run(f"{distjob} discard held; {SYNC}")
+    assert host.run("virsh domstate --reason held") == "running (restored)"
 
 
 def test_store_that_returns_empty_starts_no_guest(boot, network) -> None:
