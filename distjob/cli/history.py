@@ -24,7 +24,7 @@ from distjob.cli.output import fail, mute_controller_warnings, print_note, print
 from distjob.cli.output.json_format import history_json
 from distjob.cli.output.rows import Row
 from distjob.client import connect
-from distjob.config import load
+from distjob.config._selection import load_selected
 from distjob.history.display import for_display
 from distjob.history.rules import History, HistoryEntry, HistoryGap, select
 from distjob.history.times import parse_period, parse_time
@@ -90,7 +90,7 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
         if text is not None:
             parse_time(text, option)  # so that an error names the option
     mute_controller_warnings()
-    settings = load(source)
+    settings = load_selected(source)
     with connect(settings) as client:
         whole = client.history(resolve(client, vm, by_label=True))
     result = select(whole if json_ else for_display(whole), *parse_period(since, at))

@@ -30,7 +30,7 @@ from distjob.cli.options import (
 )
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.run.execute import open_client
-from distjob.config import load
+from distjob.config._selection import load_selected
 from distjob.errors import BadRequest, DistjobError
 from distjob.history.times import parse_time
 from distjob.lease import AsyncJobLease
@@ -111,7 +111,7 @@ def hold(vm: str, reason: str, until: datetime | None, wait: float | None, sourc
     phase = check_label(
         "a reason", reason if until is None else f"{reason}; until {_format_time(until)}"
     )
-    with exit_on_signals(), open_client(load(source)) as client:
+    with exit_on_signals(), open_client(load_selected(source)) as client:
         labels = resolve_for_begin(client, [vm], report_unknown=True)
         for name in labels:
             # ``long`` is the VM's async job, if it has one.

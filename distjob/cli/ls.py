@@ -41,7 +41,7 @@ from distjob.cli.output.jobs import exit_if_unreadable, print_jobs, shows_table
 from distjob.cli.output.json_format import status_json
 from distjob.cli.output.rows import Status, job_rows
 from distjob.cli.run.execute import open_client
-from distjob.config import load
+from distjob.config._selection import load_selected
 from distjob.errors import BackendUnavailable, DistjobError
 from distjob.placement.conflicts import Conflict
 from distjob.rules.status import VMStatus
@@ -122,7 +122,7 @@ def ls(
 
     is_table = not json_ and shows_table(columns, header=not no_header)
     mute_controller_warnings()
-    settings = load(source)
+    settings = load_selected(source)
     empty_message = _empty_message(resource=resource, vms=vms, **filters)
     empty_message += location_suffix(settings)
     with exit_on_signals(), ExitStack() as stack:

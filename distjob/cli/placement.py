@@ -28,7 +28,8 @@ from distjob.cli.output import (
 )
 from distjob.cli.output.rows import natural_key
 from distjob.client import Client, connect
-from distjob.config import Settings, load
+from distjob.config import Settings
+from distjob.config._selection import load_selected
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
 from distjob.placement.conflicts import explain_stranded, stranded_hosts
 from distjob.placement.given_up import end_or_report
@@ -172,7 +173,7 @@ def _load(source: Source) -> Settings:
     # Unlike Path.exists, this does not raise for a user who may not enter libvirt's folder.
     if source is None and os.access(SETTINGS_FILE, os.F_OK):
         return HostSettings(read_variables(SETTINGS_FILE)).store()
-    return load(source)
+    return load_selected(source)
 
 
 def _release_machine(client: Client, host: str, machine: str) -> list[Placement]:

@@ -21,7 +21,7 @@ from distjob.cli.options import (
     store_options,
 )
 from distjob.cli.output import EX_OSERR, fail, print_message
-from distjob.config import load
+from distjob.config._selection import load_selected
 
 _WEB_EXTRA_MODULES = ("starlette", "uvicorn", "anyio", "h11", "prometheus_client")
 _WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  only compared, never bound
@@ -117,7 +117,7 @@ def serve(
         if missing not in _WEB_EXTRA_MODULES:
             raise
         fail(missing_extra("serve", "web"), 1)
-    settings = load(source)
+    settings = load_selected(source)
     token_file = TokenFile(tokens) if tokens else None
     try:
         listener = server.listen(host, port)

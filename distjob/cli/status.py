@@ -21,7 +21,7 @@ from distjob.cli.output import mute_controller_warnings, print_message, print_no
 from distjob.cli.output.jobs import exit_if_unreadable, print_jobs, shows_table
 from distjob.cli.output.rows import describe_subject, name_of, table_key
 from distjob.client import connect
-from distjob.config import load
+from distjob.config._selection import load_selected
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import VMStatus
 
@@ -65,7 +65,7 @@ def status(
     VMs are still shown, and the exit code is 65.
     """
     mute_controller_warnings()
-    settings = load(source)
+    settings = load_selected(source)
     with connect(settings) as client:
         statuses = read_statuses(
             client, vms, resource=resource, columns=columns, needs_guest_names=json_

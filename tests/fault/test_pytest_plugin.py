@@ -57,8 +57,9 @@ def test_without_the_fixture():
 
 def test_examples_of_the_guide_pass():
     Path("service.py").write_text("import distjob\njobs = distjob.connect()\n")
+    shutil.copy("real.yaml", "distjob.yaml")
     examples = blocks(ROOT / "docs/howto/testing.md", "python")
-    assert "9 passed" in run_tests("".join(examples))
+    assert "10 passed" in run_tests("".join(examples))
 
 
 @pytest.mark.third_tier
@@ -244,18 +245,28 @@ def test(distjob_store, vm):
         assert tasks.in_child(tasks.view, vm) == ([1, 1, 1], str(distjob_store.path))
         if vm == "second":
             assert tasks.in_child(tasks.in_child, tasks.view, vm)[0] == [1, 1, 1]
+            assert vm in tasks.in_child(tasks.listing)
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_without_the_store():
     assert tasks.in_child(os.getenv, "DISTJOB_CONFIG").endswith("real.yaml")
+    assert tasks.in_child(tasks.uses_named_store)
 """
 TASKS = """
-import concurrent.futures, multiprocessing, os, distjob
+import concurrent.futures, multiprocessing, os, subprocess, sys, distjob
 multiprocessing.set_forkserver_preload({preload})
 
 def in_child(*call):
     with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context({method!r})) as pool:
         return pool.submit(*call).result()
+
+def listing():
+    command = [sys.executable, "-m", "distjob", "ls", "--config", "real.yaml"]
+    return subprocess.check_output(command, text=True)
+
+def uses_named_store():
+    distjob.connect({{"sqlite": {{"path": "named.db"}}}}).close()
+    return os.path.exists("named.db")
 
 def view(vm):
     import service

@@ -69,8 +69,13 @@ def test_own_namespaces_are_empty_and_distinct(distjob_store):
     first, same, second = (
         distjob.connect(replace(load(), namespace=name)) for name in ["{OTHER}"] * 2 + ["second"]
     )
-    with first, same, second, first.begin("vm", "modify", wait=5):
+    with first, same, second, first.begin("vm", "modify", wait=5) as lease:
         assert same.status("vm").holders and not second.status("vm").holders
+        (own := distjob_store.path.with_name("own.yaml")).write_text(
+            distjob_store.path.read_text().replace(load().namespace, "{OTHER}")
+        )
+        command = [sys.executable, "-m", "distjob", "status", "vm", "--literal", "--json"]
+        assert lease.ticket in subprocess.check_output([*command, "--config", own], text=True)
 """
 
 

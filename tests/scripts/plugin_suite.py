@@ -14,7 +14,7 @@ from distjob.config import load
 
 CHILD = """
 import sys, distjob
-with distjob.connect() as jobs:
+with distjob.connect("real.yaml") as jobs:
     for line in sys.stdin:
         try:
             exec(line)

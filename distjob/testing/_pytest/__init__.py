@@ -3,7 +3,7 @@
     _distjob_pytest.py  the option and the fixtures; the wheel installs it as a top-level module
     store.py            `StoreFixture`, the value of the fixture ``distjob_store``
     clients.py          points a program's global clients at the test's store
-    children.py         does the same in the children of multiprocessing
+    children.py         passes that store to the test's child processes
     routes.py           one test's route to its store, which an outage cuts
     session.py          prepares each server once for each pytest process
     servers.py          a server's URL, and the namespaces that the tests use on it

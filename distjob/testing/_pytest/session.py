@@ -32,7 +32,7 @@ class Servers:
     def get(self, name: str) -> Server:
         """Return the server with this id, or fail the test. A failed attempt is not repeated."""
         if name not in self._ready and name not in self._failures:
-            prepare = _running_server if self.is_shared(name) else container
+            prepare = _running_server if "://" in self._stores[name] else container
             try:
                 self._ready[name] = self._stack.enter_context(prepare(self._stores[name]))
             except Exception as error:  # noqa: BLE001  pytest-docker raises plain Exception
@@ -40,10 +40,6 @@ class Servers:
         if name in self._failures:
             pytest.fail(f"--distjob-store={name}: {self._failures[name]}", pytrace=False)
         return self._ready[name]
-
-    def is_shared(self, name: str) -> bool:
-        """Return whether the user has named the store with this id by its URL."""
-        return "://" in self._stores[name]
 
     def close(self) -> None:
         """Remove the containers, and the tests' namespaces on the other servers."""

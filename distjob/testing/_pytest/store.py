@@ -16,10 +16,11 @@ import msgspec
 import distjob
 from distjob._util import clock
 from distjob.config import Settings, load
+from distjob.config._redirection import store_keys
 from distjob.errors import BadRequest, ConfigError
 from distjob.rules.keys import Key
 from distjob.rules.vm import VM
-from distjob.testing._pytest.clients import open_connections, store_keys
+from distjob.testing._pytest.clients import open_connections
 
 if TYPE_CHECKING:
     from distjob.protocol.state import ClientState
