@@ -13,6 +13,7 @@ import asyncio
 import os
 import runpy
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -67,6 +68,12 @@ def beside(future):
 def seconds_until_timeout():
     wait_for("interrupt")
     return 0.01
+
+
+def run_command(words):
+    """Run the command ``distjob``, as a shell does: Ctrl-C reaches it, and the shell waits."""
+    signal.signal(signal.SIGINT, lambda *_: None)
+    subprocess.run([sys.executable, "-m", *words], check=False)
 
 
 # -- work on asyncio

@@ -52,6 +52,7 @@ NO_RECIPES = [
     NoRecipe("docs/howto/engines.md", "def copy_disk", ON_ITS_ENGINE),
     NoRecipe("docs/howto/errors.md", "def resize", ONE_STEP),
     NoRecipe("docs/howto/errors.md", "def copy_disk", OUTLASTING),
+    NoRecipe("docs/howto/errors.md", "distjob run", OUTLASTING),
     NoRecipe("docs/howto/errors.md", "import json", NO_WORK),
     NoRecipe("docs/howto/history.md", "jobs.history(", NO_WORK),
     NoRecipe("docs/howto/history.md", "audit_hook", NO_WORK),
