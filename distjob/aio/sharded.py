@@ -138,6 +138,8 @@ class AsyncShardRouter:
         """Close all connections, even if some fail, and then raise the first error."""
         if os.getpid() != self._pid:
             return
+        for connection in self.opened():
+            connection.runner.check_process()
         self._closed = True
         # Use shielded tasks, so that closing continues if the caller is cancelled.
         shards, closer = range(len(self._openers)), TaskCaller.current()
