@@ -34,6 +34,7 @@ esac
 MKDIR = '#!/bin/sh\n[ "$1" != -m ] || echo $PPID >script.pid\ncommand -p mkdir "$@"\n'
 MV = '#!/bin/sh\npoint "before the rename" && command -p mv "$@" && point "after the rename"\n'
 QEMU_IMG = """#!/bin/sh
+[ "$1" = convert ] || exec {qemu_img} "$@"
 for copy; do :; done
 echo incomplete >"$copy" && point "during the copy of ${{copy##*/}}" && exec {qemu_img} "$@"
 """
