@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from operator import attrgetter
-from typing import cast
 
 from distjob._util.validation import Seconds, check_hold, check_label, check_vm, check_wait
 from distjob.drivers.arguments import check_tickets, parse_labels
-from distjob.errors import BadRequest
+from distjob.errors import BadRequest, JobTimeout, QueueFull
 from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.limits.protocol import PermitRequest
 from distjob.limits.rules import MAX_PERMITS, Terms, configured_limit, encode_terms
-from distjob.limits.status import ResourceStatus
+from distjob.limits.status import ResourceStatus, complete_holders, complete_permits
 from distjob.protocol import admin
 from distjob.protocol import begin as begin_ops
 from distjob.protocol.begin_many import Item
@@ -136,7 +135,15 @@ def acquire(
 ) -> Op[HeldJob]:
     """Build the operation that takes a permit and waits ``wait`` seconds, or the default time."""
     timeout = state.wait if wait is None else check_wait(wait)
-    return begin_ops.begin(state, check_resource(name), request, timeout)
+    return _acquire(state, check_resource(name), request, timeout)
+
+
+def _acquire(state: ClientState, name: str, request: PermitRequest, wait: float) -> Op[HeldJob]:
+    try:
+        return (yield from begin_ops.begin(state, name, request, wait))
+    except (JobTimeout, QueueFull) as error:
+        yield from complete_holders(state, error)
+        raise
 
 
 def evict(
@@ -144,8 +151,14 @@ def evict(
 ) -> Op[list[PermitStatus]]:
     """Build the operation that removes holders and waiters of a resource by force."""
     tickets, reason = check_tickets(name, tickets, "resource"), check_label("reason", reason)
-    operation = admin.evict(state, check_resource(name), tickets, reason, RESOURCE)
-    return cast("Op[list[PermitStatus]]", operation)
+    return _evict(state, check_resource(name), tickets, reason)
+
+
+def _evict(
+    state: ClientState, name: str, tickets: Collection[str], reason: str
+) -> Op[list[PermitStatus]]:
+    evicted = yield from admin.evict(state, name, tickets, reason, RESOURCE)
+    return (yield from complete_permits(state, evicted))
 
 
 def merge(per_shard: Iterable[Sequence[ResourceStatus]]) -> Sequence[ResourceStatus]:

@@ -41,6 +41,7 @@ from distjob.errors import (
     LeaseLost,
     NotOwner,
     OutcomeUnknown,
+    QueueFull,
     WrongJob,
 )
 from distjob.limits.announcements import Announcement, AnnouncementLost, Target, read_targets
@@ -63,6 +64,7 @@ from distjob.limits.rules import (
     encode_terms,
 )
 from distjob.limits.stale import StaleCheck
+from distjob.limits.status import complete_holders
 from distjob.protocol import begin, lease
 from distjob.protocol.aborts import cancelled
 from distjob.protocol.begin_many import (
@@ -275,6 +277,9 @@ class _Call(Generic[R]):
                 how = _FAILURES.get(type(error), "gave up")
                 for runner, announcement in self.announcements:
                     yield runner, announcement.fail(how, error)
+                if isinstance(error, JobTimeout | QueueFull) and error.resource:
+                    runner = self.items[0][0]
+                    yield runner, complete_holders(runner.state, error)
                 if isinstance(error, DistjobError) and self.wanted:
                     error.add_note(self.failure_note())
                 if error is not caught:

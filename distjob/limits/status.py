@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import cast
@@ -11,15 +11,16 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
-from distjob.errors import BackendUnavailable, RecordError
+from distjob.errors import BackendUnavailable, JobTimeout, QueueFull, RecordError
 from distjob.limits.announcements import ANNOUNCEMENT, Announced, PermitWaiter
 from distjob.limits.kind import RESOURCE, PermitStatus
 from distjob.protocol.effects import Op
+from distjob.protocol.retry import STORE_ERRORS
 from distjob.protocol.shards import on_shard, state_of_shard
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import busy, scan, status, statuses, statuses_of, unreadable_status
 from distjob.rules.keys import Key
-from distjob.rules.status import VMStatus
+from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.vm import VM
 
 
@@ -70,43 +71,72 @@ def resources(state: ClientState) -> Op[list[ResourceStatus]]:
 
 def vms_of_ownerless_permits(found: Iterable[ResourceStatus]) -> set[str]:
     """Return the VMs whose statuses `with_ownerless_jobs` needs."""
-    permits = (permit for each in found for permit in each.holders)
-    return {permit.vms[0] for permit in permits if permit.left and permit.vms}
+    return _ownerless_vms(permit for each in found for permit in each.holders)
 
 
 def with_ownerless_jobs(
     found: Iterable[ResourceStatus], vms: Iterable[VMStatus]
 ) -> list[ResourceStatus]:
-    """Copy the reservation or acceptance of its job into each permit without an owner.
+    """Copy into each permit without an owner why its job has none. See `_with_job`."""
+    by_name = {vm.vm: vm for vm in vms}
+    return [
+        replace(each, holders=tuple(_with_job(permit, by_name) for permit in each.holders))
+        for each in found
+    ]
 
-    Only the VM's record says that a step or a worker will continue the job. Such a job has one VM.
+
+def complete_permits(state: ClientState, permits: Sequence[JobStatus]) -> Op[list[PermitStatus]]:
+    """Do the work of `with_ownerless_jobs` for single permits. Raises no error of the store."""
+    permits = cast("Sequence[PermitStatus]", permits)
+    vms: dict[str, VMStatus] = {}
+    with suppress(*STORE_ERRORS):  # the caller's own result or error matters more
+        vms = yield from _read_vms(state, _ownerless_vms(permits))
+    return [_with_job(permit, vms) for permit in permits]
+
+
+def complete_holders(state: ClientState, error: JobTimeout | QueueFull) -> Op[None]:
+    """Apply `complete_permits` to the ``holders`` of an error about a resource."""
+    error.holders = tuple((yield from complete_permits(state, error.holders)))
+
+
+def _ownerless_vms(permits: Iterable[PermitStatus]) -> set[str]:
+    return {vm for permit in permits if permit.left for vm in permit.vms}
+
+
+def _with_job(permit: PermitStatus, vms: Mapping[str, VMStatus]) -> PermitStatus:
+    """Return ``permit`` with the reservation, the acceptance or the manual hold of its job.
+
+    Only the VM's record says that a job has no owner on purpose. A reserved or accepted job has one
+    VM, but the jobs of ``begin_many`` share their permits.
     """
-    jobs = {vm.vm: vm.long for vm in vms}
-
-    def mark(permit: PermitStatus) -> PermitStatus:
-        if permit.left and permit.vms and (job := jobs.get(permit.vms[0])):
-            return replace(permit, reservation=job.reservation, accepted=job.accepted)
+    jobs = [job for vm in permit.vms if vm in vms and (job := vms[vm].long)]
+    if not (permit.left and jobs):
         return permit
-
-    return [replace(each, holders=tuple(map(mark, each.holders))) for each in found]
+    on_hold = all(job.on_hold for job in jobs)
+    return replace(
+        permit, reservation=jobs[0].reservation, accepted=jobs[0].accepted, on_hold=on_hold
+    )
 
 
 def _read_ownerless_jobs(
     state: ClientState, found: Sequence[ResourceStatus]
 ) -> Op[list[ResourceStatus]]:
-    """Apply `with_ownerless_jobs`, and read the VMs that it needs in batches.
+    """Apply `with_ownerless_jobs`, and read the VMs that it needs."""
+    vms = yield from _read_vms(state, vms_of_ownerless_permits(found))
+    return with_ownerless_jobs(found, vms.values())
 
-    The permits are still returned if the shard of their VMs is unreachable.
-    """
+
+def _read_vms(state: ClientState, wanted: Iterable[str]) -> Op[dict[str, VMStatus]]:
+    """Read the statuses of VMs in batches. Omit those whose shard is unreachable."""
     by_shard: dict[ClientState, list[str]] = defaultdict(list)
     with suppress(BackendUnavailable):  # outside the loop, or each VM would wait for a timeout
-        for vm in sorted(vms_of_ownerless_permits(found)):
+        for vm in sorted(wanted):
             by_shard[(yield from state_of_shard(state, vm))].append(vm)
     vms: dict[str, VMStatus] = {}
     for names in by_shard.values():
         with suppress(BackendUnavailable):
             vms |= yield from on_shard(state, names[0], partial(statuses_of, names=names, kind=VM))
-    return with_ownerless_jobs(found, vms.values())
+    return vms
 
 
 def vm_status(state: ClientState, vm: str) -> Op[VMStatus]:
