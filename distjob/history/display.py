@@ -2,7 +2,8 @@
 
 The history has an entry for the operation, and one for each owner of its job: `reserve`, each step,
 and `end_reservation`. An owner's entry lasts until the next owner comes, so the last one repeats
-the end of the operation. Programs get these entries unchanged.
+the end of the operation. In the same way, the last owner of an accepted job repeats its removal by
+an operator. Programs get these entries unchanged.
 """
 
 from __future__ import annotations
@@ -10,15 +11,19 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Sequence
+from operator import attrgetter
 
 from msgspec.structs import replace
 
 from distjob._util.scrub import scrubbed
-from distjob.history.rules import History, HistoryEntry, Outcome, is_reservation
+from distjob.history.rules import History, HistoryEntry, Outcome, is_accepted, is_reservation
 from distjob.rules.ticket import Left
 
 _STEP = re.compile(r", step \d+$")
 """The end of ``api`` from a reservation's first step on; see `distjob.history.rules.entry_of`."""
+_REMOVALS = (Outcome.DISCARDED, Outcome.EVICTED)
+_REPORT = attrgetter("job", "job_name", "api", "controller", "host", "pid", "outcome", "by")
+"""The fields that are equal in the two reports of one removal."""
 
 
 def for_display(history: History) -> History:
@@ -27,12 +32,13 @@ def for_display(history: History) -> History:
     Call this before `distjob.history.rules.select`, which can omit a part of an operation.
     """
     operations = {(e.job, e.job_name): e for e in history.entries if is_reservation(e)}
+    removed = [e for e in history.entries if is_accepted(e) and e.outcome in _REMOVALS]
     owners, shown = defaultdict(list), []
     for entry in history.entries:
         if entry.token and (entry.job, entry.job_name) in operations:
             owners[entry.job, entry.job_name].append(entry)
         elif not is_reservation(entry):
-            shown.append(entry)
+            shown.append(_without_repeated_removal(entry, removed))
     for key, operation in operations.items():
         shown += _with_steps(operation, sorted(owners[key], key=lambda entry: entry.token or 0))
     return replace(history, entries=tuple(map(without_secrets, shown)))
@@ -41,6 +47,35 @@ def for_display(history: History) -> History:
 def without_secrets(entry: HistoryEntry) -> HistoryEntry:
     """Return ``entry`` with the secrets hidden, in case its error was stored with them."""
     return replace(entry, reason=scrubbed(entry.reason)) if entry.error and entry.reason else entry
+
+
+def _without_repeated_removal(entry: HistoryEntry, removed: Sequence[HistoryEntry]) -> HistoryEntry:
+    """Leave the removal of an accepted job to that job's own entry, which is among ``removed``.
+
+    The entry of the last owner then says only how that owner has left. It ends with the job.
+    """
+    if entry.outcome not in _REMOVALS or is_accepted(entry):
+        return entry
+    for job in removed:
+        if _is_last_owner(entry, job):
+            outcome = Outcome(entry.left) if entry.left else Outcome.LOST
+            return replace(entry, outcome=outcome, ended=job.ended, by=None, reason=None)
+    return entry
+
+
+def _is_last_owner(owner: HistoryEntry, job: HistoryEntry) -> bool:
+    """Return whether both entries report one removal. No field links them.
+
+    The removing client writes both from the same holder, and the entry of ``job`` last. So clock
+    skew does not affect the comparison of their times.
+    """
+    if not (owner.granted and owner.ended and job.ended):
+        return False
+    return (
+        _REPORT(owner) == _REPORT(job)
+        and job.requested <= owner.granted
+        and owner.ended <= job.ended
+    )
 
 
 def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list[HistoryEntry]:

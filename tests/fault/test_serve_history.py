@@ -381,6 +381,19 @@ def test_jobs_stay_apart_with_missing_owners_and_clock_skew(
     assert [width / widths[-1] for width in widths] == pytest.approx([2, 2, 1], abs=0.05)
 
 
+def test_discarded_job_stays_apart_from_the_next_with_clock_skew(
+    page: Any, server: ServeProcess, settings: Any
+) -> None:
+    by = Owner(controller="ops", host="ops", pid=1)
+    whole, *owners, last = accepted_job(0, outcome=Outcome.DISCARDED, by=by)
+    last = replace(last, left=Left.DETACHED, left_at=NIGHT + 900)
+    store_history(settings, "discarded", [whole, *owners, last, *accepted_job(998)])
+    open_history(page, server, "discarded")
+    first, second = (box["right"] - box["left"] for box in page.execute_script(BOXES, ".bar"))
+    assert first == pytest.approx(second, rel=0.05)
+    assert sum("discarded" in cell for cell in texts(page, "#rows td:last-child")) == 1
+
+
 def test_real_accepted_job_is_one_bar_until_and_after_its_end(
     page: Any, server: ServeProcess, recording: Any
 ) -> None:

@@ -53,6 +53,8 @@ function continues(last, next, wholes) {
   if (hasEnded(last) || last.job !== next.job) return false;
   // The report of an adoption ends the old owner's entry at the time of the new one's request.
   if (last.outcome === "adopted" && last.ended === next.requested) return true;
+  // The last owner of a job that an operator has removed ends with that job; see history/display.py.
+  if (wholes.some((whole) => hasEnded(whole) && whole.end === last.end)) return false;
   // A report is missing. The job is the same, unless one was accepted or has ended in between.
   const separates = (whole) => (hasEnded(whole) ? last.waitEnd < whole.end && whole.end <= next.waitEnd : whole.token === next.token);
   return last.job_name === next.job_name && !wholes.some(separates);

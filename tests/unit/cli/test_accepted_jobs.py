@@ -144,6 +144,38 @@ def test_each_log_line_and_history_entry_has_the_name(config, client, caplog, na
     assert table.count(name) == len(entries)
 
 
+@pytest.mark.parametrize(
+    ("outcome", "owner"),
+    [
+        ("discarded", "detached"),
+        ("discarded", "orphaned"),
+        ("evicted", "detached"),
+        ("evicted", "lost"),
+    ],
+)
+def test_history_shows_the_removal_of_a_job_once(config, outcome, owner):
+    def remove(jobs):
+        if outcome == "discarded":
+            jobs.discard("vm")
+        else:
+            jobs.evict("vm", [jobs.status("vm").long.ticket])
+
+    with distjob.connect(config) as jobs, distjob.connect(config) as other:
+        ticket = worker.accept(jobs, "vm", "backup", api="nightly")
+        if owner != "detached":
+            keep(other.adopt("vm", "backup", api="nightly"))
+        if owner == "orphaned":
+            crash(other)
+        remove(jobs)
+        jobs.begin_async("vm", "backup", api="nightly").detach()  # this one is not accepted
+        remove(jobs)
+    _, *lines = invoke("history", "vm").stdout.splitlines()
+    rows = [dict(zip(COLUMNS, line.split("\t"), strict=True)) for line in lines]
+    *_, last_owner, plain = sorted(rows, key=lambda row: int(row["token"].replace("-", "0")))
+    assert {row["ticket"] for row in rows if outcome in row["summary"]} == {ticket, plain["ticket"]}
+    assert (last_owner["outcome"], last_owner["summary"]) == (owner, owner)
+
+
 @pytest.mark.parametrize("selection", [["--resources"], ["--resource", "pool"]])
 def test_permit_of_a_job_that_waits_for_a_worker_needs_no_operator(client, selection):
     store_job(client, "vm", limits={"pool": 2})

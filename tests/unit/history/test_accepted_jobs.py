@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from math import inf
+from uuid import UUID
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,8 @@ import distjob
 from distjob import worker
 from distjob.history import codec
 from distjob.history.codec import Stamp, StoredHistory
-from distjob.history.rules import HistoryEntry, Outcome, is_accepted
+from distjob.history.rules import END_AFTER, HistoryEntry, Outcome, is_accepted
+from distjob.reservations import Operation
 from distjob.rules.jobs import Slot
 from distjob.worker import protocol
 from distjob.worker.rules import ticket_for
@@ -48,6 +50,17 @@ def outcomes(count, characters=0):
 @pytest.fixture
 def settings(fresh_namespace):
     return {"backend": "memory", "memory": {"name": fresh_namespace}, "history": {"keep": 2}}
+
+
+@pytest.mark.second_tier
+def test_history_has_room_for_4000_reservations_whose_ids_are_uuids():
+    rng, kept = random.Random(0), []
+    for entry in outcomes(4000):
+        operation = Operation("vm", str(UUID(int=rng.getrandbits(128), version=4)))
+        end = {"outcome": Outcome.ENDED, "reason": f"{END_AFTER}3", "granted": entry.requested}
+        kept.append(replace(entry, ticket=operation.ticket, job_name=operation.id, **end))
+    value = codec.encode(StoredHistory(200, MAX_AGE, kept), at(NOW), inf)
+    assert len(codec.decode("vm", value).entries) == len(kept)
 
 
 @pytest.mark.parametrize(("count", "characters"), [(5000, 0), (80, 1000)])
