@@ -122,7 +122,9 @@ def replica(stack, start, server):
     wait_for(lambda: server.ask("SET", "probe", "1") and ":1" in node.ask("DBSIZE"), "a replica")
     server.ask("SET", "second", "1")
     wait_for(lambda: ":2" in node.ask("DBSIZE"), "a replica that follows")
-    return Replica(node, link)
+    yield Replica(node, link)
+    # The clients close after this. One with a pending detach would retry it for half of `LONG_TTL`.
+    link.flow()
 
 
 @pytest.fixture

@@ -27,6 +27,7 @@ from support.stepping import (
     BACKUP,
     DURABLE,
     MODIFY,
+    TTL,
     Peer,
 )
 
@@ -194,6 +195,21 @@ def test_close_reports_an_outage(a):
     a.begin()
     a.disconnect(Commit)
     a.closing().raises(BackendUnavailable)
+
+
+@pytest.mark.parametrize("is_applied", [False, True], ids=["lost", "not replicated"])
+def test_close_repeats_an_unconfirmed_detach_for_half_a_ttl(store, a, is_applied):
+    a.start(detach_job, a.begin(DURABLE)).cancel()
+    call, started_at = a.closing(), store.now
+    reach = call.after if is_applied else call.before
+
+    def confirm_no_commit():
+        while store.now < started_at + TTL:
+            reach(Commit).lose_reply()
+
+    with pytest.raises(OutcomeUnknown):
+        confirm_no_commit()
+    assert store.now - started_at == pytest.approx(TTL / 2, abs=0.5)  # the longest backoff
 
 
 def test_read_does_not_turn_a_pending_detach_into_an_end(store, a):
