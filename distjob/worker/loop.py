@@ -38,7 +38,9 @@ log = logging.getLogger("distjob")
 SCAN_INTERVAL, MAX_SCAN_INTERVAL = 0.5, 5.0
 """Seconds between two scans. Within these bounds, scans take a tenth of a worker's time."""
 STOP_WAIT = 10.0
-"""Seconds for which a stopped worker waits for its handlers."""
+"""Seconds for which a stopped worker waits for the attempts whose handlers are not working."""
+STOP_INTERVAL = 0.1
+"""Seconds between two looks at the handlers that work after a stop. A lease expires silently."""
 MAX_HUNG = 100
 """The most handlers that run past their time limit, outside the bound on concurrency."""
 _ABORTED = ""
@@ -168,14 +170,21 @@ class Worker:
                 await self._start_jobs(until=scan_at)
                 await runtime.wait(max(0.0, scan_at - self._now()))
         finally:
-            await runtime.stop(STOP_WAIT)
-            if names := sorted(self._running.copy().values()):
-                log.warning(
-                    "the handlers for %s have not stopped within %g s. Their jobs stay held until"
-                    " they return",
-                    ", ".join(map(repr, names)),
-                    STOP_WAIT,
-                )
+            await self._stop()
+
+    async def _stop(self) -> None:
+        """Interrupt the handlers, and wait for each of them for as long as its job is held."""
+        await self._runtime.stop(STOP_WAIT)
+        # After a return, the program exits, and the next worker would start beside a subprocess.
+        if names := self._vms_with_work():
+            log.warning("the worker stops once the handlers for %s have ended", ", ".join(names))
+            while self._vms_with_work():
+                await self._runtime.wait(STOP_INTERVAL)
+            await self._runtime.stop(STOP_WAIT)  # the attempts store their results, and detach
+
+    def _vms_with_work(self) -> list[str]:
+        running = self._running.copy()
+        return sorted(repr(vm) for attempt, vm in running.items() if attempt.is_working)
 
     async def _scan(self) -> None:
         """List the jobs that wait, oldest first."""

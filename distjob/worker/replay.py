@@ -53,8 +53,6 @@ class Replay:
         """The stop or the error because of which no further step starts, and the job cannot end."""
         self.difference = ""
         """How this attempt differs from the earlier ones, if that keeps the job from ending."""
-        self.unreached = ""
-        """The started step that the handler has not reached, if its return is believed anyway."""
         self._absent: Failure | None = None
         """An error that has not occurred again, although a cleanup had started after it."""
         self.errors: dict[str, BaseException] = {}
@@ -86,7 +84,11 @@ class Replay:
     def _missed(self) -> list[str]:
         """Return the steps that this attempt must reach before it can end the job."""
         stored = self.stored
-        required = [*stored.failed_cleanups, *stored.after_failed_cleanup, *stored.latest]
+        # The later steps have started while the first was missed, as when a deploy adds a check.
+        # Once such a step has ended, a retry with the old handler may omit it.
+        added = (stored.ended.keys() - stored.cleanups.keys()) & {*stored.latest[1:]}
+        latest = [name for name in stored.latest if name not in added]
+        required = [*stored.failed_cleanups, *stored.after_failed_cleanup, *latest]
         return [name for name in dict.fromkeys(required) if name not in self._reached]
 
     # -- what the handler sees (rule 3) --------------------------------------------------------
@@ -318,14 +320,8 @@ class Replay:
         """Note that a step has ended."""
         stored = self.stored
         stored.ended[name] = result
-        if isinstance(result, str):
-            return
-        if self._reached[name].is_marked:
+        if isinstance(result, Failure) and self._reached[name].is_cleanup:
             stored.failed_cleanups.append(name)
-        # A check that a deploy has added has failed. A retry with the old handler may omit it.
-        is_added = self._started == [name] and len(stored.latest) > 1
-        if is_added and not self._reached[name].is_cleanup:
-            stored.latest = self._missed()
 
     def note_unfinished(self, name: str, error: BaseException) -> None:
         """Note that a step has raised an error that is not its result."""
@@ -346,27 +342,28 @@ class Replay:
     def note_end_of_handler(self, error: BaseException | None) -> None:
         """Keep the job from ending if the handler has left the path of the earlier attempts."""
         missed = self._missed()
+        if error is None and not missed:
+            missed = self._skipped_before_cleanups()
         if self._absent is not None:
             self.difference = _UNDONE
             self.refuse(self._absent.exception())
-        elif missed and not (error is None and self._is_explained_by_deploy(missed)):
+        elif missed:
             self.difference = f"the handler has not reached its step {missed[0]!r}"
             early_return = Failure("invalid", "the handler has returned early")
             self.refuse(self.stored.cleanups.get(missed[0], early_return).exception())
-        elif missed:
-            self.unreached = missed[0]
 
-    def _is_explained_by_deploy(self, missed: list[str]) -> bool:
-        """Return whether a handler that has returned may only have lost or renamed a step."""
-        stored = self.stored
-        if stored.repeats:  # an operator waits for the cleanups
-            return False
-        if not self.has_caught_up and not stored.cleanups.keys().isdisjoint(missed):
-            return False  # a rollback has started, so the job is not done
-        if len({*stored.ended, *missed} - {*self._reached}) == 1:  # all other steps are there
-            return True
-        # It has run new steps, and had no reason to return early.
-        return self.has_caught_up and not (self._stored_errors or self._has_seen_abort)
+    def _skipped_before_cleanups(self) -> list[str]:
+        """Return the last finished step before the final cleanups, if this attempt has skipped it.
+
+        An early return passes through ``finally``, where it can reach the latest started step.
+        """
+        for name, result in reversed(self.stored.ended.items()):
+            caller = self._reached.get(name)
+            if caller is None and isinstance(result, str):
+                return [name]
+            if caller is not None and not caller.is_marked:
+                break
+        return []
 
     # -- errors of steps (rule 5) --------------------------------------------------------------
 
@@ -378,50 +375,68 @@ class Replay:
         return [name for name, each in self.errors.items() if _is_among(each, causes)]
 
     def failed_cleanups(self, error: BaseException | None) -> list[str]:
-        """Return the marked cleanups through which the handler has ended with ``error``."""
+        """Return the cleanups through which the handler has ended with ``error``."""
         failed = self._failed_steps(error)
         # An error that is raised again, as by another task's future, can lose its context.
         if self.unfinished and self.unfinished not in failed:
             failed.append(self.unfinished)
-        return [name for name in failed if self._reached[name].is_marked]
+        return [name for name in failed if self._reached[name].is_cleanup]
 
     def broken_rollback(self, error: BaseException | None) -> str:
-        """Return the marked cleanup after which the handler's own code has failed, if any."""
+        """Return the cleanup after which the handler's own code has failed, if any."""
         for each in () if error is None else rules.causes(error):
             is_intended = rules.is_failure(each) or each.__suppress_context__  # raise ... from
             if is_intended or each.__context__ is None or _is_among(each, self.errors.values()):
                 continue
+            if isinstance(each, TimeoutError) and cause_of_timeout(each):  # from `asyncio.timeout`
+                continue
             for name, caller in reversed(self._reached.items()):
-                if caller.is_marked and caller.handling is each.__context__:
+                if caller.handling is each.__context__:
                     return name
         return ""
 
+    def step_without_rollback(self, error: BaseException) -> str:
+        """Return the latest step that has ended, unless a cleanup has followed ``error``."""
+        last = next(reversed(self._reached.values()), None)
+        # An error is stored before its cleanup starts. The rollback may end with another error.
+        if last and last.is_cleanup and any(map(self.is_stored, rules.causes(error))):
+            return ""
+        return next(reversed(self.stored.ended), "")
+
+    def failed_last_step(self, error: BaseException | None) -> list[str]:
+        """Return the handler's last step if ``error`` comes from it, as after an invalid result."""
+        last = next(reversed(self._reached), "")
+        return [last] if last in self._failed_steps(error) else []
+
     def prepare_retry(self, failed: list[str]) -> None:
-        """Let the next attempt run these cleanups again."""
+        """Let the next attempt run these steps again."""
         stored = self.stored
         for name in failed:
             stored.to_repeat.add(name)
-            stored.repeats[name] = stored.repeats.get(name, 0) + 1
+            if self._reached[name].is_cleanup:
+                stored.repeats[name] = stored.repeats.get(name, 0) + 1
         for name, caller in self._reached.items():
             is_consequence = not set(failed).isdisjoint(self._failed_steps(caller.handling))
             if is_consequence and name in stored.cleanups.keys() - stored.after_failed_cleanup:
                 stored.after_failed_cleanup.append(name)
 
     def cleanup_number(self, name: str) -> int:
-        """Return 1 for a marked cleanup, plus its retries by an operator, and otherwise 0."""
-        if name in self._reached and self._reached[name].is_marked:
-            return 1 + self.stored.repeats.get(name, 0)
+        """Return 1 plus the retries of a cleanup that an abort must not stop, and otherwise 0.
+
+        An unmarked cleanup may be another way to do the work, so only an operator's retry exempts
+        it from an abort.
+        """
+        repeats = self.stored.repeats.get(name, 0)
+        if repeats or (name in self._reached and self._reached[name].is_marked):
+            return 1 + repeats
         return 0
 
-    def after_abort(self, error: BaseException | None) -> tuple[rules.Decision, str]:
-        """Return how a job with an abort request ends, and the step's error for its outcome."""
+    def error_after_abort(self, error: BaseException | None) -> str:
+        """Return the error of a step for the outcome, unless the abort request explains it."""
         for name in reversed(self._failed_steps(error)):
-            text, is_own = rules.describe(self.errors[name]), name not in self.stored.aborted
-            if self._reached[name].is_cleanup:  # the VM may not be as it was
-                return "fail" if is_own else "abort", text
-            if is_own:
-                return "abort", text
-        return "abort", ""
+            if name not in self.stored.aborted:
+                return rules.describe(self.errors[name])
+        return ""
 
 
 def _is_among(error: BaseException | None, errors: Iterable[BaseException]) -> bool:

@@ -40,11 +40,11 @@ class Results(msgspec.Struct, omit_defaults=True):
     aborted: set[str] = set()
     """The steps whose error was their answer to the abort request."""
     failed_cleanups: list[str] = []
-    """The marked cleanups that have had a failure as their result. No replay may skip them."""
+    """The cleanups that have had a failure as their result. No replay may skip them."""
     repeats: dict[str, int] = {}
-    """How often the job was given up because of each marked cleanup."""
+    """How often the job was given up because of each cleanup."""
     to_repeat: set[str] = set()
-    """The cleanups that the next attempt runs again. Until then, their failures stay in `ended`."""
+    """The steps that the next attempt runs again. Until then, their failures stay in `ended`."""
     after_failed_cleanup: list[str] = []
     """The `cleanups` whose error was that of a cleanup in `repeats`, and so need not recur."""
 

@@ -5,8 +5,8 @@ failure, and the first step without a result runs. A *cleanup* is a step that ma
 it starts after an error, or is *marked* with ``cleanup=True``.
 
 A job frees its VM only when its work or the rollback in its handler has finished, as in one
-uninterrupted run of that handler. Otherwise it is given up, and says why. A worker cannot know of a
-rollback that the handler lacks. These are the rules:
+uninterrupted run of that handler, or when the handler itself ends the job. Otherwise it is given
+up, and says why. A worker cannot know whether a rollback undoes enough. These are the rules:
 
 1. A cleanup does not start after a stop, or after an error that will be retried.
 2. No attempt continues work that a cleanup may have undone. So an error is stored before its
@@ -16,11 +16,12 @@ rollback that the handler lacks. These are the rules:
 3. A replay sees what the first run saw. An error has the same class. Between steps, an abort
    request shows from the check that first saw it, or once the replay has caught up.
 4. An attempt that has missed the latest started step, or whose cleanup was refused, cannot end the
-   job. Only a plain return is believed, where a removed or renamed step explains it. The
-   outcome and a warning then name the missed step.
-5. A job that would end through the error of a marked cleanup is given up, and a retry runs that
-   step again. An abort does not apply to that step's delegated jobs, and hides no step's error.
+   job, even if the handler returns. Neither can a return that skips the step before a ``finally``.
+5. A job that would end through the error of a cleanup is given up, and a retry runs that step
+   again. An abort does not apply to a marked cleanup's delegated jobs, and hides no step's error.
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.
+7. A maintenance job that would end through an error after a step has ended is given up, unless a
+   cleanup has followed that error, or the error is a `JobFailed`. Other jobs fail.
 
 replay.py makes these decisions. This module calls the steps, and writes to the store.
 
@@ -131,9 +132,9 @@ class Steps:
             self._attempt.stop.is_in_step = False
             self.running = ""
 
-    async def prepare_retry(self, failed_cleanups: list[str]) -> None:
+    async def prepare_retry(self, failed: list[str]) -> None:
         """Store that the next attempt runs these steps again."""
-        self.replay.prepare_retry(failed_cleanups)
+        self.replay.prepare_retry(failed)
         self._has_unsaved_results = True
         await self.save()
 

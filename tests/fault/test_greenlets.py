@@ -210,11 +210,13 @@ def hang(job):
 
 with distjob.connect({"sqlite": {"path": sys.argv[1]}}) as jobs:
     worker.accept(jobs, "vm", "backup")
-    worker.run(jobs, {"backup": hang}, stop=stop)
+    worker.run(jobs, {"backup": hang}, stop=stop, hold=3)
 """
 
 
 @pytest.mark.parametrize("hub", MONKEY_PATCHES)
-def test_worker_stops_although_a_handler_hangs(hub: str, tmp_path: Path) -> None:
+def test_worker_stops_although_a_handler_hangs_past_its_time_limit(
+    hub: str, tmp_path: Path
+) -> None:
     program = MONKEY_PATCHES[hub] + STOP_WITH_HUNG_HANDLER
     subprocess.run([sys.executable, "-c", program, tmp_path / "jobs.db"], check=True, timeout=100)

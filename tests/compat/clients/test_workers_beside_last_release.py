@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import sqlite3
 import zlib
+from collections import defaultdict
 from contextlib import closing
+from textwrap import dedent
 
 import pytest
 
@@ -15,6 +17,7 @@ from distjob import worker
 from support.wait import until
 from support.workers import (
     Worker,
+    do,
     ending,
     nothing,
     retry,
@@ -161,6 +164,81 @@ def test_old_worker_repeats_only_the_marked_cleanup_that_has_failed_in_a_new_one
             assert calls == ["thaw"], calls
         """)
         assert ending(jobs, "vm", ticket)[0] == "done"
+
+
+RESIZE = """
+    def resize(job):
+        if job.vm == "returns early" and guest.is_off(job):
+            return
+        step(job, "stop", guest.act, job, "stop")
+        try:
+            step(job, "change", guest.act, job, "change")
+        except Exception:
+            if job.vm in ("rolls back", "rollback fails"):
+                step(job, "undo", guest.act, job, "undo")
+            raise
+        step(job, "start", guest.act, job, "start")
+"""
+"""One handler for both releases. The old worker is stopped in "change", or else in "undo"."""
+
+
+class Guest:
+    """What the steps of `RESIZE` do in this release."""
+
+    def __init__(self):
+        self.calls, self.is_repaired = defaultdict(list), False
+
+    def is_off(self, _job):
+        return not self.is_repaired
+
+    def act(self, job, name):
+        self.calls[job.vm].append(name)
+        if job.vm in ("step fails", "rollback fails") and not self.is_repaired:
+            raise ConnectionError(name)
+
+
+@on_each_store
+def test_jobs_that_an_old_worker_has_begun_get_true_outcomes(settings, old, monkeypatch):
+    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
+    vms = ["succeeds", "returns early", "step fails", "rolls back", "rollback fails"]
+    program = {"guest": (guest := Guest()), "step": worker.step}
+    exec(dedent(RESIZE), program)
+    with distjob.connect(settings) as jobs:
+        tickets = {vm: worker.accept(jobs, vm, "maintenance") for vm in vms}
+        old(f"""{OLD_WORKER}
+            worker.stop.STEP_GRACE, step, waiting = 0.0, worker.step, set()
+            class guest:
+                def is_off(job):
+                    return False
+                def act(job, name):
+                    if name == "change" and job.vm.startswith("roll"):
+                        raise distjob.JobFailed("full")
+                    if name != "stop":
+                        waiting.add(job.vm)
+                        job.wait_abort()
+            exec({dedent(RESIZE)!r})
+            worker.run(jobs, dict(maintenance=resize), stop=when(lambda: len(waiting) == 5))
+        """)
+
+        def finish():
+            handlers = {"maintenance": lambda job: do(program["resize"](job))}
+            with Worker("blocking", settings, handlers, attempts=2):
+                return [ending(jobs, vm, tickets[vm])[0] for vm in vms]
+
+        assert finish() == ["done", "given up", "given up", "failed", "given up"]
+        assert {each.vm for each in jobs.list()} == {vms[1], vms[2], vms[4]}
+        guest.is_repaired = True
+        for each in jobs.list():
+            retry(jobs, each.vm)
+        assert finish() == ["done", "done", "done", "failed", "failed"]
+        assert jobs.list() == []
+    assert guest.calls == {
+        "succeeds": ["change", "start"],
+        "returns early": ["change", "start"],
+        "step fails": ["change", "change", "change", "start"],
+        "rolls back": ["undo"],
+        "rollback fails": ["undo", "undo", "undo"],
+    }
 
 
 @pytest.mark.third_tier  # it checks released code, which cannot change

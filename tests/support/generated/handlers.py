@@ -13,8 +13,11 @@ CALLERS = {"handler": 8, "shield": 1, "task": 1}
 
 
 async def run_block(statements, runtime):
+    """Run the statements, and return True if one of them has returned from the handler."""
     for statement in statements:
-        await statement.run(runtime)
+        if await statement.run(runtime):
+            return True
+    return False
 
 
 @dataclass
@@ -23,9 +26,20 @@ class Step:
     behaviour: str
     is_cleanup: bool = False
     caller: str = "handler"
+    is_marked: bool = False
 
     async def run(self, runtime):
         await runtime.step(self)
+
+
+@dataclass
+class EarlyReturn:
+    """Stands for ``if the guest is off: return``, before the step that stops the guest."""
+
+    step: Step
+
+    async def run(self, runtime):
+        return runtime.finds_effect_of(self.step) or await self.step.run(runtime)
 
 
 @dataclass
@@ -44,7 +58,7 @@ class Finally:
 
     async def run(self, runtime):
         try:
-            await run_block(self.body, runtime)
+            return await run_block(self.body, runtime)
         finally:
             await run_block(self.cleanups, runtime)
 
@@ -56,7 +70,7 @@ class Rollback:
 
     async def run(self, runtime):
         try:
-            await run_block(self.body, runtime)
+            return await run_block(self.body, runtime)
         except Exception:
             await run_block(self.cleanups, runtime)
             raise
@@ -70,9 +84,9 @@ class Fallback:
 
     async def run(self, runtime):
         try:
-            await run_block(self.body, runtime)
+            return await run_block(self.body, runtime)
         except self.caught:
-            await self.fallback.run(runtime)
+            return await self.fallback.run(runtime)
 
 
 @dataclass
@@ -96,25 +110,29 @@ class Generator:
     def _pick(self, weights):
         return self._rng.choices(list(weights), list(weights.values()))[0]
 
-    def _step(self, behaviour, *, is_cleanup=False, caller="handler"):
+    def _step(self, behaviour, *, is_cleanup=False, caller="handler", is_marked=False):
         name = f"{'cleanup' if is_cleanup else 'work'} {next(self._numbers)}"
-        return Step(name, behaviour, is_cleanup, caller)
+        return Step(name, behaviour, is_cleanup, caller, is_marked)
 
-    def _cleanups(self):
+    def _cleanups(self, *, is_marked):
         caller = self._pick(CALLERS | {"task": 0})  # another task does not see the error
-        behaviours = [self._pick(CLEANUP) for _ in range(self._rng.randint(1, 2))]
-        return [self._step(each, is_cleanup=True, caller=caller) for each in behaviours]
+        weights = CLEANUP if is_marked else CLEANUP | {"delegates": 0}  # an abort would stop them
+        behaviours = [self._pick(weights) for _ in range(self._rng.randint(1, 2))]
+        options = {"is_cleanup": True, "caller": caller, "is_marked": is_marked}
+        return [self._step(each, **options) for each in behaviours]
 
     def block(self, depth=0):
         return [self._statement(depth) for _ in range(self._rng.randint(1, 2) + (depth == 0))]
 
     def _statement(self, depth):
-        kinds = {Step: 5, AbortCheck: 3, Timeout: self._api == "asyncio"}
+        kinds = {Step: 5, EarlyReturn: 1, AbortCheck: 3, Timeout: self._api == "asyncio"}
         if depth < 2:
             kinds |= {Finally: 3, Rollback: 3, Fallback: 2}
         kind = self._pick(kinds)
         if kind is Step:
             return self._step(self._pick(WORK), caller=self._pick(CALLERS))
+        if kind is EarlyReturn:
+            return EarlyReturn(self._step(self._pick(WORK)))
         if kind is AbortCheck:
             return AbortCheck(waits=self._rng.random() < 0.5)
         if kind is Timeout:
@@ -123,4 +141,5 @@ class Generator:
         if kind is Fallback:
             behaviour, caught = self._rng.choice([("fails", JobFailed), ("is down", OSError)])
             return Fallback([*body, self._step(behaviour)], caught, self._step("succeeds"))
-        return kind(body, self._cleanups())
+        # Without an error, only its mark tells a step in `finally` from work.
+        return kind(body, self._cleanups(is_marked=kind is Finally or self._rng.random() < 0.5))

@@ -23,15 +23,16 @@ INTERRUPTIONS = ("stop", "kill", "lose the lease", "error", *DEPLOYS)
 class Job:
     """One accepted job, and what its steps have done."""
 
-    def __init__(self, jobs, settings, api, statements, events):
+    def __init__(self, jobs, settings, api, kind, statements, events):
         self.jobs, self.settings, self.api, self.vm = jobs, settings, api, uuid.uuid4().hex
-        self.statements, self.events = statements, events
-        self.ticket = worker.accept(jobs, self.vm, "backup", name=self.vm)
+        self.kind, self.statements, self.events = kind, statements, events
+        self.ticket = worker.accept(jobs, self.vm, kind, name=self.vm)
         self.points, self.log = 0, []
         self.started, self.errors = [], {}
         """The names of the steps in the order of their calls, and the last error of each."""
         self.added = []
         self.is_aborted = self.is_repaired = self.was_killed_last = False
+        self.has_returned_early = self.is_work_repaired = False
         self.worker_request = None
 
     def finish(self):
@@ -78,8 +79,16 @@ class Attempt:
         await self._point()
         return await do(self._lease.wait_abort(0)) if waits else self._lease.abort_requested
 
+    def finds_effect_of(self, one):
+        job = self._job
+        if job.is_repaired or one.name not in job.started:
+            return False
+        job.has_returned_early = True
+        job.log.append("return")
+        return True
+
     async def step(self, one):
-        call = partial(step, self._lease, one.name, self._work, one, cleanup=one.is_cleanup)
+        call = partial(step, self._lease, one.name, self._work, one, cleanup=one.is_marked)
 
         async def call_later():
             await call()
@@ -103,7 +112,8 @@ class Attempt:
         job.errors[one.name] = InterruptedError  # which no plain run accepts
         try:
             await self._point(is_in_step=True)
-            if not (one.is_cleanup and job.is_repaired):
+            is_up_again = job.is_work_repaired and one.behaviour == "is down"
+            if not (is_up_again or (one.is_cleanup and job.is_repaired)):
                 await self._behave(one, is_first=is_first)
         except (JobFailed, ConnectionError) as error:
             job.errors[one.name] = type(error)

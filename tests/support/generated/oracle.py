@@ -1,7 +1,8 @@
 """Judge a job by the runs that its handler has in plain Python.
 
 A job may free its VM only if its steps and its result are those of one such run, and no cleanup has
-made that run fail. A step may repeat until it ends.
+made that run fail. For a maintenance job, that run must also be whole, rolled back, or ended by the
+handler's own `JobFailed`. A step may repeat until it ends.
 """
 
 from __future__ import annotations
@@ -24,17 +25,24 @@ class PlainRun:
     def __init__(self, job, checks_before_abort):
         self._job, self.checks_left = job, checks_before_abort
         self.steps, self.failed_cleanups, self.is_done = [], [], True
+        self.lacks_rollback = False
         try:
             run_sync(run_block(job.statements, self))
         except (JobFailed, OSError) as error:
             self.is_done = False
             self._note_causes(error)
+            if job.kind == "maintenance" and not isinstance(error, JobFailed):
+                has_earlier_step = len(self.steps) > 1 or "new" in job.started
+                self.lacks_rollback = has_earlier_step and self.steps[-1] == str(error)
 
     def _note_causes(self, error):
         while error is not None:
             if str(error).startswith("cleanup"):
                 self.failed_cleanups.append(str(error))
             error = error.__context__
+
+    def finds_effect_of(self, _step):
+        return False
 
     async def is_aborted(self, _waits):
         self.checks_left -= 1
@@ -74,13 +82,17 @@ def judge(job, outcome):
         runs = [run for run in runs if run.is_done == (outcome.state == "done")]
         assert runs, "half-done work has freed its VM"
         assert not all(run.failed_cleanups for run in runs), "a failed cleanup has freed its VM"
-        if outcome.state == "done" and "new" not in job.started:
-            assert outcome.reason is None, "an unchanged handler is said to have missed a step"
+        assert not all(run.lacks_rollback for run in runs), "no rollback, but a free VM"
         return "ended"
     if job.was_killed_last:
         return "killed"
+    if job.has_returned_early:
+        return "early return"
     if job.added and re.search("its (step|cleanup)", outcome.reason):
         return "failed check" if job.added[0].behaviour == "fails" else "needless"
+    if "was not rolled back" in outcome.reason:
+        assert any(run.lacks_rollback for run in runs), "the job is given up without a cause"
+        return "no rollback"
     assert any(run.failed_cleanups for run in runs), "the job is given up without a cause"
     assert "the cleanup" in outcome.reason
     return "failed cleanup"

@@ -343,6 +343,7 @@ def test_call_of_a_new_step_is_not_taken_for_that_of_an_ended_one(host):
         assert job.accepted.attempts == 2
         await step(job, "second", snapshot, dom)
 
+    host.kind = "snapshot"
     host.start(body, attempts=2)
     assert host.end()[:2] == ("failed", "libvirtError")
 
@@ -360,7 +361,9 @@ def test_refusal_after_a_repeated_step_is_no_unknown_outcome(host, guest):
     guest.in_call = bool
     guest.finish()
     host.start(body)
-    assert host.end()[:2] == ("failed", "libvirtError")
+    state, error, reason = host.end()
+    assert (state, error) == ("given up", "libvirtError")
+    assert reason.endswith("the work up to the step 'dump' was not rolled back")
 
 
 def test_aborted_snapshot_job_can_delete_its_snapshot(host, guest):
@@ -373,3 +376,19 @@ def test_aborted_snapshot_job_can_delete_its_snapshot(host, guest):
     host.kind = "snapshot"
     host.start(body)
     assert (host.end()[0], guest.raw.snapshotListNames()) == ("done", [])
+
+
+def test_handler_does_not_see_the_phase_of_its_libvirt_call(host):
+    phases = []
+
+    async def body(job, dom):
+        phases.append(job.phase)
+        if job.accepted.attempts == 1:
+            await do(dom.snapshotCreateXML(SNAPSHOT))
+            phases.append((await in_thread(job, host.jobs.status, host.vm)).long.phase)
+            raise ConnectionError
+        await do(job.set_phase("copy"))
+        phases.append(job.phase)
+
+    host.start(body, attempts=2)
+    assert (host.end()[0], phases) == ("done", ["", "virDomainSnapshotCreateXML", "", "copy"])

@@ -182,10 +182,11 @@ def test_own_timeout_ends_the_jobs_before_the_handler_goes_on(jobs, start, end, 
         else:
             await step(job, "move", catching, delegate(job, "a"))
         await look(job)
-        raise TimeoutError
+        raise JobFailed
 
     start({"drain": drain, "start": until_aborted}, attempts=1)
-    assert (end()[:2], jobs.list()) == (("failed", "TimeoutError"), [])
+    error = "TimeoutError" if place in ("call", "call before a cleanup") else "JobFailed"
+    assert (end()[:2], jobs.list()) == (("failed", error), [])
 
 
 @on_asyncio

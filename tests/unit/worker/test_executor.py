@@ -34,13 +34,13 @@ def test_stop_keeps_the_job_until_its_thread_has_ended(
     jobs, settings, monkeypatch, caplog, run_step
 ):
     monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
-    looks, real = [], aio._Tasks._vms_with_steps
-    monkeypatch.setattr(aio._Tasks, "_vms_with_steps", lambda self: looks.append(1) or real(self))
+    looks, real = [], loop.Worker._vms_with_work
+    monkeypatch.setattr(loop.Worker, "_vms_with_work", lambda self: looks.append(1) or real(self))
     ticket, states, started = worker.accept(jobs, "vm", "backup"), [], threading.Event()
 
     def step():
         started.set()
-        until(lambda: "stops once the steps and threads for 'vm'" in caplog.text and len(looks) > 5)
+        until(lambda: "stops once the handlers for 'vm'" in caplog.text and len(looks) > 5)
         states.append(worker.outcome(jobs, "vm", ticket).state)
 
     async def serve():
@@ -110,10 +110,11 @@ def test_close_after_a_second_ctrl_c_keeps_the_job_of_a_running_handler(
         started.set()
         may_return.wait(TIMEOUT)
 
-    def interrupt(*_):
+    async def interrupt(threads, _seconds):
+        threads._stopped.set()
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(blocking._Threads, "_join", interrupt)
+    monkeypatch.setattr(blocking._Threads, "stop", interrupt)
     with pytest.raises(KeyboardInterrupt), distjob.connect(settings) as client:
         worker.run(client, {"backup": handler}, stop=started)
     client.close()

@@ -1,4 +1,4 @@
-"""A job of any handler frees its VM only when its work or its rollback has finished."""
+"""A VM is free only if its job is whole, rolled back, or ended by the handler itself."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distjob.worker import aio, blocking, loop, protocol, stop
 from distjob.worker.failures import Failure
 from distjob.worker.replay import Replay
 from support.generated.handlers import Generator
-from support.generated.jobs import INTERRUPTIONS, Job
+from support.generated.jobs import DEPLOYS, INTERRUPTIONS, Job
 from support.generated.oracle import judge, matching_runs
 from support.sessions import LONG_TTL
 from support.workers import APIS, retry
@@ -41,15 +41,15 @@ def check(jobs, settings, monkeypatch):
 
 def check_handler(new_job, seed):
     rng = random.Random(seed)
-    api = rng.choice(APIS)
+    api, kind = rng.choice(APIS), rng.choice(["maintenance", "maintenance", "backup"])
     statements = Generator(rng, api).block()
-    yield check_job(calm := new_job(api, statements, {}), seed)
+    yield check_job(calm := new_job(api, kind, statements, {}), seed)
     for _ in range(5):
         points = rng.choices(range(1, calm.points + 1), k=rng.randint(1, 2))
         events = {point: [rng.choice(INTERRUPTIONS)] for point in points}
         if rng.random() < 0.5:
             events.setdefault(rng.randint(1, max(points)), []).insert(0, "abort")
-        yield check_job(new_job(api, statements, events), seed)
+        yield check_job(new_job(api, kind, statements, events), seed)
 
 
 def check_job(job, seed):
@@ -58,23 +58,31 @@ def check_job(job, seed):
         if verdict != "ended":
             check_retry(job, verdict)
     except AssertionError as error:
-        error.add_note(f"seed {seed!r}, {job.api}\n{pformat(job.statements)}\n{job.log}")
+        error.add_note(
+            f"seed {seed!r}, {job.api}, {job.kind}\n{pformat(job.statements)}\n{job.log}"
+        )
         raise
     return verdict
 
 
 def check_retry(job, verdict):
-    """Repair the cleanups, take the deploy back, and retry the job."""
+    """Repair the failed steps and the early returns, take the deploy back, and retry the job."""
     failed = [name for run in matching_runs(job) for name in run.failed_cleanups]
     job.is_repaired = True
-    if verdict != "failed cleanup":
+    job.has_returned_early = job.was_killed_last = False
+    job.is_work_repaired = verdict == "no rollback"
+    if job.errors.get("new") in (ConnectionError, InterruptedError):  # that step must finish
+        job.added = [DEPLOYS["deploy a step"]]
+    elif verdict not in ("failed cleanup", "no rollback"):
         job.added = []
     retry(job.jobs, job.vm)
     outcome = job.finish()
     if verdict == "failed cleanup":
         assert any(job.errors[name] is None for name in failed), "no cleanup has run again"
     if outcome.state == "given up":
-        assert any(name.startswith("cleanup") for name in job.started), "the retry has failed"
+        assert verdict != "no rollback", "the retry has not finished the work"
+        has_cleanup = any(name.startswith("cleanup") for name in job.started)
+        assert has_cleanup or judge(job, outcome) == "no rollback", "the retry has failed"
         job.jobs.discard(job.vm)
     else:
         judge(job, outcome)
@@ -83,7 +91,13 @@ def check_retry(job, verdict):
 @pytest.mark.second_tier
 def test_disturbed_jobs_end_as_in_plain_python(check):
     verdicts = check(range(25))
-    assert verdicts.keys() >= {"ended", "failed cleanup", "failed check"}
+    assert verdicts.keys() >= {
+        "ended",
+        "failed cleanup",
+        "failed check",
+        "early return",
+        "no rollback",
+    }
     assert verdicts["needless"] <= MAX_NEEDLESS * verdicts.total()
 
 
@@ -104,6 +118,8 @@ def test_many_disturbed_jobs_end_as_in_plain_python(check, part):
         (Replay, "shows_abort", lambda _, is_requested: is_requested, "without a cause"),
         (Failure, "exception", lambda _: JobFailed(), "without a cause|no cleanup has run"),
         (Replay, "note_end_of_handler", lambda *_: None, "has freed its VM"),
+        (Replay, "step_without_rollback", lambda *_: "", "no rollback, but a free VM"),
+        (Replay, "_skipped_before_cleanups", lambda _: [], "has freed its VM"),
         (Replay, "failed_cleanups", lambda *_: [], "failed cleanup has freed"),
         (Replay, "prepare_retry", lambda *_: None, "no cleanup has run again"),
         (Replay, "cleanup_number", lambda *_: 0, "without a cause|half-done"),

@@ -14,14 +14,15 @@ from distjob.worker import replay, results, stop
 from support.workers import TIMEOUT, do, ending, module_for, retry, step
 
 on_asyncio = pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+on_maintenance = pytest.mark.parametrize("kind", ["maintenance"])
 
 
 class Case:
     """An accepted job. Its steps are recorded, and raise the next of their ``errors``."""
 
-    def __init__(self, jobs, start):
-        self.jobs, self.start = jobs, start
-        self.ticket = worker.accept(jobs, "vm", "backup")
+    def __init__(self, jobs, start, kind):
+        self.jobs, self.start, self.kind = jobs, start, kind
+        self.ticket = worker.accept(jobs, "vm", kind)
         self.calls, self.errors, self._is_parked = [], {}, threading.Event()
 
     def step(self, job, name, **options):
@@ -45,12 +46,12 @@ class Case:
             await do(job.wait_abort())
 
     def run_until_parked(self, handler, attempts=2):
-        with self.start({"backup": handler}, attempts=attempts):
+        with self.start({self.kind: handler}, attempts=attempts):
             assert self._is_parked.wait(TIMEOUT)
 
     def run(self, handler, **others):
         """Return the state and the reason with which the job ends."""
-        with self.start({"backup": handler, **others}, attempts=2):
+        with self.start({self.kind: handler, **others}, attempts=2):
             return ending(self.jobs, "vm", self.ticket)[::2]
 
     def retry(self, handler, **others):
@@ -60,9 +61,14 @@ class Case:
 
 
 @pytest.fixture
-def case(jobs, start, monkeypatch):
+def kind():
+    return "backup"
+
+
+@pytest.fixture
+def case(jobs, start, kind, monkeypatch):
     monkeypatch.setattr(stop, "STEP_GRACE", 0.0)
-    return Case(jobs, start)
+    return Case(jobs, start, kind)
 
 
 def given_up(text, why):
@@ -199,15 +205,17 @@ def test_new_check_does_not_roll_back_work_on_which_later_steps_rely(case):
 @pytest.mark.parametrize(
     ("names", "state"),
     [
-        (["stop", "start"], "done"),
-        (["stop", "start", "notify"], "done"),
+        ([], "given up"),
+        (["stop", "start"], "given up"),
+        (["stop", "start", "notify"], "given up"),
+        (["start", "report"], "done"),
         (["log", "stop", "start", "report"], "done"),
         (["stop"], "given up"),
         (["halt", "start", "report"], "given up"),
         (["stop", "change", "start", "report"], "given up"),
     ],
 )
-def test_return_is_believed_if_a_harmless_change_explains_it(case, names, state):
+def test_return_ends_the_job_only_after_its_latest_step(case, names, state):
     async def handler(job, names=("stop", "start", "report")):
         for name in names:
             await case.step(job, name, cleanup=name == "start")
@@ -218,7 +226,7 @@ def test_return_is_believed_if_a_harmless_change_explains_it(case, names, state)
 
 
 @pytest.mark.parametrize("has_new_step", [False, True])
-def test_outcome_and_a_warning_name_the_step_that_a_return_has_missed(case, caplog, has_new_step):
+def test_early_return_keeps_the_vm_until_the_old_handler_is_retried(case, has_new_step):
     async def old(job):
         await case.step(job, "stop")
         await step(job, "change", case.park, job)
@@ -227,13 +235,38 @@ def test_outcome_and_a_warning_name_the_step_that_a_return_has_missed(case, capl
         await case.step(job, "is on" if has_new_step else "stop")
 
     case.run_until_parked(old)
-    reason = "the handler has returned without reaching its step 'change'"
-    assert case.run(new) == ("done", reason)
-    assert f"is done, but {reason}" in caplog.text
-    assert worker.outcome(case.jobs, "vm", case.ticket).public()["reason"] is None
+    why = "the handler has not reached its step 'change'"
+    assert case.run(new) == given_up("the handler has returned early", why)
+    assert case.retry(old) == ("done", None)
 
 
-def test_handler_that_reaches_its_latest_step_gets_no_warning(case, caplog):
+def test_early_return_through_the_interrupted_cleanup_keeps_the_vm(case):
+    async def handler(job):
+        try:
+            if case.calls == ["stop"]:
+                return
+            await case.step(job, "stop")
+        finally:
+            await step(job, "unmount", case.park, job, cleanup=True)
+        await case.step(job, "start")
+
+    case.run_until_parked(handler)
+    why = "the handler has not reached its step 'stop'"
+    assert case.run(handler) == given_up("the handler has returned early", why)
+    assert (case.retry(handler)[0], case.calls) == ("done", ["start"])
+
+
+def test_replay_may_skip_an_earlier_step_whose_effect_it_finds(case):
+    async def handler(job):
+        if not case.calls:
+            await case.step(job, "stop")
+        await step(job, "start", case.park, job)
+
+    case.run_until_parked(handler)
+    assert case.run(handler) == ("done", None)
+
+
+def test_handler_that_reaches_its_latest_step_is_done(case):
     async def handler(job):
         with suppress(JobFailed):
             await case.step(job, "check")
@@ -243,7 +276,6 @@ def test_handler_that_reaches_its_latest_step_gets_no_warning(case, caplog):
     case.errors = {"check": [JobFailed], "start": [OSError]}
     case.run_until_parked(handler)
     assert case.run(handler) == ("done", None)
-    assert "is done, but" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -358,6 +390,122 @@ def test_error_that_does_not_recur_skips_no_marked_cleanup(case):
     case.run_until_parked(handler)
     assert case.run(handler) == given_up("lookup", "the work cannot continue after its cleanup")
     assert case.calls == ["start"]
+
+
+# -- errors without a rollback -----------------------------------------------------------------
+
+
+def not_rolled_back(text, step):
+    return given_up(text, f"the work up to the step {step!r} was not rolled back")
+
+
+@on_maintenance
+@pytest.mark.parametrize("failing", ["lookup", "change"])
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_error_after_a_finished_step_keeps_the_vm_until_a_retry(case, failing, is_aborted):
+    async def handler(job):
+        await step(job, "stop", case.abort if is_aborted else bool, job)
+        case.fail("lookup")
+        await case.step(job, "change")
+        await case.step(job, "start")
+
+    case.errors = {failing: [OSError, OSError]}
+    assert case.run(handler) == not_rolled_back(failing, "stop")
+    assert (case.retry(handler)[0], case.calls) == ("done", ["change", "start"])
+
+
+@on_maintenance
+def test_invalid_result_keeps_the_vm_until_the_repaired_step_is_retried(case):
+    async def handler(job, result):
+        await case.step(job, "stop")
+        await step(job, "change", lambda: result)
+        await case.step(job, "start")
+
+    state, reason = case.run(lambda job: handler(job, object()))
+    assert (state, "is not JSON" in reason) == ("given up", True)
+    assert (case.retry(lambda job: handler(job, None))[0], case.calls) == ("done", ["start"])
+
+
+@on_maintenance
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_cleanup_before_the_error_is_no_rollback(case, has_failed):
+    async def handler(job):
+        with suppress(JobFailed):
+            try:
+                await case.step(job, "stop")
+            finally:
+                await case.cleanup(job, "unmount")
+        case.fail("lookup")
+
+    case.errors = {"stop": [JobFailed] * has_failed, "lookup": [OSError, OSError]}
+    assert case.run(handler) == not_rolled_back("lookup", "unmount")
+
+
+@pytest.mark.parametrize(
+    ("kind", "errors"),
+    [
+        ("maintenance", {"stop": [OSError, OSError]}),
+        ("maintenance", {"change": [JobFailed]}),
+        ("backup", {"change": [OSError, OSError]}),
+        ("snapshot", {"change": [OSError, OSError]}),
+    ],
+    ids=["first step", "JobFailed", "backup", "snapshot"],
+)
+def test_failure_that_needs_no_rollback_frees_the_vm(case, errors):
+    async def handler(job):
+        await case.step(job, "stop")
+        await case.step(job, "change")
+
+    case.errors = {name: list(each) for name, each in errors.items()}
+    assert (case.run(handler), case.jobs.list()) == (("failed", *errors), [])
+
+
+@on_maintenance
+@pytest.mark.parametrize("is_marked", [False, True])
+@pytest.mark.parametrize("end", ["raise", "from error", "from None"])
+def test_finished_rollback_frees_the_vm(case, is_marked, end):
+    async def handler(job):
+        await case.step(job, "read size")
+        try:
+            await case.step(job, "change")
+        except Exception as error:
+            await case.step(job, "undo", cleanup=is_marked)
+            if end == "raise":
+                raise
+            raise RuntimeError("change") from (error if end == "from error" else None)
+
+    case.errors = {"change": [OSError, OSError]}
+    assert (case.run(handler), case.jobs.list()) == (("failed", "change"), [])
+
+
+@pytest.mark.parametrize("errors", [[JobFailed], [OSError, OSError]])
+def test_failed_unmarked_rollback_keeps_the_vm_until_a_retry(case, errors):
+    async def handler(job):
+        try:
+            await case.step(job, "change")
+        except Exception:
+            await case.step(job, "undo change")
+            await case.step(job, "undo stop")
+            raise
+
+    case.errors = {"change": [JobFailed], "undo change": list(errors)}
+    assert case.run(handler) == given_up("undo change", "the cleanup 'undo change' has failed")
+    assert (case.retry(handler), case.calls) == (("failed", "change"), ["undo change", "undo stop"])
+
+
+def test_retry_runs_the_delegated_jobs_of_an_unmarked_rollback_despite_the_abort(case):
+    async def handler(job):
+        try:
+            await step(job, "wait", case.abort, job)
+            raise JobFailed
+        finally:
+            await step(job, "start all", module_for(job).delegate, job, "start", {"guest": None})
+
+    def start(job):
+        return case.step(job, "start")
+
+    assert (case.run(handler, start=start)[0], case.calls) == ("given up", [])
+    assert (case.retry(handler, start=start), case.calls) == (("aborted", "not needed"), ["start"])
 
 
 # -- failed cleanups ---------------------------------------------------------------------------
@@ -510,7 +658,7 @@ def test_cleanup_delegates_after_an_abort_and_again_after_a_retry(case):
     [
         ("", ("aborted", "not needed")),
         ("change", ("aborted", "change")),
-        ("undo", ("failed", "undo")),
+        ("undo", given_up("undo", "the cleanup 'undo' has failed")),
     ],
 )
 def test_abort_hides_no_error_of_an_unmarked_step(case, failing, result):

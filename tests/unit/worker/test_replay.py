@@ -207,20 +207,12 @@ def test_error_after_a_cleanup_that_followed_no_error_breaks_no_rollback(context
     assert replay.broken_rollback(raised(OSError(), context=context)) == ""
 
 
-def test_error_after_an_unmarked_cleanup_breaks_no_rollback():
+def test_error_after_an_unmarked_cleanup_breaks_its_rollback():
     start(replay := resume(), "undo", first := ValueError())
-    assert replay.broken_rollback(raised(OSError(), context=first)) == ""
+    assert replay.broken_rollback(raised(OSError(), context=first)) == "undo"
 
 
-@pytest.mark.parametrize(
-    ("handling", "answers_abort", "ending"),
-    [
-        (None, False, ("abort", "OSError: broken")),
-        (None, True, ("abort", "")),
-        (ValueError(), False, ("fail", "OSError: broken")),
-        (ValueError(), True, ("abort", "OSError: broken")),
-    ],
-)
-def test_aborted_job_fails_only_through_the_own_error_of_a_cleanup(handling, answers_abort, ending):
+@pytest.mark.parametrize(("answers_abort", "text"), [(False, "OSError: broken"), (True, "")])
+def test_aborted_job_reports_only_the_own_error_of_a_step(answers_abort, text):
     replay = resume(aborted={"step"} if answers_abort else set())
-    assert replay.after_abort(fail(replay, "step", OSError("broken"), handling)) == ending
+    assert replay.error_after_abort(fail(replay, "step", OSError("broken"))) == text

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
+import time
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 
@@ -11,11 +14,22 @@ import pytest
 
 import distjob
 from distjob import Acceptance, JobFailed, WrongJob, worker
+from distjob.backend.runtime import run_sync
 from distjob.rules.optional_formats.work_labels import CALL, SOURCE_ID, with_own_labels
 from distjob.testing import outage
 from distjob.worker import attempt, loop, rules
 from support.wait import until
-from support.workers import do, ending, finish, module_for, nothing, running, until_aborted
+from support.workers import (
+    do,
+    ending,
+    finish,
+    in_thread,
+    module_for,
+    nothing,
+    running,
+    step,
+    until_aborted,
+)
 
 WAIT = 30
 
@@ -220,15 +234,50 @@ def test_stop_detaches_the_job_and_uses_no_attempt(jobs, start, handler, caplog)
     assert ending(jobs, "vm", ticket)[0] == "done"
 
 
-def test_job_stays_held_while_its_blocking_handler_ignores_the_stop(jobs, monkeypatch, caplog):
+@pytest.mark.parametrize("place", ["handler", "step in another thread or task"])
+def test_stop_waits_for_a_handler_that_it_cannot_interrupt(jobs, start, monkeypatch, place):
     monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
-    stop, release = threading.Event(), threading.Event()
-    ticket = worker.accept(jobs, "vm", "backup")
-    worker.run(jobs, {"backup": lambda _: stop.set() or release.wait(WAIT)}, stop=stop)
-    assert "have not stopped" in caplog.text
-    assert worker.outcome(jobs, "vm", ticket).state == "running"
+    looks, real = [], loop.Worker._vms_with_work
+    monkeypatch.setattr(loop.Worker, "_vms_with_work", lambda self: looks.append(1) or real(self))
+    started, events = threading.Event(), []
+
+    async def copy(job):
+        started.set()
+        sleep = time.sleep if module_for(job) is worker else asyncio.sleep
+        while len(looks) < 4 and not events:
+            with suppress(asyncio.CancelledError):
+                await do(sleep(0.01))
+        events.append("copied")
+
+    async def leave_a_step(job):
+        if module_for(job) is worker:
+            threading.Thread(target=lambda: run_sync(step(job, "copy", copy, job))).start()
+        else:
+            tasks.append(asyncio.create_task(step(job, "copy", copy, job)))
+        await in_thread(job, started.wait, WAIT)
+
+    tasks = []
+    worker.accept(jobs, "vm", "backup")
+    with start({"backup": copy if place == "handler" else leave_a_step}):
+        assert started.wait(WAIT)
+    events.append("stopped")
+    assert events == ["copied", "stopped"]
+
+
+def test_stop_does_not_wait_for_a_handler_that_has_lost_its_job(jobs, monkeypatch, caplog):
+    monkeypatch.setattr(loop, "STOP_WAIT", 0.01)
+    stop, release, events = threading.Event(), threading.Event(), []
+
+    def hang(job):
+        stop.set()
+        until(lambda: "the worker stops once the handlers for 'vm' have ended" in caplog.text)
+        jobs.evict("vm", [job.ticket])
+        events.append(release.wait(WAIT))
+
+    worker.accept(jobs, "vm", "backup")
+    worker.run(jobs, {"backup": hang}, stop=stop)
+    assert events == []
     release.set()
-    assert ending(jobs, "vm", ticket)[0] == "done"
 
 
 @pytest.mark.second_tier
@@ -438,3 +487,23 @@ def test_later_attempt_follows_its_jobs_with_other_labels_and_keeps_its_progress
     until(lambda: progress() == (2, 3))
     finish(jobs, "c")
     assert (ending(jobs, "host", ticket)[0], targets) == ("done", ["first"] * 3)
+
+
+def test_handler_does_not_see_the_phase_of_its_delegate_call(jobs, start):
+    phases = []
+
+    async def drain(job):
+        phases.append(job.phase)
+        if not job.phase:
+            await do(module_for(job).delegate(job, "save", {"guest": None}))
+            await do(job.set_phase("moved"))
+        phases.append(job.phase)
+
+    start({"save": until_aborted})
+    ticket = worker.accept(jobs, "host", "maintenance")
+    with start({"maintenance": drain}):
+        until(lambda: running(jobs))
+    assert jobs.status("host").long.phase == "delegating save"
+    finish(jobs, "guest")
+    start({"maintenance": drain})
+    assert (ending(jobs, "host", ticket)[0], phases) == ("done", ["", "", "moved"])
