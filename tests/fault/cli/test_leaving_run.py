@@ -6,12 +6,16 @@ The cases are generated. tests/contract/test_leaving_async_jobs.py has those of 
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import signal
 import subprocess
 from typing import NamedTuple
 
 import pytest
 
+from distjob.placement.host import Host
+from support.cli import invoke
 from support.run_command import DISTJOB, RunHarness, wait_for_exit
 
 WORKS = "echo started; exec sleep 60"
@@ -49,17 +53,44 @@ WAYS = {
     "loses distjob run": Way(WORKS, "SIGKILL", BY_DEFAULT),
     "has its background work stopped": Way(OUTLASTS_THE_SCRIPT, "abort", BY_DEFAULT),
 }
+UUID = "11111111-1111-1111-1111-111111111111"
+
+
+class Subject(NamedTuple):
+    arguments: tuple[str, ...]
+    """The arguments that follow the name "vm"."""
+    jobs: list[str]
+    """The VMs that get a job."""
+    reported: list[str]
+    """The VMs for which a job that stays is reported."""
+
+
+SUBJECTS = {
+    "one VM": Subject(("--literal",), ["vm"], ["vm"]),
+    "two VMs": Subject(("vm-2", "--literal"), ["vm", "vm-2"], ["vm", "vm-2"]),
+    "guest": Subject((), [UUID, "vm"], [UUID]),
+}
+
+
+def is_in_gate(way: str, option: str, subject: str) -> bool:
+    if subject == "guest":  # one way for each path to the end of a job, with every option
+        return way in ("succeeds", "fails", "is killed", "loses distjob run")
+    if subject == "two VMs":
+        return (way, option) == ("is killed", "default")
+    return option == "default"
+
+
 CASES = [
     pytest.param(
-        way,
+        WAYS[way],
         option,
-        vms,
-        id=f"{name}-{option}-{len(vms)}",
-        marks=[] if (option, len(vms)) == ("default", 1) else [pytest.mark.third_tier],
+        SUBJECTS[subject],
+        id=f"{way}-{option}-{subject}",
+        marks=[] if is_in_gate(way, option, subject) else [pytest.mark.third_tier],
     )
-    for name, way in WAYS.items()
+    for way in WAYS
     for option in OPTIONS
-    for vms in (("vm",), ("vm", "vm-2"))
+    for subject in SUBJECTS
 ]
 
 
@@ -74,10 +105,12 @@ def stop(harness: RunHarness, process: subprocess.Popen[str], how: str | None) -
         os.kill(process.pid, getattr(signal, how))
 
 
-@pytest.mark.parametrize(("way", "option", "vms"), CASES)
-def test_vms_stay_locked_only_if_the_command_was_cut_short(harness: RunHarness, way, option, vms):
+@pytest.mark.parametrize(("way", "option", "subject"), CASES)
+def test_vms_stay_locked_only_if_the_command_was_cut_short(harness, way, option, subject):
+    with harness.client() as jobs:
+        Host(jobs, "host-a").start(UUID, "vm")
     hold = ("--hold", "0.1") if way.stop == "hold" else ()
-    options = (*vms[1:], "--literal", "--async", "maintenance", *OPTIONS[option], *hold)
+    options = (*subject.arguments, "--async", "maintenance", *OPTIONS[option], *hold)
     process = harness.run("sh", "-c", way.script, options=options)
     stop(harness, process, way.stop)
     _, _, errors = wait_for_exit(process)
@@ -85,9 +118,14 @@ def test_vms_stay_locked_only_if_the_command_was_cut_short(harness: RunHarness, 
     stays = option in way.keeps
     with harness.client() as jobs:
         harness.until(lambda: not any(job.alive and not job.left for job in holders(jobs)))
-        assert sorted(orphan.vm for orphan in jobs.orphans()) == (list(vms) if stays else [])
-    if way.stop != "SIGKILL":
-        assert errors.count("you have checked the VM") == len(vms) * stays
+        assert sorted(orphan.vm for orphan in jobs.orphans()) == (subject.jobs if stays else [])
+        if way.stop == "SIGKILL":
+            return
+        advice = re.findall(r"you have checked the VM, run distjob (.*)", errors)
+        assert [shlex.split(line)[1] for line in advice] == (subject.reported if stays else [])
+        for line in advice:
+            assert invoke("--config", str(harness.config), *shlex.split(line)).exit_code == 0
+        assert [job for job in holders(jobs) if job.left] == []
 
 
 def holders(jobs):

@@ -64,6 +64,15 @@ def test_adopt_ends_a_hold_by_name_on_both_name_and_uuid(client: Client, host: H
     assert busy(client) == []
 
 
+@pytest.mark.second_tier
+@pytest.mark.parametrize("command", [["false"], ["sh", "-c", "kill -KILL $$"]], ids=str)
+def test_failed_adopt_keeps_name_and_uuid_locked_until_one_discard(client, host, command) -> None:
+    invoke("hold", "web-1", "--reason", "new disk")
+    assert process("adopt", "web-1", "maintenance", "--", *command, capture_output=True).returncode
+    assert busy(client) == [UUID, "web-1"]
+    assert (invoke("discard", "web-1").exit_code, busy(client)) == (0, [])
+
+
 TWIN_IS_UNREACHABLE = f"""
 import sys
 from distjob import BackendUnavailable, Client
@@ -168,10 +177,21 @@ def test_run_holds_name_and_uuid_and_describes_the_names_as_given(client, host) 
 
 
 @pytest.mark.second_tier
-@pytest.mark.parametrize(("script", "left"), [("true", []), ("kill -KILL $$", [UUID])])
-def test_run_leaves_an_orphan_only_on_the_uuid(client, host, script, left) -> None:
-    arguments = ("web-1", "--async", "migration-out", "--", "sh", "-c", script)
-    assert process("run", *arguments, capture_output=True).returncode == (137 if left else 0)
+@pytest.mark.parametrize(
+    ("options", "script", "code", "left"),
+    [
+        ("--async migration-out", "true", 0, []),
+        ("--async migration-out", "kill -KILL $$", 137, [UUID]),
+        ("--async migration-out", "exit 1", 1, [UUID]),
+        ("--async migration-out", "exit 127", 127, []),
+        ("--async migration-out --on-owner-loss orphan", "exit 1", 1, [UUID]),
+        ("--async migration-out --on-owner-loss release", "exit 1", 1, []),
+        ("--job modify", "kill -KILL $$", 137, []),
+    ],
+)
+def test_run_leaves_an_orphan_only_on_the_uuid(client, host, options, script, code, left) -> None:
+    arguments = ("web-1", *options.split(), "--", "sh", "-c", script)
+    assert process("run", *arguments, capture_output=True).returncode == code
     assert busy(client) == left
 
 
