@@ -70,6 +70,7 @@ def start(folder, tmp_path):
     assert not any(process.returncode for process in processes)
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize(("umask", "mode"), [(0o000, 0o664), (0o007, 0o660), (0o077, 0o600)])
 def test_all_files_follow_the_umask(tmp_path, umask, mode):
     before = os.umask(umask)
@@ -85,6 +86,7 @@ def test_all_files_follow_the_umask(tmp_path, umask, mode):
 
 
 @needs_root
+@pytest.mark.second_tier
 @pytest.mark.parametrize("setgid", [True, False])
 def test_two_users_of_a_group_hold_jobs_at_the_same_time(folder, start, setgid):
     if not setgid:  # Only the two files have the group, and new files get that of their creator.

@@ -1,6 +1,7 @@
 """Invariant: after one damage to a guard's file, a stale fence is refused or the damage reported.
 
 The cases combine what the file holds with where it is damaged: one row, one bit or one page.
+A file of an older format is converted when it is first opened, before or after the damage.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ import itertools
 import random
 import sqlite3
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from distjob import Fence, RecordError, StaleToken, fencing
+from distjob.rules.jobs import Slot
 from support.guards import Guard, granted
 
 PAGE = 4096
@@ -56,6 +59,8 @@ FORMATS = {
     "0.3.0": ("instr(vm, x'ff')", 0),
 }
 """For each format of the file, the rows that it lacks, and its ``user_version``."""
+OLDER_FORMATS = [release for release in FORMATS if release != "current"]
+NAMES = ("a", "name", "größe")
 
 
 def store_as(path: Path, release: str) -> None:
@@ -85,6 +90,97 @@ def test_no_damaged_row_admits_a_stale_fence(path: Path, history, release) -> No
                     guard.admit("name", fence)
             assert guard.highest("name", "sync") >= highest
             execute(path, "REPLACE INTO marks VALUES (?, 'sync', ?)", key, token)
+
+
+def rows_of(path: Path) -> list[tuple]:
+    return execute(path, "SELECT * FROM marks")
+
+
+@each_history
+@pytest.mark.parametrize("release", OLDER_FORMATS)
+def test_first_open_stores_the_marks_as_a_new_file_has_them(path: Path, history, release) -> None:
+    def admit_all(file: Path, kinds: Sequence[str | None]) -> None:
+        with Guard(file) as guard:
+            for name, (kind, base) in itertools.product(NAMES, zip(kinds, (10, 20), strict=False)):
+                floors = base + 3, base + 2, base + 1
+                guard.admit(name, Fence((Slot.SYNC,), *floors, kind, kind and name))
+
+    admit_all(path, history)
+    store_as(path, release)
+    Guard(path).close()
+    # The oldest format does not know the kind of a mark, so the mark counts for both.
+    admit_all(
+        new := path.with_name("new.db"), [None] * len(history) if release == "0.3.0" else history
+    )
+    assert rows_of(path) == rows_of(new)
+
+
+@each_history
+def test_no_row_that_is_damaged_before_the_first_open_admits_a_stale_fence(
+    path: Path, history
+) -> None:
+    """The format of 0.10.0 has a second copy only of a name's higher mark."""
+    with Guard(path) as guard:
+        admit_history(guard, history)
+    store_as(path, "0.10.0")
+    content, stale = (
+        path.read_bytes(),
+        [granted(84 if len(history) == 1 else 118, history[-1], "name")],
+    )
+    keys = execute(path, "SELECT DISTINCT vm FROM marks")
+    for (key,), damaged in itertools.product(keys, (None, 1)):
+        path.write_bytes(content)
+        execute(path, "DELETE FROM marks WHERE vm = ? AND slot = 'sync'", key)
+        if damaged:
+            execute(path, "INSERT INTO marks VALUES (?, 'sync', ?)", key, damaged)
+        assert not is_reported(path, stale)
+
+
+@pytest.mark.parametrize("size", ["small", "large"])
+@pytest.mark.parametrize("release", OLDER_FORMATS)
+def test_first_open_reports_damage_that_hides_a_mark(path: Path, monkeypatch, size, release):
+    with Guard(path) as guard:
+        admit_history(guard, ["vm"])
+    store_as(path, release)
+    if size == "large":
+        monkeypatch.setattr(fencing, "_MAX_SMALL_PAGES", 0)
+    path.write_bytes(damage(path.read_bytes(), 1, "fewer rows"))
+    for _ in range(2):  # the first attempt must not leave a file that passes for converted
+        with pytest.raises(RecordError):
+            Guard(path).close()
+
+
+@pytest.mark.parametrize("release", OLDER_FORMATS)
+def test_first_open_that_fails_at_any_write_leaves_the_file_unconverted(
+    path: Path, monkeypatch, release
+) -> None:
+    class Failing(sqlite3.Connection):
+        def execute(self, statement, *values):
+            if statement.startswith(("INSERT", "PRAGMA user_version =")):
+                count_write()
+            return super().execute(statement, *values)
+
+        def executemany(self, *arguments):
+            count_write()
+            return super().executemany(*arguments)
+
+    def count_write() -> None:
+        if next(writes) == failing_write:
+            raise KeyboardInterrupt
+
+    with Guard(path) as guard:
+        for name in NAMES:
+            guard.admit(name, granted(7, "vm", name))
+    store_as(path, release)
+    before = rows_of(path), execute(path, "PRAGMA user_version")
+    for failing_write in itertools.count():
+        writes = itertools.count()
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+            patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Failing))
+            Guard(path).close()
+            break
+        assert (rows_of(path), execute(path, "PRAGMA user_version")) == before, failing_write
+    assert failing_write > len(NAMES)
 
 
 @each_history
