@@ -32,6 +32,7 @@ from typing import Any, Generic, cast
 
 from msgspec.structs import replace
 
+from distjob._util.validation import canonical_uuid
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -88,6 +89,8 @@ from distjob.protocol.state.extension import Failure
 from distjob.protocol.update import update_record, update_with_any_session
 from distjob.protocol.wait import Supervisor
 from distjob.rules.keys import Key
+from distjob.rules.labels import decode_labels
+from distjob.rules.optional_formats.work_labels import TWIN
 from distjob.rules.queue import Record
 from distjob.rules.ticket import Ticket, Verdict
 from distjob.rules.vm import VM
@@ -455,12 +458,8 @@ class _BeginCall(_Call[R]):
             if ids := tuple((job.key.name, job.ticket.id) for _, job in async_jobs):
                 yield from self.bind_permits(ids)
             for runner, job in async_jobs:
-                # `distjob run` begins a job that may orphan together with a twin that may not.
-                joint = any(
-                    not (job.may_orphan and other.is_async and not other.may_orphan)
-                    for _, other in self.jobs
-                    if other is not job
-                )
+                others = (other for _, other in self.jobs if other is not job)
+                joint = not all(_is_second_name(other, job.key.name) for other in others)
                 binding = Binding(job.ticket.id, names, joint=joint)
                 link = partial(bind_job, ticket_id=job.ticket.id, binding=binding)
                 yield runner, _change(runner.state, job, link, self.deadline)
@@ -741,6 +740,14 @@ class _PermitWait(_Wait):
 def _move_to_front(ticket_id: str, wall: float, record: Record) -> tuple[Record, None]:
     queue = tuple(sorted(record.queue, key=lambda ticket: ticket.id != ticket_id))
     return record if queue == record.queue else replace(record, queue=queue).promote(wall), None
+
+
+def _is_second_name(job: HeldJob, vm: str) -> bool:
+    """Return whether ``job`` only locks another name of the guest with the UUID ``vm``.
+
+    ``distjob run NAME`` begins both jobs. Their permits pass to the adopter of the UUID's job.
+    """
+    return canonical_uuid(vm) == vm and decode_labels(job.ticket.more).get(TWIN) == vm
 
 
 def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:

@@ -183,11 +183,13 @@ def test_permit_stays_taken_until_the_job_without_an_owner_ends(
         assert (code, "Its permits in 'b' stay taken" in err) == (1, True)
         assert wait_for_exit(start(harness, "adopt", "vm", "backup", "--", "false"))[0] == 1
         assert [permit.left for permit in client.resource("b").holders] == ["detached"]
-        assert len(invoke("ls", "--orphans", "--no-header").stdout.splitlines()) == 1
+        orphans = invoke("ls", "--orphans", "--no-header").stdout.splitlines()
+        assert [line.split("\t")[0] for line in orphans] == [*[UUID] * guest, "vm"]
         assert wait_for_exit(start(harness, *end))[0] == 0
         assert (client.list(), client.resources()) == ([], [])
 
 
+@pytest.mark.second_tier
 @pytest.mark.parametrize("guest", [False, True], ids=["plain name", "guest's name"])
 def test_adopted_command_is_stopped_if_its_permit_is_evicted(
     harness: RunHarness, guest: bool
