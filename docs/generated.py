@@ -15,6 +15,7 @@ import click
 from distjob.cli.app import cli
 from distjob.config import backends, json_schema
 from distjob.config.build import FILE_SUFFIX
+from distjob.config.schema import _QUOTED
 
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
@@ -89,8 +90,10 @@ def _rows(prefix: str, section: Schema, definitions: Schema) -> Iterator[str]:
 
 
 def _forms(schema: Schema, definitions: Schema) -> Iterator[Schema]:
-    """Yield the alternatives of ``schema``, without null, variables and durations with units."""
+    """Yield the alternatives of ``schema``, without null, variables and other spellings."""
     if schema in (_VARIABLE, _DURATION, {"type": "null"}):
+        return
+    if schema.get("pattern") in _QUOTED.values():  # a number or a boolean in quotes
         return
     if "$ref" in schema:
         yield definitions[schema["$ref"].rpartition("/")[2]]
