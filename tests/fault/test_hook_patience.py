@@ -21,7 +21,7 @@ from distjob.hypervisor.outage import OutageMemory, ask
 from distjob.hypervisor.settings import HostSettings, read_variables
 from distjob.placement.host import Host
 from support.fixtures.hosts import HOOK
-from support.fixtures.stores import plain_settings_of, settings_of
+from support.fixtures.stores import create_namespace, plain_settings_of, settings_of
 from support.names import NAME, FakeResolver
 from support.servers.plan import process_plan
 from support.servers.redis_one import redis_process
@@ -83,6 +83,7 @@ def test_start_waits_for_a_redis_that_is_loading(tmp_path) -> None:
         server.wait_until_ready()
         with redis.Redis.from_url(server.url, protocol=2) as admin:
             admin.mset({str(number): os.urandom(2048) for number in range(2000)})
+            create_namespace(server.url)
             admin.save()
         server.kill()
         server.machine.start()

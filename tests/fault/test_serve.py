@@ -242,7 +242,11 @@ def test_signal_during_the_start_or_the_exit_prints_nothing(
 def test_startup_errors_give_a_message_and_an_exit_code(tmp_path: Path) -> None:
     def run_command(*options: str) -> tuple[int, str]:
         result = subprocess.run(
-            [*DISTJOB, "serve", *options], check=False, capture_output=True, text=True, timeout=60
+            [*DISTJOB, "serve", "--store", f"sqlite:///{tmp_path}/jobs.db", *options],
+            check=False,
+            capture_output=True,
+            text=True,
+            timeout=60,
         )
         return result.returncode, result.stderr
 

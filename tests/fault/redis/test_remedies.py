@@ -11,6 +11,7 @@ import redis
 import distjob
 from support.backends.redis import shipped_acl, shipped_rules
 from support.cli import invoke
+from support.fixtures.stores import create_namespace
 from support.production import blocks_of, shell
 from support.servers import DEPLOY
 from support.servers.plan import process_plan
@@ -54,7 +55,7 @@ def doctor(tmp_path):
 
     def doctor(section, *, notes=False):
         file = tmp_path / "distjob.yaml"
-        file.write_text(json.dumps({"redis": section, "disposable": True}))
+        file.write_text(json.dumps(create_namespace({"redis": section})))
         result = invoke("doctor", "--strict", "--json", "--config", str(file))
         findings = json.loads(result.stdout)["findings"]
         objections = [found for found in findings if found["level"] != "ok"]
@@ -97,6 +98,7 @@ def restart(*servers):
 
 
 def hold(server):
+    create_namespace({"redis": as_user(server)})
     assert invoke("hold", "vm", "--reason", "x", "--store", as_user(server)["url"]).exit_code == 0
 
 
