@@ -76,6 +76,7 @@ NO_RECIPES = [
     NoRecipe("docs/howto/services.md", "def main", ONE_STEP),
     NoRecipe("docs/howto/sql-guard.md", "def add_memory", "its work is one transaction"),
     NoRecipe("docs/howto/testing.md", "test_busy_vm", A_TEST),
+    NoRecipe("docs/howto/testing.md", "def test_command_sees", A_TEST),
     NoRecipe("docs/howto/testing.md", "test_service_uses", A_TEST),
     NoRecipe("docs/howto/testing.md", "test_on_asyncio", A_TEST),
     NoRecipe("docs/howto/testing.md", "test_backup_is_adopted", A_TEST),
