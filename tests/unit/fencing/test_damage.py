@@ -130,7 +130,7 @@ def test_no_row_that_is_damaged_before_the_first_open_admits_a_stale_fence(
     keys = execute(path, "SELECT DISTINCT vm FROM marks")
     for (key,), damaged in itertools.product(keys, (None, 1)):
         path.write_bytes(content)
-        execute(path, "DELETE FROM marks WHERE vm = ? AND slot = 'sync'", key)
+        execute(path, "DELETE FROM marks WHERE vm = ?", key)
         if damaged:
             execute(path, "INSERT INTO marks VALUES (?, 'sync', ?)", key, damaged)
         assert not is_reported(path, stale)
