@@ -70,8 +70,8 @@ def numbers_checked_only_before_the_commit(patch: Mutation) -> None:
         finally:
             del numbers[id(state)]
 
-    def look_up_and_check(state, operation):
-        record, entry = yield from look_up(state, operation)
+    def look_up_and_check(state, operation, has_job):
+        record, entry = yield from look_up(state, operation, has_job)
         job, number = operation.job_in(record), numbers.get(id(state))
         reservation = job and reservation_of(job.more)
         if reservation and number is not None and is_late(number, reservation):
