@@ -192,12 +192,13 @@ def test_worker_continues_the_recorded_jobs_and_repeats_no_finished_one(accepted
     handlers = dict.fromkeys(("backup", "save", "dump"), handle)
     with distjob.connect(settings) as client:
         assert len(client.resource("backups").holders) == 2
+        assert client.status("parent").long.phase == "delegating save"  # not the handler's own
         with Worker(api, settings, handlers):
             for vm in ("waiting", "running", "parent", *CHILDREN):
                 assert worker.outcome(client, vm, outcomes[vm]["ticket"], wait=60).state == "done"
         assert ([one.vm for one in client.list()], client.resources()) == (["given up"], [])
     assert sorted(handled) == [
-        ("parent", "delegating save", 2, {"pool": "cold"}),
+        ("parent", "", 2, {"pool": "cold"}),
         ("running", "copying", 2, {"pool": "cold"}),
         ("running child", "copying", 2, {"target": "b"}),
         ("waiting", "", 1, {"pool": "cold"}),
