@@ -18,6 +18,7 @@ import distjob
 from distjob.testing.tcp_proxy import Proxy
 from support.cli import invoke
 from support.fixtures.hosts import HookedHost
+from support.fixtures.stores import create_namespace
 from support.libvirt_campaign.migration import FULL_SPEED, Interruption, migrate
 from support.lock_driver import Fleet, finish_reboot, has_rebooted, started_fleet
 from support.servers import require_libvirt
@@ -231,12 +232,12 @@ def started_lab(redis: RedisServer) -> Iterator[Lab]:
     with ExitStack() as stack:
         fleet = stack.enter_context(started_fleet(2))
         link = stack.enter_context(Proxy((redis.host, redis.port)))
-        common = {"namespace": f"driver-{link.port}", "session": {"ttl": 120}, "disposable": True}
+        common = {"namespace": f"driver-{link.port}", "session": {"ttl": 120}}
         store = common | {
             "redis": {"url": f"redis://127.0.0.1:{link.port}"},
             "backend": "redis",
         }
-        direct = store | {"redis": {"url": f"redis://{redis.address}"}, "disposable": True}
+        direct = create_namespace(store | {"redis": {"url": f"redis://{redis.address}"}})
         client = stack.enter_context(distjob.connect(direct))
         fleet.use_store(store)
         yield Lab(fleet, link, store, client)
