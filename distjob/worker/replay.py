@@ -84,11 +84,7 @@ class Replay:
     def _missed(self) -> list[str]:
         """Return the steps that this attempt must reach before it can end the job."""
         stored = self.stored
-        # The later steps have started while the first was missed, as when a deploy adds a check.
-        # Once such a step has ended, a retry with the old handler may omit it.
-        added = (stored.ended.keys() - stored.cleanups.keys()) & {*stored.latest[1:]}
-        latest = [name for name in stored.latest if name not in added]
-        required = [*stored.failed_cleanups, *stored.after_failed_cleanup, *latest]
+        required = [*stored.failed_cleanups, *stored.after_failed_cleanup, *stored.latest]
         return [name for name in dict.fromkeys(required) if name not in self._reached]
 
     # -- what the handler sees (rule 3) --------------------------------------------------------
@@ -240,6 +236,14 @@ class Replay:
         stored, caller = self.stored, self._reached[name]
         if caller.handling is not None:
             stored.cleanups.setdefault(name, Failure.of(caller.handling))
+        elif later := self._overtaken_by(name):
+            self.difference = f"the handler has not reached its step {later!r}"
+            refusal = BadRequest(
+                f"the step {name!r} was not started again, because an attempt has skipped it, and"
+                f" has gone on to {later!r}; check the VM, and discard the job"
+            )
+            self.refuse(refusal)
+            raise refusal
         elif failure := self._reason_not_to_start(name):
             self._substitutes.append(error := self._exception(failure))
             raise error
@@ -284,6 +288,17 @@ class Replay:
             )
         return None
 
+    def _overtaken_by(self, name: str) -> str:
+        """Return a step that has started while ``name`` was missed, and that comes after it."""
+        latest = self.stored.latest
+        if name not in latest:
+            return ""
+        # An operator's retry repeats a failed cleanup, even after the outer cleanups.
+        if self._reached[name].is_marked or name in self.stored.cleanups:
+            return ""
+        started_since = latest[latest.index(name) + 1 :]
+        return next((each for each in started_since if each not in self._reached), "")
+
     def _reason_not_to_insert(self, name: str) -> Failure | None:
         """Return why new work must not run before steps that have already started, or None."""
         stored = self.stored
@@ -320,8 +335,13 @@ class Replay:
         """Note that a step has ended."""
         stored = self.stored
         stored.ended[name] = result
-        if isinstance(result, Failure) and self._reached[name].is_cleanup:
+        if isinstance(result, str):
+            return
+        if self._reached[name].is_cleanup:
             stored.failed_cleanups.append(name)
+        # A check that a deploy has added has failed. A retry with the old handler may omit it.
+        elif self._started == [name] and len(stored.latest) > 1:
+            stored.latest = self._missed()
 
     def note_unfinished(self, name: str, error: BaseException) -> None:
         """Note that a step has raised an error that is not its result."""
@@ -397,9 +417,12 @@ class Replay:
 
     def step_without_rollback(self, error: BaseException) -> str:
         """Return the latest step that has ended, unless a cleanup has followed ``error``."""
+        causes = list(rules.causes(error))  # the rollback may end with another error
+        if any(_is_among(caller.handling, causes) for caller in self._reached.values()):
+            return ""
+        # A marked cleanup can run where it does not see the error, which is stored before it.
         last = next(reversed(self._reached.values()), None)
-        # An error is stored before its cleanup starts. The rollback may end with another error.
-        if last and last.is_cleanup and any(map(self.is_stored, rules.causes(error))):
+        if last and last.is_marked and self.is_stored(error):
             return ""
         return next(reversed(self.stored.ended), "")
 

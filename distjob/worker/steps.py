@@ -17,6 +17,7 @@ up, and says why. A worker cannot know whether a rollback undoes enough. These a
    request shows from the check that first saw it, or once the replay has caught up.
 4. An attempt that has missed the latest started step, or whose cleanup was refused, cannot end the
    job, even if the handler returns. Neither can a return that skips the step before a ``finally``.
+   A missed step does not start again once the steps after it have started.
 5. A job that would end through the error of a cleanup is given up, and a retry runs that step
    again. An abort does not apply to a marked cleanup's delegated jobs, and hides no step's error.
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.

@@ -9,6 +9,8 @@ from distjob import JobFailed
 
 WORK = {"succeeds": 10, "fails": 2, "is down": 2, "is down once": 2, "polls": 2, "delegates": 1}
 CLEANUP = {"succeeds": 10, "fails": 1, "is down": 1, "is down once": 2, "delegates": 3}
+WITH_EFFECT = {"succeeds": 10, "is down": 2, "is down once": 2}
+"""The work whose effect a handler can find. A reply can be lost, but `JobFailed` is a refusal."""
 CALLERS = {"handler": 8, "shield": 1, "task": 1}
 
 
@@ -39,7 +41,18 @@ class EarlyReturn:
     step: Step
 
     async def run(self, runtime):
-        return runtime.finds_effect_of(self.step) or await self.step.run(runtime)
+        return runtime.finds_effect_of(self.step, is_lasting=True) or await self.step.run(runtime)
+
+
+@dataclass
+class Skip:
+    """Stands for ``if the guest is on: stop it``. The next step starts the guest again."""
+
+    step: Step
+
+    async def run(self, runtime):
+        if not runtime.finds_effect_of(self.step, is_lasting=False):
+            await self.step.run(runtime)
 
 
 @dataclass
@@ -125,14 +138,14 @@ class Generator:
         return [self._statement(depth) for _ in range(self._rng.randint(1, 2) + (depth == 0))]
 
     def _statement(self, depth):
-        kinds = {Step: 5, EarlyReturn: 1, AbortCheck: 3, Timeout: self._api == "asyncio"}
+        kinds = {Step: 5, EarlyReturn: 1, Skip: 1, AbortCheck: 3, Timeout: self._api == "asyncio"}
         if depth < 2:
             kinds |= {Finally: 3, Rollback: 3, Fallback: 2}
         kind = self._pick(kinds)
         if kind is Step:
             return self._step(self._pick(WORK), caller=self._pick(CALLERS))
-        if kind is EarlyReturn:
-            return EarlyReturn(self._step(self._pick(WORK)))
+        if kind in (EarlyReturn, Skip):
+            return kind(self._step(self._pick(WITH_EFFECT)))
         if kind is AbortCheck:
             return AbortCheck(waits=self._rng.random() < 0.5)
         if kind is Timeout:

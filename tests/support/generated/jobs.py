@@ -32,7 +32,7 @@ class Job:
         """The names of the steps in the order of their calls, and the last error of each."""
         self.added = []
         self.is_aborted = self.is_repaired = self.was_killed_last = False
-        self.has_returned_early = self.is_work_repaired = False
+        self.has_skipped_work = self.is_work_repaired = False
         self.worker_request = None
 
     def finish(self):
@@ -79,12 +79,12 @@ class Attempt:
         await self._point()
         return await do(self._lease.wait_abort(0)) if waits else self._lease.abort_requested
 
-    def finds_effect_of(self, one):
+    def finds_effect_of(self, one, *, is_lasting):
         job = self._job
-        if job.is_repaired or one.name not in job.started:
+        if job.is_repaired or one.name not in (job.started if is_lasting else job.started[-1:]):
             return False
-        job.has_returned_early = True
-        job.log.append("return")
+        job.has_skipped_work = True
+        job.log.append(f"finds {one.name}")
         return True
 
     async def step(self, one):

@@ -41,7 +41,7 @@ class PlainRun:
                 self.failed_cleanups.append(str(error))
             error = error.__context__
 
-    def finds_effect_of(self, _step):
+    def finds_effect_of(self, _step, **_):
         return False
 
     async def is_aborted(self, _waits):
@@ -66,8 +66,19 @@ def plain_runs(job):
             return
 
 
+def steps_of(job):
+    """Return the steps in the order of their first calls, and each harmful repetition."""
+    steps = []
+    for name in (each for each in job.started if each != "new"):
+        # The step that has overtaken a skipped one has refused its work, like a deploy's check.
+        follows_refusal = steps[-2:-1] == [name] and job.errors[steps[-1]] is JobFailed
+        if not (steps[-1:] == [name] or (job.has_skipped_work and follows_refusal)):
+            steps.append(name)
+    return steps
+
+
 def matching_runs(job):
-    steps = [name for name, _ in itertools.groupby(n for n in job.started if n != "new")]
+    steps = steps_of(job)
     if job.is_repaired:  # a cleanup that is retried can run after a later one
         return [run for run in plain_runs(job) if set(run.steps) == set(steps)]
     return [run for run in plain_runs(job) if run.steps == steps]
@@ -86,7 +97,7 @@ def judge(job, outcome):
         return "ended"
     if job.was_killed_last:
         return "killed"
-    if job.has_returned_early:
+    if job.has_skipped_work:
         return "early return"
     if job.added and re.search("its (step|cleanup)", outcome.reason):
         return "failed check" if job.added[0].behaviour == "fails" else "needless"

@@ -68,10 +68,10 @@ def check_job(job, seed):
 def check_retry(job, verdict):
     """Repair the failed steps and the early returns, take the deploy back, and retry the job."""
     failed = [name for run in matching_runs(job) for name in run.failed_cleanups]
-    job.is_repaired = True
-    job.has_returned_early = job.was_killed_last = False
+    has_skipped, job.is_repaired = job.has_skipped_work, True
+    job.has_skipped_work = job.was_killed_last = False
     job.is_work_repaired = verdict == "no rollback"
-    if job.errors.get("new") in (ConnectionError, InterruptedError):  # that step must finish
+    if job.errors.get("new", JobFailed) is not JobFailed:  # only a failed check may be removed
         job.added = [DEPLOYS["deploy a step"]]
     elif verdict not in ("failed cleanup", "no rollback"):
         job.added = []
@@ -82,7 +82,9 @@ def check_retry(job, verdict):
     if outcome.state == "given up":
         assert verdict != "no rollback", "the retry has not finished the work"
         has_cleanup = any(name.startswith("cleanup") for name in job.started)
-        assert has_cleanup or judge(job, outcome) == "no rollback", "the retry has failed"
+        was_overtaken = has_skipped and re.search("has skipped it|not rolled back", outcome.reason)
+        is_explained = has_cleanup or was_overtaken or judge(job, outcome) == "no rollback"
+        assert is_explained, "the retry has failed"
         job.jobs.discard(job.vm)
     else:
         judge(job, outcome)
@@ -120,6 +122,7 @@ def test_many_disturbed_jobs_end_as_in_plain_python(check, part):
         (Replay, "note_end_of_handler", lambda *_: None, "has freed its VM"),
         (Replay, "step_without_rollback", lambda *_: "", "no rollback, but a free VM"),
         (Replay, "_skipped_before_cleanups", lambda _: [], "has freed its VM"),
+        (Replay, "_overtaken_by", lambda *_: "", "has freed its VM"),
         (Replay, "failed_cleanups", lambda *_: [], "failed cleanup has freed"),
         (Replay, "prepare_retry", lambda *_: None, "no cleanup has run again"),
         (Replay, "cleanup_number", lambda *_: 0, "without a cause|half-done"),

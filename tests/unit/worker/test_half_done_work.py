@@ -226,7 +226,7 @@ def test_return_ends_the_job_only_after_its_latest_step(case, names, state):
 
 
 @pytest.mark.parametrize("has_new_step", [False, True])
-def test_early_return_keeps_the_vm_until_the_old_handler_is_retried(case, has_new_step):
+def test_early_return_keeps_the_vm_until_a_repaired_handler_is_retried(case, has_new_step):
     async def old(job):
         await case.step(job, "stop")
         await step(job, "change", case.park, job)
@@ -234,10 +234,34 @@ def test_early_return_keeps_the_vm_until_the_old_handler_is_retried(case, has_ne
     async def new(job):
         await case.step(job, "is on" if has_new_step else "stop")
 
+    async def repaired(job):
+        if has_new_step:
+            await case.step(job, "is on")
+        await old(job)
+
     case.run_until_parked(old)
     why = "the handler has not reached its step 'change'"
     assert case.run(new) == given_up("the handler has returned early", why)
-    assert case.retry(old) == ("done", None)
+    assert case.retry(repaired) == ("done", None)
+
+
+@pytest.mark.parametrize("has_rollback", [False, True])
+def test_skipped_step_does_not_run_after_the_steps_that_follow_it(case, has_rollback):
+    async def handler(job):
+        try:
+            if case.calls[-1:] != ["stop"]:  # the guest is on
+                await case.step(job, "stop")
+            await case.step(job, "start")
+        except Exception:
+            if has_rollback:
+                await case.cleanup(job, "undo")
+            raise
+
+    case.errors = {"stop": [OSError]}
+    assert (case.run(handler)[0], case.calls) == ("given up", ["stop", "start"])
+    state, reason = case.retry(handler)
+    assert (state, case.calls) == ("given up", [])
+    assert "an attempt has skipped it, and has gone on to 'start'" in reason
 
 
 def test_early_return_through_the_interrupted_cleanup_keeps_the_vm(case):
@@ -412,6 +436,37 @@ def test_error_after_a_finished_step_keeps_the_vm_until_a_retry(case, failing, i
     case.errors = {failing: [OSError, OSError]}
     assert case.run(handler) == not_rolled_back(failing, "stop")
     assert (case.retry(handler)[0], case.calls) == ("done", ["change", "start"])
+
+
+@on_maintenance
+@pytest.mark.parametrize(("has_stopped", "state"), [(False, "aborted"), (True, "given up")])
+def test_abort_of_a_wait_after_a_finished_step_keeps_the_vm(case, other, has_stopped, state):
+    async def handler(job):
+        if has_stopped:
+            await case.step(job, "stop")
+        await case.abort(job)
+        await do(job.add_limits({"pool": 1}, wait=TIMEOUT))
+
+    with other.acquire("pool", limit=1):
+        assert case.run(handler)[0] == state
+
+
+@on_maintenance
+@pytest.mark.parametrize("is_in_except", [False, True])
+def test_rollback_counts_although_the_error_is_raised_later(case, is_in_except):
+    async def handler(job):
+        await case.step(job, "stop")
+        try:
+            await case.step(job, "change")
+        except OSError as raised:
+            error = raised
+            if is_in_except:
+                await case.cleanup(job, "undo")
+        await (case.step(job, "report") if is_in_except else case.cleanup(job, "undo"))
+        raise error
+
+    case.errors = {"change": [OSError, OSError]}
+    assert (case.run(handler), case.jobs.list()) == (("failed", "change"), [])
 
 
 @on_maintenance

@@ -138,8 +138,11 @@ def test_step_starts_after_a_replayed_step_of_another_task():
     start(replay, "b")
 
 
-def test_started_step_continues_before_a_step_of_another_task():
-    replay = resume("b", ended={"b": DONE}, possible_cleanups={"b"}, latest=["a", "b"])
+def test_missed_step_continues_only_after_the_steps_that_have_started_since():
+    stored = {"ended": {"b": DONE}, "latest": ["a", "b"]}
+    with pytest.raises(BadRequest, match="has gone on to 'b'"):
+        start(resume("b", **stored), "a")
+    reach(replay := resume("b", **stored), "b")
     start(replay, "a")
 
 
