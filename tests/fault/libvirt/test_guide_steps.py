@@ -383,9 +383,15 @@ def test_abort_request_during_a_resize_does_not_leave_the_guest_off(site):
 @pytest.mark.parametrize("error", [distjob.JobFailed, ConnectionError])
 def test_resize_that_fails_at_any_step_leaves_the_guest_as_before(site, error):
     before = (resize := Resize(site)).state()
-    for step in resize.steps:
+    for step in (step for step in resize.steps if step != "read size"):
         assert resize.run(Broken(error, step)) == ("failed", error.__name__, step)
         assert resize.state() == before
+    # This step precedes the rollback's block, and no worker knows that "check" changes nothing.
+    state = resize.run(Broken(error, "read size"))[0]
+    assert resize.state() == before
+    assert state == ("failed" if error is distjob.JobFailed else "given up")
+    if state == "given up":
+        assert resize.retry()[0] == "done"
 
 
 @pytest.mark.parametrize("error", [distjob.JobFailed, ConnectionError])
