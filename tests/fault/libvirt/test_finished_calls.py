@@ -247,7 +247,7 @@ def test_pull_backup_that_has_ended_is_begun_again(lab):
 )
 def test_worker_reports_no_failure_for_finished_work(lab, names, case, error):
     def handle(job):
-        if job.phase and lab.vm not in [each.UUIDString() for each in lab.conn.listAllDomains()]:
+        if lab.vm not in [each.UUIDString() for each in lab.conn.listAllDomains()]:
             raise distjob.OutcomeUnknown("the guest is gone")
         dom = import_module("distjob.libvirt").Domains(jobs).domain(lab.raw)
         with dom.job(job):
