@@ -374,9 +374,7 @@ def test_fixture_works_on_a_server_with_xdist(projects, kind):
 def test_own_docker_services_run_beside_the_store(projects):
     service = {"image": "${DISTJOB_REDIS_IMAGE}", "ports": ["127.0.0.1::6379"]}
     Path("tests").mkdir()
-    Path("tests/docker-compose.yml").write_text(
-        yaml.safe_dump({"services": {"redis": service, "disposable": True}})
-    )
+    Path("tests/docker-compose.yml").write_text(yaml.safe_dump({"services": {"redis": service}}))
     source = f"""
 import distjob, pytest, redis
 @pytest.fixture(scope="session")

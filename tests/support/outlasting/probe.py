@@ -47,7 +47,7 @@ def change_disk(*_, loop=None):
     note("started")
     while not Path("resume").exists():
         stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident])
-        if {"shutdown", "_join"} & {frame.f_code.co_name for frame, _ in stack}:
+        if {"shutdown", "join_until"} & {frame.f_code.co_name for frame, _ in stack}:
             note("waits for threads")
         if loop is not None and any(task.cancelling() for task in asyncio.all_tasks(loop)):
             note("waits for threads")
