@@ -27,7 +27,6 @@ WAIT = 120
 CONNECT = """
 import os, sys, time, distjob
 from distjob import worker
-from support.fixtures.stores import create_namespace
 jobs = distjob.connect(sys.argv[1])
 """
 HANGS = "with jobs.begin('web-1', 'modify', api='resize'): time.sleep(600)"
