@@ -236,7 +236,7 @@ class Replay:
         stored, caller = self.stored, self._reached[name]
         if caller.handling is not None:
             stored.cleanups.setdefault(name, Failure.of(caller.handling))
-        elif later := self._overtaken_by(name):
+        elif later := self._started_after_skipping(name):
             self.difference = f"the handler has not reached its step {later!r}"
             refusal = BadRequest(
                 f"the step {name!r} was not started again, because an attempt has skipped it, and"
@@ -288,8 +288,8 @@ class Replay:
             )
         return None
 
-    def _overtaken_by(self, name: str) -> str:
-        """Return a step that has started while ``name`` was missed, and that comes after it."""
+    def _started_after_skipping(self, name: str) -> str:
+        """Return a later step that an attempt has started after it skipped the step ``name``."""
         latest = self.stored.latest
         if name not in latest:
             return ""

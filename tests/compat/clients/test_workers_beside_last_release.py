@@ -179,11 +179,11 @@ RESIZE = """
             raise
         step(job, "start", guest.act, job, "start")
 """
-"""One handler for both releases. The old worker is stopped in "change", or else in "undo"."""
+"""Both releases run this handler. The old worker is stopped in "change", or else in "undo"."""
 
 
 class Guest:
-    """What the steps of `RESIZE` do in this release."""
+    """Records the steps of `RESIZE` in this release, and makes some fail until it is repaired."""
 
     def __init__(self):
         self.calls, self.is_repaired = defaultdict(list), False

@@ -70,7 +70,7 @@ def steps_of(job):
     """Return the steps in the order of their first calls, and each harmful repetition."""
     steps = []
     for name in (each for each in job.started if each != "new"):
-        # The step that has overtaken a skipped one has refused its work, like a deploy's check.
+        # A skipped step may run again after the next step has raised JobFailed without an effect.
         follows_refusal = steps[-2:-1] == [name] and job.errors[steps[-1]] is JobFailed
         if not (steps[-1:] == [name] or (job.has_skipped_work and follows_refusal)):
             steps.append(name)

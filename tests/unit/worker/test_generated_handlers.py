@@ -82,8 +82,8 @@ def check_retry(job, verdict):
     if outcome.state == "given up":
         assert verdict != "no rollback", "the retry has not finished the work"
         has_cleanup = any(name.startswith("cleanup") for name in job.started)
-        was_overtaken = has_skipped and re.search("has skipped it|not rolled back", outcome.reason)
-        is_explained = has_cleanup or was_overtaken or judge(job, outcome) == "no rollback"
+        was_skipped = has_skipped and re.search("has skipped it|not rolled back", outcome.reason)
+        is_explained = has_cleanup or was_skipped or judge(job, outcome) == "no rollback"
         assert is_explained, "the retry has failed"
         job.jobs.discard(job.vm)
     else:
@@ -122,7 +122,7 @@ def test_many_disturbed_jobs_end_as_in_plain_python(check, part):
         (Replay, "note_end_of_handler", lambda *_: None, "has freed its VM"),
         (Replay, "step_without_rollback", lambda *_: "", "no rollback, but a free VM"),
         (Replay, "_skipped_before_cleanups", lambda _: [], "has freed its VM"),
-        (Replay, "_overtaken_by", lambda *_: "", "has freed its VM"),
+        (Replay, "_started_after_skipping", lambda *_: "", "has freed its VM"),
         (Replay, "failed_cleanups", lambda *_: [], "failed cleanup has freed"),
         (Replay, "prepare_retry", lambda *_: None, "no cleanup has run again"),
         (Replay, "cleanup_number", lambda *_: 0, "without a cause|half-done"),
