@@ -70,7 +70,6 @@ def abandon(program, iterations):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # a task has not started yet
 @pytest.mark.parametrize("closes", [True, False], ids=["closed", "never closed"])
 @pytest.mark.parametrize("client", CLIENTS)
 def test_second_interrupt_at_any_point_prints_no_traceback(client, closes, caplog):
@@ -87,6 +86,8 @@ def test_second_interrupt_at_any_point_prints_no_traceback(client, closes, caplo
             await work(await CLIENTS[client](), started)
 
     last = next(iterations for iterations in count() if not abandon(program, iterations))
+    common._open_clients.clear()  # otherwise, a later test collects these clients
+    aio._keepers.clear()
     gc.collect()
     assert last > 2
     logged = [record for record in caplog.records if record.name.startswith("distjob")]
