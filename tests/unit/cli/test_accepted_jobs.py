@@ -163,10 +163,12 @@ def test_history_shows_the_removal_of_a_job_once(config, outcome, owner):
     with distjob.connect(config) as jobs, distjob.connect(config) as other:
         ticket = worker.accept(jobs, "vm", "backup", api="nightly")
         if owner != "detached":
-            keep(other.adopt("vm", "backup", api="nightly"))
+            lease = keep(other.adopt("vm", "backup", api="nightly"))
         if owner == "orphaned":
             crash(other)
         remove(jobs)
+        if owner == "lost":  # a client that closes before it learns of this reports an orphan
+            until(lambda: lease.lost)
         jobs.begin_async("vm", "backup", api="nightly").detach()  # this one is not accepted
         remove(jobs)
     _, *lines = invoke("history", "vm").stdout.splitlines()
