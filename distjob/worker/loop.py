@@ -15,6 +15,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -147,7 +148,8 @@ class Worker:
         """The VM of each attempt. An attempt's thread removes its own entry."""
         self._hung: list[Attempt] = []
         self._last_scan = Scan()
-        self._candidates: list[_Candidate] = []
+        self._candidates = {name: deque[_Candidate]() for name in self._pools}
+        """The jobs of the last scan that were not tried yet, for each pool, oldest first."""
         self._seen: dict[tuple[str, object], float] = {}
         """When each job was first seen without an owner. Backoffs need no other machine's clock."""
         self._capacities: dict[str, Mapping[str, int]] = {}
@@ -202,13 +204,15 @@ class Worker:
         self._is_failing, scan.is_complete = failure is not None, failure is None
         for vm in deferred.difference(job.vm for job in scan.waiting):
             del self._capacities[vm]
-        now, seen, self._seen, self._candidates = self._now(), self._seen, {}, []
+        now, seen, self._seen = self._now(), self._seen, {}
+        self._candidates = {name: deque() for name in self._pools}
         self._last_scan = scan
         scan.waiting.sort(key=lambda job: (not job.status.abort, -job.status.seconds, job.vm))
         for job in scan.waiting:
             if job.name in self._handlers:
                 since = self._seen[job.vm, job.accepted] = seen.get((job.vm, job.accepted), now)
-                self._candidates.append(self._candidate(job, since))
+                candidate = self._candidate(job, since)
+                self._candidates[candidate.pool].append(candidate)
 
     def _candidate(self, job: WaitingJob, since: float) -> _Candidate:
         has_lost_parent = self._last_scan.has_lost_parent(job.accepted)
@@ -245,20 +249,23 @@ class Worker:
     async def _start_jobs(self, until: float) -> None:
         """Start the candidates that have room. Return at ``until``, when the list is too old."""
         for name, pool in self._pools.items():
-            now, tried = self._now(), set[str]()
-            for job, _, due, waits_for in (each for each in self._candidates if each.pool == name):
-                is_late = tried and self._now() > until
-                if is_late or self._runtime.is_stopping() or not pool.has_room():
+            now, has_tried = self._now(), False
+            candidates, skipped = self._candidates[name], []
+            while candidates and pool.has_room():
+                is_late = has_tried and self._now() > until
+                if is_late or self._runtime.is_stopping():
                     break
+                job, _, due, waits_for = candidate = candidates.popleft()
                 may_wait = pool.has_room_to_wait(waits_for, has_permits=bool(job.permits))
                 capacities = self._capacities.get(job.vm, {})
                 can_go_on = may_wait or self._last_scan.are_free(waits_for, capacities)
                 if due <= now and can_go_on and job.vm not in self._running.copy().values():
-                    tried.add(job.vm)
+                    has_tried = True
                     self._last_scan.add_requests(waits_for)
                     await self._start(job, name)
-            if tried:
-                self._candidates = [each for each in self._candidates if each.job.vm not in tried]
+                else:
+                    skipped.append(candidate)
+            candidates.extendleft(reversed(skipped))
 
     async def _start(self, job: WaitingJob, name: str | None) -> None:
         vm, status = job.vm, job.status

@@ -114,6 +114,11 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
         self.done += len(self.jobs()) - len(failed := self.failed())
         self.parts = failed
 
+    def drop_unnamed_errors(self) -> None:
+        """Keep only the errors that `error` shows. The history has the others."""
+        for part in self.failed()[MAX_NAMED_PARTS:]:
+            part.cause = part.details = ""
+
     def error(self) -> JobFailed:
         """Return the error of a call with failed parts."""
         failed, names, details = self.failed(), [], dict[str, list[str]]()

@@ -5,6 +5,7 @@ steps.py states the rules, and carries out these decisions.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -64,6 +65,8 @@ class Replay:
         """The errors that were raised in place of a step, to lead the handler to a cleanup."""
         self._started: list[str] = []
         """The steps that this attempt has started."""
+        self._last_work: float = -1
+        """The highest of the `_positions` of the reached steps that are no cleanups."""
         self._checks = 0
         """The abort checks since the last step."""
         self._has_seen_abort = False
@@ -80,6 +83,20 @@ class Replay:
             stored.latest = [self._resumed] if self._resumed else []
             stored.most_checks = -EXTRA_CHECKS
         return stored
+
+    @cached_property
+    def _used(self) -> int:
+        """The bytes of the steps that have ended."""
+        return sum(results.size_of(name, result) for name, result in self.stored.ended.items())
+
+    @cached_property
+    def _positions(self) -> dict[str, int]:
+        """The order in which steps have ended in the earlier attempts."""
+        return {name: position for position, name in enumerate(self.stored.ended)}
+
+    def room(self, name: str) -> int:
+        """Return the bytes that remain for the result of a new step."""
+        return results.MAX_STORED - self._used - len(name.encode())
 
     def _missed(self) -> list[str]:
         """Return the steps that this attempt must reach before it can end the job."""
@@ -158,8 +175,12 @@ class Replay:
         """Note the call of a step. Raise the caller's error if the step must be skipped."""
         if caller.handling is not None and self._missed():
             self._compare_error(name, caller.handling)
-        if caller.is_marked:
+        position = self._positions.get(name, math.inf)
+        # In an unchanged handler, all work so far precedes a stored cleanup.
+        if caller.is_marked and not self._last_work < position < math.inf:
             self._compare_order(name)
+        if not caller.is_cleanup:
+            self._last_work = max(self._last_work, position)
         self._reached[name] = caller
         if name not in self.stored.ended:
             self.stored.most_checks = max(self.stored.most_checks, self._checks)
@@ -280,7 +301,7 @@ class Replay:
             return self._absent
         if not self.has_caught_up and (failure := self._reason_not_to_insert(name)):
             return failure
-        if stored.room(name) < 0:
+        if self.room(name) < 0:
             return Failure(
                 "invalid",
                 f"the step {name!r} was not started, because the job's steps have used their"
@@ -334,6 +355,7 @@ class Replay:
     def note_result(self, name: str, result: str | Failure) -> None:
         """Note that a step has ended."""
         stored = self.stored
+        self._used += results.size_of(name, result)
         stored.ended[name] = result
         if isinstance(result, str):
             return

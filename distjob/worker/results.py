@@ -20,6 +20,8 @@ MAX_STORED = 200_000
 """The most bytes for the names and results of one job. Its delegated jobs can have 700,000."""
 SMALL = 16
 """A result of this many bytes is stored in a full job too, so that its cleanup can succeed."""
+MIN_PREFIX = 8192
+"""A shorter text is compressed anew, which is quick. The state of zlib takes 256 KiB."""
 
 
 class Results(msgspec.Struct, omit_defaults=True):
@@ -48,38 +50,61 @@ class Results(msgspec.Struct, omit_defaults=True):
     after_failed_cleanup: list[str] = []
     """The `cleanups` whose error was that of a cleanup in `repeats`, and so need not recur."""
 
-    def room(self, name: str) -> int:
-        """Return the bytes that remain for the result of a new step."""
-        used = len(name.encode())
-        for other, result in self.ended.items():
-            used += len(other.encode())
-            used += len(result if isinstance(result, str) else msgspec.json.encode(result))
-        return MAX_STORED - used
+    def encode(self, compressor: Compressor | None = None) -> str:
+        """Return the field ``steps``. The writes of one attempt share a ``compressor``."""
+        # `ended` is the first field, and a new result is added before its closing brace.
+        stable = len(msgspec.json.encode(Results(self.ended))) - len("}}")
+        data = (compressor or Compressor()).compress(msgspec.json.encode(self), stable)
+        return base64.b64encode(data).decode()
 
-    def result_for(self, name: str, value: object) -> str | Failure:
-        """Return what to store for a step that has returned ``value``.
 
-        An invalid value is stored as a failure, because the step has had its effect.
-        """
-        try:
-            text = to_json(value)
-        except NOT_JSON as error:
-            return Failure(
-                "invalid",
-                f"the step {name!r} has run, but its result is not JSON ({error!s:.100});"
-                " wrap the call in a function that returns a name or None",
-            )
-        if len(text) > max(SMALL, self.room(name)):
-            return Failure(
-                "invalid",
-                f"the step {name!r} has run, but its result of {len(text):,} bytes exceeds the"
-                f" {MAX_STORED:,} for all steps of a job; store it elsewhere, and return its key",
-            )
-        return text
+class Compressor:
+    """Compresses the versions of a growing text, and their common prefix only once."""
 
-    def encode(self) -> str:
-        """Return the field ``steps``."""
-        return base64.b64encode(zlib.compress(msgspec.json.encode(self))).decode()
+    def __init__(self) -> None:
+        self._prefix = self._output = b""
+        self._stream: zlib._Compress | None = None
+        """The state of zlib after `_prefix`, for which it has returned `_output` so far."""
+
+    def compress(self, text: bytes, stable: int) -> bytes:
+        """Return ``text`` in the format of zlib. Its first ``stable`` bytes are likely to stay."""
+        if stable < MIN_PREFIX:
+            return zlib.compress(text)
+        prefix = text[:stable]
+        if self._stream is None or not prefix.startswith(self._prefix):
+            self._stream, self._prefix, self._output = zlib.compressobj(), b"", b""
+        self._output += self._stream.compress(prefix[len(self._prefix) :])
+        self._prefix = prefix
+        rest = self._stream.copy()
+        return self._output + rest.compress(text[stable:]) + rest.flush()
+
+
+def size_of(name: str, result: str | Failure) -> int:
+    """Return the bytes of a step that count towards `MAX_STORED`."""
+    text = result if isinstance(result, str) else msgspec.json.encode(result)
+    return len(name.encode()) + len(text)
+
+
+def result_for(name: str, value: object, room: int) -> str | Failure:
+    """Return what to store for a step that has returned ``value``, in ``room`` bytes.
+
+    An invalid value is stored as a failure, because the step has had its effect.
+    """
+    try:
+        text = to_json(value)
+    except NOT_JSON as error:
+        return Failure(
+            "invalid",
+            f"the step {name!r} has run, but its result is not JSON ({error!s:.100});"
+            " wrap the call in a function that returns a name or None",
+        )
+    if len(text) > max(SMALL, room):
+        return Failure(
+            "invalid",
+            f"the step {name!r} has run, but its result of {len(text):,} bytes exceeds the"
+            f" {MAX_STORED:,} for all steps of a job; store it elsewhere, and return its key",
+        )
+    return text
 
 
 def value_of(result: str) -> Any:

@@ -42,7 +42,7 @@ from distjob.errors import BadRequest, JobEvicted, OutcomeUnknown
 from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob
 from distjob.rules.ticket import AbortRequest
-from distjob.worker import rules
+from distjob.worker import results, rules
 from distjob.worker.failures import Failure
 from distjob.worker.replay import Caller, Replay
 from distjob.worker.stop import is_cancellation
@@ -81,6 +81,7 @@ class Steps:
         self._attempt, self._held = attempt, held
         self._lock = threading.Lock()
         self.replay = Replay(held.more, held.phase)
+        self._compressor = results.Compressor()
         self.running = ""
         self._saw_abort = ""
         """The latest step that has seen the abort request."""
@@ -222,7 +223,7 @@ class Steps:
             if not rules.is_failure(error) or work.may_continue(name):
                 raise
             return Failure.of(error), error
-        return self.replay.stored.result_for(name, value), None
+        return results.result_for(name, value, self.replay.room(name)), None
 
     def _note_error_after_abort(self, name: str, error: BaseException) -> None:
         """Note whether the abort request explains the error of a step."""
@@ -247,7 +248,7 @@ class Steps:
             delegation, steps = self._attempt.delegation, self.replay.stored
             try:
                 yield from delegation.store_steps(
-                    steps.encode(),
+                    steps.encode(self._compressor),
                     steps.ended,
                     ends_call=self._has_ended_call,
                     phase=next_step,
