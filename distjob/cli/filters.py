@@ -130,7 +130,7 @@ def read_statuses(
     if not names:
         vms, resources = overview(client)
     else:
-        vms = _read_vms(client, resolve_all(client, names))
+        vms = _read_vms(client, resolve_all(client, names, by_label=True))
         resources = _read_resources(client, names) if both else []
     if needs_guest_names or "name" in columns or sys.stdout.isatty():
         note_names(client, vms)

@@ -55,8 +55,8 @@ def busy_vm_named(name: str, busy: Mapping[str, str]) -> str:
 
 async def guest_named(client: AsyncClient, name: str) -> str:
     """Return the UUID of the running guest ``name``, or else ``name``. Raises as above."""
-    shards = await run_on_all_shards_async(client, partial(find_named, name=name, scan=False))
-    return _only(name, {vm for named in shards for vm in named.placed if is_uuid(vm)})
+    shards = await run_on_all_shards_async(client, partial(find_named, names=[name], scan=False))
+    return _only(name, {vm for named in shards for vm in named.placed[name] if is_uuid(vm)})
 
 
 def _only(name: str, vms: set[str]) -> str:

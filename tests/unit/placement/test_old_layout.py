@@ -29,7 +29,9 @@ READS = {
     "placement": lambda client: client.placement("vm").hosts,
     "placements": lambda client: client.placements(),
     "of host": lambda client: client.placements(host="a"),
-    "name": lambda client: run_on_shard_of(client, "vm", lambda s: find_named(s, "web")).placed,
+    "name": lambda client: run_on_shard_of(client, "vm", lambda s: find_named(s, ["web"])).placed[
+        "web"
+    ],
     "names": lambda client: run_on_shard_of(client, "vm", lambda s: placed_names(s, ["vm"]))["vm"],
 }
 
