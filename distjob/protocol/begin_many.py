@@ -14,9 +14,10 @@ later VM.
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Callable, Collection, Generator, Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -48,6 +49,8 @@ MAX_NESTED_DELAY = 0.5
 
 With 0, plans that contend for the same VMs would keep exchanging their jobs and never hold all.
 """
+CHECKS_PER_BEGIN = 16
+"""A plan looks for lost jobs after each begin, or with more jobs than this, less often."""
 
 
 class Item(NamedTuple):
@@ -75,14 +78,17 @@ def begin_many(
         wait: The timeout for all jobs together, in seconds from ``started_at``.
         hold: The longest time to hold the jobs, in seconds from the moment at which all are held.
     """
-    held: dict[int, Held[R]] = {}  # by index in items
     deadline = started_at + wait
-    items = with_abort_checks(items)
+    jobs = _Jobs(with_abort_checks(items))
+    held, unchecked = jobs.held, 0
     try:
-        while len(held) < len(items):
-            index = next(index for index in range(len(items)) if index not in held)
-            vm = items[index][1].name
-            yield from _begin_next(items, index, held, deadline)
+        while jobs.missing:
+            vm = items[jobs.missing[0]][1].name
+            yield from jobs.begin_next(deadline)
+            unchecked += 1
+            if jobs.missing and len(held) > unchecked * CHECKS_PER_BEGIN:
+                continue
+            unchecked = 0
             if (lost := _first_lost(held)) is None:
                 continue
             runner, job = held[lost]
@@ -90,9 +96,9 @@ def begin_many(
             if runner.state.clock.monotonic() >= deadline:
                 if job.evicted:  # raise JobEvicted instead if a job was aborted first
                     yield from roll_back(_in_order(held))
-                    yield from check_aborts(items)
+                    yield from check_aborts(jobs.items)
                 raise error
-            yield from _release(items, held, [index for index in held if index >= lost])
+            yield from jobs.release([index for index in held if index >= lost])
         for runner, job in held.values() if hold < math.inf else ():
             yield runner, set_hold_limit(runner.state, job, hold)
     except GeneratorExit:  # no more operations can run; the leases' finalizers end the jobs
@@ -107,37 +113,58 @@ def begin_many(
     return _in_order(held)
 
 
-def _begin_next(
-    items: Sequence[tuple[R, Item]], index: int, held: dict[int, Held[R]], deadline: float
-) -> Plan[R, None]:
-    """Begin the job at ``index`` and add it to ``held``.
+class _Jobs(Generic[R]):
+    """The held and the missing jobs of one `begin_many`, each by its index in ``items``."""
 
-    Held jobs that could cause a deadlock (those later in the order, and those that block nested
-    jobs) are kept only if the new job is granted before their time in ``keep_until``. Otherwise
-    they are ended, and the wait continues until ``deadline``.
-    """
-    runner, (vm, request) = items[index]
-    if held:
-        request = replace(request, continues=True)
+    def __init__(self, items: Sequence[tuple[R, Item]]) -> None:
+        self.items = items
+        self.held: dict[int, Held[R]] = {}
+        self.missing = list(range(len(items)))
+        """A heap, so the first index is the next in the order."""
+        self._blocking: dict[int, float] = {}
+        """Until when each job that blocks nested jobs may be kept, in the order of the grants."""
 
-    def begin_by(limit: float, request: Request) -> Plan[R, None]:
-        timeout = max(0.0, limit - runner.state.clock.monotonic())
-        held[index] = runner, (yield runner, begin.begin(runner.state, vm, request, timeout))
+    def begin_next(self, deadline: float) -> Plan[R, None]:
+        """Begin the first missing job.
 
-    # A job later in the order must not be held during any wait, so its time has passed (-inf).
-    keep_until = {
-        other: -math.inf if other > index else job.granted_at + MAX_NESTED_DELAY
-        for other, (other_runner, job) in held.items()
-        if other > index or _blocks_nested_jobs(other_runner.state, job)
-    }
-    release_at = min(keep_until.values(), default=deadline)
-    if max(release_at, runner.state.clock.monotonic()) < deadline:
-        try:
-            return (yield from begin_by(release_at, replace(request, will_retry=True)))
-        except (JobTimeout, BackendUnavailable, OutcomeUnknown):
-            pass  # the caller's deadline has not passed: the request below waits until then
-        yield from _release(items, held, keep_until)
-    return (yield from begin_by(deadline, request))
+        Held jobs that could cause a deadlock (those later in the order, and those that block nested
+        jobs) are kept only if the new job is granted in time. Otherwise they are ended, and the
+        wait continues until ``deadline``.
+        """
+        index = heapq.heappop(self.missing)
+        runner, (vm, request) = self.items[index]
+        if self.held:
+            request = replace(request, continues=True)
+
+        def begin_by(limit: float, request: Request) -> Plan[R, None]:
+            timeout = max(0.0, limit - runner.state.clock.monotonic())
+            job = yield runner, begin.begin(runner.state, vm, request, timeout)
+            self.held[index] = runner, job
+            if _blocks_nested_jobs(runner.state, job):
+                self._blocking[index] = job.granted_at + MAX_NESTED_DELAY
+
+        # All earlier jobs are held, so any further one is later, and must not be held in any wait.
+        holds_later_jobs = len(self.held) > index
+        release_at = (
+            -math.inf if holds_later_jobs else next(iter(self._blocking.values()), deadline)
+        )
+        if max(release_at, runner.state.clock.monotonic()) < deadline:
+            try:
+                return (yield from begin_by(release_at, replace(request, will_retry=True)))
+            except (JobTimeout, BackendUnavailable, OutcomeUnknown):
+                pass  # the caller's deadline has not passed: the request below waits until then
+            later = [other for other in self.held if other > index]
+            yield from self.release({*later, *self._blocking})
+        return (yield from begin_by(deadline, request))
+
+    def release(self, indexes: Collection[int]) -> Plan[R, None]:
+        """End the jobs at ``indexes``, which are then missing again. Raise if one was aborted."""
+        yield from roll_back([self.held[index] for index in sorted(indexes)])
+        for index in indexes:  # only now, so that an interrupted plan still finds and ends the jobs
+            del self.held[index]
+            self._blocking.pop(index, None)
+            heapq.heappush(self.missing, index)
+        yield from check_aborts([self.items[index] for index in sorted(indexes)])
 
 
 def _blocks_nested_jobs(state: ClientState, job: HeldJob) -> bool:
@@ -147,16 +174,6 @@ def _blocks_nested_jobs(state: ClientState, job: HeldJob) -> bool:
     """
     holders = state.cache.last(job.key).record.holders()
     return Slot.SYNC in job.fence.own and any(slot is Slot.ASYNC for slot, _ in holders)
-
-
-def _release(
-    items: Sequence[tuple[R, Item]], held: dict[int, Held[R]], indexes: Collection[int]
-) -> Plan[R, None]:
-    """End the jobs at ``indexes`` and remove them from ``held``. Raise if one was aborted."""
-    yield from roll_back([held[index] for index in sorted(indexes)])
-    for index in indexes:  # only now, so that an interrupted plan still finds and ends the jobs
-        del held[index]
-    yield from check_aborts([items[index] for index in sorted(indexes)])
 
 
 def with_abort_checks(items: Sequence[tuple[R, Item]]) -> list[tuple[R, Item]]:

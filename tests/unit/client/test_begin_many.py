@@ -10,6 +10,7 @@ import asyncio
 import copy
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -32,6 +33,8 @@ from distjob._util import clock
 from distjob.aio import AsyncClient
 from distjob.hooks import Begun, Ended, Event, Lost
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
+from support.growth import assert_linear
+from support.sessions import LONG_TTL
 from support.wait import until
 
 BOTH_APIS = pytest.mark.parametrize("open_store", ["memory", "memory+asyncio"], indirect=True)
@@ -462,3 +465,15 @@ def test_call_that_released_a_sync_job_times_out_at_its_own_deadline(
         assert clock.monotonic() - started >= 0.3
         assert caught.value.vm == "b"
         assert only_holder("a", owner).controller == "owner"
+
+
+@pytest.mark.parametrize("beside_async_jobs", [False, True])
+def test_work_is_linear_in_the_number_of_vms(server: MemoryServer, beside_async_jobs: bool) -> None:
+    def prepare(size: int) -> Any:
+        vms = [f"vm-{size}-{number}" for number in range(size)]
+        if beside_async_jobs:
+            held.enter_context(client.begin_many(dict.fromkeys(vms, AsyncJob.BACKUP)))
+        return lambda: client.begin_many(dict.fromkeys(vms, Job.QUERY)).end()
+
+    with Client(MemoryStore(server), ttl=LONG_TTL) as client, ExitStack() as held:
+        assert_linear(prepare, "distjob.protocol.begin_many", step=100)
