@@ -102,9 +102,11 @@ def evict(
         # A lasting ticket selects the job even if a worker or a step has adopted it meanwhile.
         tickets = [ticket if ticket == _lasting_ticket(job) else job.ticket for job in selected]
         evicted = remove(name, tickets, reason=reason)
+        # Only the earlier status shows whether a session was alive. It lacks a new nested job.
+        before = {job.ticket: job for job in selected}
         for job in evicted:  # before the next read, which can fail
             description = (
-                describe_job(_status_before_eviction(job, selected))
+                describe_job(before.get(job.ticket, job))
                 if yes
                 else f"{status_title(job)} of {job.controller}"
             )
@@ -112,7 +114,7 @@ def evict(
         evicted_tickets = set(map(_lasting_ticket, evicted))
         missed = [job for job in selected if _lasting_ticket(job) not in evicted_tickets]
         after = read(name) if missed else status
-    changes = [_describe_change(job, after) for job in missed]
+    changes = _describe_changes(missed, after)
     for job, change in zip(missed, changes, strict=True):
         if change:
             fate = f"{change}. Repeat the command to evict it"
@@ -125,14 +127,18 @@ def evict(
         fail(f"{subject}: {'not every job' if evicted else 'nothing'} was evicted", 1)
 
 
-def _describe_change(job: JobStatus, after: Status) -> str:
-    """Say how a job that was not evicted continues with another ticket. Return "" if it is gone."""
-    if job.slot is not None:
-        is_adopted = _lasting_ticket(job) in map(_lasting_ticket, after.holders)
-        return "has had a new owner since" if is_adopted else ""
-    # The job of a request with limits has another ticket than the request had while it waited.
+def _describe_changes(missed: list[JobStatus], after: Status) -> list[str]:
+    """Say how each job that was not evicted continues with another ticket, or "" if it is gone."""
+    lasting = set(map(_lasting_ticket, after.holders))
     running = {(holder.session, holder.job, holder.api) for holder in after.holders}
-    return "is running now" if (job.session, job.job, job.api) in running else ""
+
+    def describe(job: JobStatus) -> str:
+        if job.slot is not None:
+            return "has had a new owner since" if _lasting_ticket(job) in lasting else ""
+        # The job of a request with limits has another ticket than the request had while it waited.
+        return "is running now" if (job.session, job.job, job.api) in running else ""
+
+    return list(map(describe, missed))
 
 
 def _select_jobs(status: Status, slot: str | None, ticket: str | None) -> list[JobStatus]:
@@ -196,11 +202,3 @@ def _granted_since(selected: list[JobStatus], current: Status) -> JobStatus | No
     """Return a job that was shown as waiting and has been granted since."""
     waiting = {job.ticket for job in selected if job.slot is None}
     return next((job for job in current.holders if job.ticket in waiting), None)
-
-
-def _status_before_eviction(job: JobStatus, selected: list[JobStatus]) -> JobStatus:
-    """Return the job's status from before the eviction, which includes its session's liveness.
-
-    A nested job that began after that status was read is returned unchanged.
-    """
-    return next((seen for seen in selected if seen.ticket == job.ticket), job)

@@ -9,6 +9,7 @@ an operator. Programs get these entries unchanged.
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import attrgetter
@@ -32,13 +33,16 @@ def for_display(history: History) -> History:
     Call this before `distjob.history.rules.select`, which can omit a part of an operation.
     """
     operations = {(e.job, e.job_name): e for e in history.entries if is_reservation(e)}
-    removed = [e for e in history.entries if is_accepted(e) and e.outcome in _REMOVALS]
+    removed = defaultdict(list)
+    for entry in sorted(history.entries, key=_end):
+        if is_accepted(entry) and entry.outcome in _REMOVALS:
+            removed[_REPORT(entry)].append(entry)
     owners, shown = defaultdict(list), []
     for entry in history.entries:
         if entry.token and (entry.job, entry.job_name) in operations:
             owners[entry.job, entry.job_name].append(entry)
         elif not is_reservation(entry):
-            shown.append(_without_repeated_removal(entry, removed))
+            shown.append(_without_repeated_removal(entry, removed.get(_REPORT(entry), ())))
     for key, operation in operations.items():
         shown += _with_steps(operation, sorted(owners[key], key=lambda entry: entry.token or 0))
     return replace(history, entries=tuple(map(without_secrets, shown)))
@@ -50,32 +54,24 @@ def without_secrets(entry: HistoryEntry) -> HistoryEntry:
 
 
 def _without_repeated_removal(entry: HistoryEntry, removed: Sequence[HistoryEntry]) -> HistoryEntry:
-    """Leave the removal of an accepted job to that job's own entry, which is among ``removed``.
+    """Leave the removal of an accepted job to that job's own entry.
 
     The entry of the last owner then says only how that owner has left. It ends with the job.
+    ``removed`` has the removed jobs with the `_REPORT` of ``entry``, sorted by their ends.
     """
-    if entry.outcome not in _REMOVALS or is_accepted(entry):
+    if is_accepted(entry) or not (entry.granted and entry.ended):
         return entry
-    for job in removed:
-        if _is_last_owner(entry, job):
-            outcome = Outcome(entry.left) if entry.left else Outcome.LOST
-            return replace(entry, outcome=outcome, ended=job.ended, by=None, reason=None)
-    return entry
+    # No field links the two entries. The removing client writes both from the same holder, and that
+    # of the job last. So the job is the next one to end, whatever the clock skew is.
+    index = bisect_left(removed, entry.ended, key=_end)
+    if index == len(removed) or removed[index].requested > entry.granted:
+        return entry
+    outcome = Outcome(entry.left) if entry.left else Outcome.LOST
+    return replace(entry, outcome=outcome, ended=removed[index].ended, by=None, reason=None)
 
 
-def _is_last_owner(owner: HistoryEntry, job: HistoryEntry) -> bool:
-    """Return whether both entries report one removal. No field links them.
-
-    The removing client writes both from the same holder, and the entry of ``job`` last. So clock
-    skew does not affect the comparison of their times.
-    """
-    if not (owner.granted and owner.ended and job.ended):
-        return False
-    return (
-        _REPORT(owner) == _REPORT(job)
-        and job.requested <= owner.granted
-        and owner.ended <= job.ended
-    )
+def _end(entry: HistoryEntry) -> float:
+    return entry.ended or 0.0
 
 
 def _with_steps(operation: HistoryEntry, owners: Sequence[HistoryEntry]) -> list[HistoryEntry]:

@@ -18,7 +18,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.retry import STORE_ERRORS
 from distjob.protocol.shards import on_shard, state_of_shard
 from distjob.protocol.state import ClientState
-from distjob.protocol.status import busy, scan, status, statuses, statuses_of, unreadable_status
+from distjob.protocol.status import busy, scan, status, statuses, statuses_of
 from distjob.rules.keys import Key
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.vm import VM
@@ -143,14 +143,14 @@ def vm_status(state: ClientState, vm: str) -> Op[VMStatus]:
     """Return the status of one VM, including its requests that wait for permits."""
     # An announcement is removed after its job was granted, so read them in this order.
     announced = yield from status(state, vm, ANNOUNCEMENT)
-    return (yield from _with_waiters(state, (yield from status(state, vm)), announced, {}))
+    return (yield from _with_waiters(state, (yield from status(state, vm)), announced, _Queues({})))
 
 
 def vm_statuses_of(state: ClientState, vms: Sequence[str]) -> Op[dict[str, VMStatus]]:
     """Return the `vm_status` of each of ``vms``. An unreadable one is included, without jobs."""
     announced = yield from statuses_of(state, vms, ANNOUNCEMENT)
     found = yield from statuses_of(state, vms, VM)
-    queues: dict[Key, VMStatus] = {}
+    queues = _Queues({})
     for vm, own in found.items():
         if announced[vm].unreadable:
             found[vm] = announced[vm]
@@ -172,17 +172,39 @@ def overview(state: ClientState) -> Op[tuple[list[VMStatus], list[ResourceStatus
 
 
 def _busy_vms(state: ClientState, found: dict[Key, VMStatus]) -> Op[list[VMStatus]]:
+    queues = _Queues(found)
     for announced in busy(found, ANNOUNCEMENT):
         key = Key(VM, announced.vm)
         own = found.get(key) or VMStatus(vm=key.name, version=0, holders=(), waiters=(), mask=None)
-        found[key] = yield from _with_waiters(state, own, announced, found)
+        found[key] = yield from _with_waiters(state, own, announced, queues)
     return busy(found, VM)
 
 
+class _Queues:
+    """The queues of resources. Each is read and numbered once, however many VMs wait in it."""
+
+    def __init__(self, known: Mapping[Key, VMStatus]) -> None:
+        self._known = known
+        self._positions: dict[str, dict[str, int]] = {}
+
+    def position(self, state: ClientState, job: PermitWaiter) -> Op[int | None]:
+        """Return the position of ``job``; None if it has left, or its queue cannot be read."""
+        name = job.resource
+        if name not in self._positions:
+            found = self._known.get(Key(RESOURCE, name))
+            if found is None:
+                with suppress(BackendUnavailable, RecordError):  # the VM's own jobs are still known
+                    read = partial(status, name=name, kind=RESOURCE)
+                    found = yield from on_shard(state, name, read)
+            queue = enumerate(found.waiters if found else (), 1)
+            self._positions[name] = {waiter.ticket: position for position, waiter in queue}
+        return self._positions[name].get(job.resource_ticket)
+
+
 def _with_waiters(
-    state: ClientState, own: VMStatus, announced: VMStatus, known: dict[Key, VMStatus]
+    state: ClientState, own: VMStatus, announced: VMStatus, queues: _Queues
 ) -> Op[VMStatus]:
-    """Add the ``announced`` requests to a VM's status. Read the resources not ``known``."""
+    """Add the ``announced`` requests to a VM's status."""
     queued, waiters = {job.ticket: job for job in own.waiters}, []
     for each in cast("tuple[Announced, ...]", announced.waiters):
         if not each.alive:  # no request for the VM removes it, so it would show until a sweep
@@ -192,18 +214,9 @@ def _with_waiters(
             # Show the request once, with the ticket that stays valid in its next queue.
             queued[to.ticket] = replace(queued[to.ticket], ticket=job.ticket)
             continue
-        if not isinstance(job, PermitWaiter):
-            waiters.append(job)
-            continue
-        if (key := Key(RESOURCE, job.resource)) not in known:
-            try:
-                read = partial(status, name=key.name, kind=RESOURCE)
-                known[key] = yield from on_shard(state, key.name, read)
-            except (BackendUnavailable, RecordError) as error:  # the VM's own jobs are still known
-                known[key] = unreadable_status(key.name, RecordError(str(error)))
-        queue = enumerate(known[key].waiters, 1)
-        position = next((n for n, other in queue if other.ticket == job.resource_ticket), None)
-        waiters.append(replace(job, position=position))
+        if isinstance(job, PermitWaiter):
+            job = replace(job, position=(yield from queues.position(state, job)))
+        waiters.append(job)
     unreadable = own.unreadable or announced.unreadable
     return replace(own, waiters=(*queued.values(), *waiters), unreadable=unreadable)
 

@@ -21,6 +21,8 @@ from distjob.rules.optional_formats.operations import Acceptance, Reservation
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import AbortRequest, Left, Progress
 
+MAX_BLOCKERS = 16
+"""The most tickets in ``waits_for``. All holders of a resource block each of its waiters."""
 _Seconds = Annotated[
     float, msgspec.Meta(description="Time since the grant or, for a waiter, since the request.")
 ]
@@ -46,7 +48,10 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     ]
     waits_for: Annotated[
         list[str] | None,
-        msgspec.Meta(description="Tickets of the blocking jobs; null for a holder."),
+        msgspec.Meta(
+            description=f"Tickets of the blocking jobs, at most the oldest {MAX_BLOCKERS};"
+            " null for a holder."
+        ),
     ]
     phase: str | None
     progress: Progress | None
@@ -160,7 +165,7 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
         alive=job.alive,
         ticket=job.ticket,
         place=permit_waiter.position if permit_waiter else place,
-        waits_for=None if place is None else list(job.waits_for),
+        waits_for=None if place is None else list(job.waits_for[:MAX_BLOCKERS]),
         phase=job.phase or None,
         progress=job.progress,
         progress_seconds=job.progress_seconds and round(job.progress_seconds, 3),

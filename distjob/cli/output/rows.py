@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import groupby
 
 from distjob._util import clock
@@ -191,6 +192,7 @@ def _resource_rows(status: ResourceStatus) -> list[Row]:
 def _vm_rows(status: VMStatus) -> list[Row]:
     if status.unreadable:
         return [_unreadable_row(status)]
+    vm_row = partial(_job_row, status, name=domain_name(status))
     mask = ", ".join(status.mask) if status.mask is not None else ""
     names = {job.ticket: f"{job.controller}'s {job.job}" for job in status.holders}
     titles = {job.ticket: f"{job.controller}'s {status_title(job)}" for job in status.holders}
@@ -199,14 +201,14 @@ def _vm_rows(status: VMStatus) -> list[Row]:
     def waiter_row(job: JobStatus, place: int) -> Row:
         if isinstance(job, PermitWaiter):
             position, waits_for = str(job.position or ""), f"resource {job.resource}"
-            row = _job_row(status, job, place=position, waits_for=waits_for, waits_in=job.resource)
+            row = vm_row(job, place=position, waits_for=waits_for, waits_in=job.resource)
             return {**row, "repeats": "yes"} if job.adding and job.resource in awaited else row
         waits_for = ", ".join(names[ticket] for ticket in job.waits_for)
         blockers = ", ".join(titles[ticket] for ticket in job.waits_for)
-        return _job_row(status, job, place=str(place), waits_for=waits_for, blockers=blockers)
+        return vm_row(job, place=str(place), waits_for=waits_for, blockers=blockers)
 
     return [
-        *(_job_row(status, job, lets_in=mask) for job in status.holders),
+        *(vm_row(job, lets_in=mask) for job in status.holders),
         *(waiter_row(job, place) for place, job in enumerate(status.waiters, 1)),
     ]
 
@@ -232,7 +234,6 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "left": ON_HOLD if job.on_hold else _format_left(job),
         "on_owner_loss": job.on_owner_loss or "",
         "ticket": job.ticket,
-        "name": domain_name(status),
         "source": job.labels.get("source", ""),
         "target": job.labels.get("target", ""),
         "started": _format_time(clock.wall() - job.seconds),

@@ -33,8 +33,8 @@ function jobList(tag, kind, heading, items) {
 }
 
 function holder(vm, job) {
-  const slots = vm.holders.filter((other) => other.ticket === job.ticket).map((other) => other.slot);
-  const place = isResource(vm) ? "" : `${slots.join(" + ")} slot, `;
+  const slots = () => vm.holders.filter((other) => other.ticket === job.ticket).map((other) => other.slot);
+  const place = isResource(vm) ? "" : `${slots().join(" + ")} slot, `;
   return element(
     "li",
     { class: isLost(job) ? "job ownerless" : "job" },
@@ -53,17 +53,22 @@ function holder(vm, job) {
   );
 }
 
-function waiter(vm, job) {
-  const names = job.waits_for
+// Describe the holders that a waiter waits for. In a resource, these are all holders.
+function blockersText(vm, job) {
+  if (isResource(vm)) return vm.holders.length > 0 && (job.shared ? "a permit" : plural(vm.holders.length, "holder"));
+  return job.waits_for
     .map((ticket) => vm.holders.find((other) => other.ticket === ticket))
     .filter(Boolean)
-    .map((other) => `${jobTitle(other)} of ${other.controller}`);
-  const blockers = isResource(vm) && names.length ? (job.shared ? "a permit" : plural(names.length, "holder")) : names.join(" and ");
+    .map((other) => `${jobTitle(other)} of ${other.controller}`)
+    .join(" and ");
+}
+
+function waiter(vm, job) {
   const permit = job.resource && permitText(job);
   return element(
     "li",
     { class: job.alive ? "job" : "job ownerless" },
-    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${permit || blockers || "earlier waiters"} since ${startTime(job.since)}`)),
+    element("p", { class: "job-title" }, element("strong", {}, job.job), " ", ageElement(job.since), " ", note(`waits for ${permit || blockersText(vm, job) || "earlier waiters"} since ${startTime(job.since)}`)),
     element("p", { class: "owner" }, ...owner(job)),
     permitVms(job),
     hosts(job),
