@@ -9,13 +9,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from itertools import groupby
+from itertools import groupby, zip_longest
 
 from rich.cells import cell_len, set_cell_size
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.padding import Padding
 from rich.segment import Segment
-from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
@@ -125,6 +124,8 @@ _NOTES = (  # the label and the column of each note
 )
 _WIDE_TERMINAL = 110
 _INDENT = 4
+_MIN_WRAPPED = 4
+"""A narrow terminal reduces the job and the controller to this width, and only then the VM."""
 
 
 class JobTable:
@@ -140,34 +141,46 @@ class JobTable:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the table, with each job's notes below its row (rich's console protocol)."""
         width, heading = options.max_width, self._heading
-        wide, slot = width >= _WIDE_TERMINAL, "slot" if heading == "vm" else "permit"
         lines = [_status_cells(row) for row in self._rows]
+        wide = width >= _WIDE_TERMINAL
         names = ("vm", "slot", "job", *["token"] * wide, "seconds", "controller", "api")
-        widths = _measure(lines, names)
-        longest = max((len(row["vm"]) for row in lines), default=0)
-        widths["vm"] = max(len(heading), min(longest, width // 2))
+        titles = {name: name for name in names}
+        titles |= {"vm": heading, "slot": "slot" if heading == "vm" else "permit"}
+        widths = _measure([titles, *lines], names)
+        widths["vm"] = max(len(heading), min(widths["vm"], width // 2))
         widths["slot"] = max(widths["slot"], 5)
         shown = _fit_columns(widths, ["api"], width + _GAP)
-        table = Table(box=None, pad_edge=False)
-        # A fixed width: rich applies min_width too late, and would truncate the other columns.
-        table.add_column(heading, overflow="fold", width=shown["vm"])
-        table.add_column(slot, no_wrap=True, min_width=5)
-        for name in list(shown)[2:]:
-            if name in _RIGHT_ALIGNED:
-                table.add_column(name, no_wrap=True, justify="right")
-            else:
-                table.add_column(name, overflow="fold")
-        for number, cells in enumerate(lines):
-            texts = (Text(cells[name], row_color(cells), overflow="fold") for name in shown)
-            table.add_row(*texts, style=Style(meta={"row": number}))
-        for index, group in groupby(console.render_lines(table, options, pad=False), _row_index):
-            yield from _join_lines(list(group))
-            if index is None:
-                continue
-            row = self._rows[index]
+        for _ in range(sum(shown.values()) + _GAP * (len(shown) - 1) - width):
+            widest = max("job", "controller", key=shown.__getitem__)
+            name = widest if shown[widest] > _MIN_WRAPPED else "vm"
+            shown[name] = max(1, shown[name] - 1)
+
+        def render(texts: Iterable[str], color: str) -> Iterator[Segment]:
+            style = console.get_style(color or "none")
+            return _join_lines([[Segment(text.rstrip(), style)] for text in texts])
+
+        yield from render(_wrap_row(console, titles, shown), "bold")
+        for row, cells in zip(self._rows, lines, strict=True):
+            texts = _wrap_row(console, cells, shown)
             for notes in _identifiers(row), _notes(row, api="api" not in shown):
-                for line in _fill_lines(notes, width - _INDENT):
-                    yield Padding(Text(line, row_color(row)), (0, 0, 0, _INDENT))
+                for note in _fill_lines(notes, width - _INDENT):
+                    texts += (
+                        " " * _INDENT + part for part in _wrap(console, note, width - _INDENT)
+                    )
+            yield from render(texts, row_color(row))
+
+
+def _wrap_row(console: Console, cells: Row, widths: Mapping[str, int]) -> list[str]:
+    """Return the lines of one row. rich's `Table` would take a millisecond for each row."""
+    columns = [_wrap(console, cells[name], width) for name, width in widths.items()]
+    lines = zip_longest(*columns, fillvalue="")
+    return [_align(dict(zip(widths, line, strict=True)), widths) for line in lines]
+
+
+def _wrap(console: Console, text: str, width: int) -> list[str]:
+    if cell_len(text) <= width:
+        return [text]
+    return [line.plain for line in Text(text).wrap(console, max(1, width))]
 
 
 def _fill_lines(notes: Iterable[str], width: int) -> list[str]:
@@ -179,12 +192,6 @@ def _fill_lines(notes: Iterable[str], width: int) -> list[str]:
         else:
             lines.append(note)
     return lines
-
-
-def _row_index(line: list[Segment]) -> int | None:
-    """Return the index of the row that a rendered line belongs to, or None for the header."""
-    metas = (segment.style.meta for segment in line if segment.style)
-    return next((meta["row"] for meta in metas if "row" in meta), None)
 
 
 def _status_cells(row: Row) -> Row:

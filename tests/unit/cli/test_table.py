@@ -15,6 +15,7 @@ from distjob.cli.output.rows import COLUMNS, EXTRA_COLUMNS, TABLE_KEYS, job_rows
 from distjob.cli.output.tables import JobTable, WatchScreen
 from distjob.errors import RecordError
 from distjob.protocol.status import unreadable_status
+from support.growth import count_lines
 
 
 def _row(vm: str, **values: str) -> dict[str, str]:
@@ -74,7 +75,7 @@ def test_vm_name_is_never_truncated(width: int) -> None:
 
 
 @pytest.mark.parametrize("length", [4, 36, 70])
-@pytest.mark.parametrize("width", [60, 80, 100, 110, 140, 250])
+@pytest.mark.parametrize("width", [40, 60, 80, 100, 110, 140, 250])
 def test_job_values_are_never_truncated(width: int, length: int) -> None:
     values = {"controller": "C" * 34, "job": "J" * 19, "api": "A" * 11, "phase": "P" * 100}
     rendered = "\n".join(_render(JobTable([_row("V" * length, **values)]), width))
@@ -99,3 +100,11 @@ def test_host_pid_and_tickets_are_shown_unbroken(width: int, slot: str) -> None:
     rendered = "\n".join(_render(JobTable([row]), width))
     for name, value in (*values.items(), ("accepted job's ticket", "a" * 33)):
         assert f"{name} {value}" in rendered
+
+
+def test_rows_that_fit_skip_the_slow_layout_of_rich() -> None:
+    def layout_lines(count: int) -> int:
+        table = JobTable([_row(f"vm-{number}", phase="copying") for number in range(count)])
+        return count_lines(lambda: _render(table, 80), "rich.table", "rich.text", "rich.padding")
+
+    assert layout_lines(20) == layout_lines(1)
