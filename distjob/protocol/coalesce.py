@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from distjob.protocol.effects import Op, Wait, perform
-from distjob.protocol.retry import STORE_ERRORS, SessionEnded
+from distjob.protocol.retry import GRACE, STORE_ERRORS, SessionEnded
 from distjob.protocol.state import ClientState
-from distjob.protocol.state.locks import LockToken
+from distjob.protocol.state.locks import LockToken, SharedRun
 
 T = TypeVar("T")
 
@@ -45,10 +45,35 @@ def coalesce(
             raise CoalesceTimeout
         yield from perform(Wait(timeout, run.finished))
         if run.number > started_before and run.has_outcome:
+            yield from _take_turn(state, run)
             if run.error is not None:
                 raise run.error.with_traceback(None)
             result: T = run.result
             return result
+
+
+def _take_turn(state: ClientState, run: SharedRun) -> Op[None]:
+    """Let the callers of ``run`` go on one after the other, so that other work runs in between.
+
+    Each may then look through a long queue. If thousands did so at once, the keep-alive loop would
+    have to wait for all of them, and the client would lose its session.
+    """
+    token, turns = LockToken(), state.coalesced.turns
+    try:
+        turn = turns.acquire(run, token)
+        if turn is None:  # the other callers queue up meanwhile
+            yield from perform(Wait(0.0))
+        while not turns.is_owner(run, token):
+            yield from perform(Wait(GRACE, turn))
+            if state.clock.monotonic() >= turns.progress_at(run) + GRACE:
+                break  # the caller ahead is stuck, for example in a hook
+        turns.note_progress(run, state.clock)
+    finally:
+        try:
+            turns.release(run, token)
+        except BaseException:  # a signal handler interrupted the release
+            turns.release(run, token)
+            raise
 
 
 def _lead(state: ClientState, key: object, operation: Callable[[], Op[T]]) -> Op[T]:

@@ -27,7 +27,7 @@ import msgspec
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
 from distjob.hooks import Fate
 from distjob.protocol.commit import CommitBuilder
-from distjob.protocol.effects import Interrupt, Op, Read, Wait, perform
+from distjob.protocol.effects import Interrupt, Op, Read, Signal, Wait, perform
 from distjob.protocol.retry import (
     ENDED_BY_STORE,
     GRACE,
@@ -88,10 +88,10 @@ def update_record(
         key: The record to change.
         edit: The change. It runs again after each conflict.
         deadline: Until when to retry while the store is unreachable, on the local clock. There is
-            always at least one retry.
+            always at least one retry. See `_wait_for_turn` for an extension of this time.
         ended: Sessions that are known to have ended. The same commit removes their tickets.
-        require_lock: Fail if the VM's local lock is not free by the deadline. By default the update
-            then goes on without the lock.
+        require_lock: The update requests a job, and ``deadline`` is its caller's own time limit.
+            Fail if the VM's local lock is not free by then.
         replicated: Every commit waits for the replicas; see replication.py.
 
     Raises:
@@ -106,12 +106,16 @@ def update_record(
     token = LockToken()
     try:
         # The local lock only saves conflicts. If it is taken, `acquire` returns an event to await.
-        if lock_free := state.locks.acquire(key, token):
-            yield from perform(Wait(max(0.0, deadline - state.clock.monotonic()), lock_free))
-            if require_lock and not state.locks.is_owner(key, token):
-                raise LockTimeout
-        else:
+        lock_free = state.locks.acquire(key, token, is_request=require_lock)
+        if lock_free is None:
             state.cache.pop_early_wakeup(key)  # left over from an earlier update
+        elif require_lock:
+            yield from perform(Wait(max(0.0, deadline - state.clock.monotonic()), lock_free))
+            if not state.locks.is_owner(key, token):
+                silence = state.clock.monotonic() - state.locks.progress_at(key)
+                raise LockTimeout(is_busy=silence < GRACE)
+        else:
+            deadline = yield from _wait_for_turn(state, session, key, token, lock_free, deadline)
         return (
             yield from _update_loop(
                 state, session, key, edit, deadline=deadline, ended=ended, replicated=replicated
@@ -123,6 +127,29 @@ def update_record(
         except BaseException:  # a signal handler interrupted the release
             state.locks.release(key, token)
             raise
+
+
+def _wait_for_turn(  # noqa: PLR0917
+    state: ClientState, session: Session, key: Key, token: LockToken, turn: Signal, deadline: float
+) -> Op[float]:
+    """Wait for the local lock of ``key``, but not beyond the deadline. Return that deadline.
+
+    The deadline is meant for a store that hangs. So its time starts again whenever the store
+    answers a write of the updates ahead, unless the client is closing. If it passes, the caller
+    goes on without the lock, and learns from its own request what is wrong with the store.
+    """
+    started_at = state.clock.monotonic()
+    timeout, request_deadline = deadline - started_at, started_at + state.time_left()
+    extended = deadline
+    while True:
+        yield from perform(Wait(max(0.0, extended - state.clock.monotonic()), turn))
+        restarted = min(state.locks.progress_at(key) + timeout, session.deadline)
+        if restarted <= extended or state.closing:
+            return extended
+        extended = restarted
+        state.set_deadline(request_deadline + extended - deadline)
+        if state.locks.is_owner(key, token):
+            return extended
 
 
 def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
@@ -169,6 +196,7 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             builder.make_room(error, from_store=from_store)
             must_read = not from_store
             continue
+        state.locks.note_progress(key, state.clock)
         if isinstance(reply, Committed):
             snapshot = _note_committed(builder, snapshot.record, reply, ended)
             return UpdateResult(snapshot, result, True, retry.maybe_applied)  # noqa: FBT003

@@ -22,6 +22,7 @@ from distjob.protocol.commit import LONG_QUEUE
 from distjob.protocol.effects import Interrupt, Op, Receive, Remaining, Wait, perform
 from distjob.protocol.retry import GRACE, SessionEnded
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session, Snapshot, Waiter
+from distjob.protocol.state.waiters import QueueView
 from distjob.protocol.update import NO_SESSIONS, no_edit, read_record, update_record
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
@@ -105,52 +106,50 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
         OutcomeUnknown: A commit that removes an expired session got no reply.
     """
     waiter = state.waiting.register(key, ticket_id)
-    is_far_back = ticket_id not in [ticket.id for ticket in snapshot.record.queue[:LONG_QUEUE]]
-    probed = watched(snapshot.record, ticket_id) if is_far_back else NO_SESSIONS
+    waiter.see(snapshot)
+    position = waiter.view.positions.get(ticket_id, 0)
+    probed = watched(snapshot.record, position) if position >= LONG_QUEUE else NO_SESSIONS
     probe_at = state.clock.monotonic() + FIRST_PROBE_DELAY if probed else 0.0
     waiter.poll_at = state.clock.monotonic() + check.poll_interval(state, session, snapshot.record)
-    while snapshot.record.waits(ticket_id):
+    del snapshot  # only `waiter.view` may keep a record, because a sleeping waiter's is replaced
+    while ticket_id in waiter.view.positions:
         now = state.clock.monotonic()
         if state.closing:
             raise ClientClosed(f"{key}: this client was closed while it waited for the job")
         if not session.is_valid(now):
             raise SessionEnded
         if now >= deadline:
-            return snapshot
-        latest = state.cache.snapshots.get(key)
-        if latest is not None and latest.version > snapshot.version:
-            snapshot = latest
-            waiter.poll_at = now + check.poll_interval(state, session, latest.record)
+            break
+        if _see_newer_record(state, key, waiter):
+            waiter.poll_at = now + check.poll_interval(state, session, waiter.view.record)
             continue
-        waiter.delays.note(snapshot.record, ticket_id, state.clock.wall())
-        sessions = watched(snapshot.record, ticket_id)
+        position = waiter.view.positions[ticket_id]
+        waiter.delays.note(waiter.view.record, position, state.clock.wall())
+        sessions = watched(waiter.view.record, position)
         try:
             if sessions != probed or now >= probe_at or waiter.needs_probe:
                 ended, alive_for = yield from _probe_watched(state, waiter, sessions)
                 probed, probe_at = sessions, state.clock.monotonic() + alive_for + PROBE_DELAY
                 if ended:
-                    snapshot = yield from _advance_queue(state, session, key, ended, deadline)
+                    waiter.see((yield from _advance_queue(state, session, key, ended, deadline)))
                 continue
             if waiter.needs_read or now >= waiter.poll_at:
                 poll = check if now >= waiter.poll_at else None
-                snapshot = yield from _reread(
-                    state, session, key, waiter, deadline=deadline, poll=poll
-                )
-                interval = check.poll_interval(state, session, snapshot.record)
+                yield from _reread(state, session, key, waiter, deadline=deadline, poll=poll)
+                interval = check.poll_interval(state, session, waiter.view.record)
                 waiter.poll_at = min(waiter.poll_at, state.clock.monotonic() + interval)
                 continue
-            if now >= (check_at := check.due_at(snapshot.record, ticket_id)):
-                freed = yield from check.run(state, session, key, snapshot.record, deadline)
-                snapshot = freed or snapshot
+            if now >= (check_at := check.due_at(waiter.view.record, ticket_id)):
+                checking = check.run(state, session, key, waiter.view.record, deadline)
+                waiter.see((yield from checking) or waiter.view.snapshot)
                 continue
-            is_due = any(ticket.id == ticket_id for ticket in snapshot.record.due())
-            claim_at = state.paused_until if is_due else inf
+            claim_at = state.paused_until if ticket_id in waiter.view.due else inf
             if now >= claim_at:  # no other client will commit this grant
-                snapshot = yield from _advance_queue(state, session, key, NO_SESSIONS, deadline)
+                waiter.see((yield from _advance_queue(state, session, key, NO_SESSIONS, deadline)))
                 continue
             if now >= (work_at := supervisor.due_at(state, waiter)):
                 try:
-                    yield from supervisor.run(state, snapshot.record, ticket_id)
+                    yield from supervisor.run(state, waiter.view.record, ticket_id)
                 finally:
                     state.set_deadline(deadline + 2 * GRACE)  # the work may have set its own
                 continue
@@ -163,7 +162,16 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
         waiter.clear_wakeup()
         if key not in state.cache.snapshots:  # the latest record does not contain this session
             waiter.needs_read = True
-    return snapshot
+    return waiter.view.snapshot
+
+
+def _see_newer_record(state: ClientState, key: Key, waiter: Waiter) -> bool:
+    """Have ``waiter`` look at the client's latest record. Return False if it has seen that one."""
+    latest = state.cache.snapshots.get(key)
+    if latest is None or latest.version <= waiter.seen_version:
+        return False
+    waiter.see(latest)
+    return True
 
 
 def _wait_for_wakeup(
@@ -202,17 +210,17 @@ def _reread(
     *,
     deadline: float,
     poll: BlockerCheck | None,
-) -> Op[Snapshot]:
-    """Read the record once for all local waiters of ``key``.
+) -> Op[None]:
+    """Read the record once for all local waiters of ``key``, and make it the view of ``waiter``.
 
     ``poll`` is given if no message has arrived for a long time. The waiter that watches the
     holder may then be stuck or dead, so this waiter also removes expired sessions.
     """
 
-    def read() -> Op[Snapshot]:
+    def read() -> Op[QueueView]:
         snapshot = yield from read_record(state, key)
         if poll is None:
-            return snapshot
+            return QueueView(snapshot)
         if ended := (yield from find_expired(state, snapshot.record)):
             snapshot = yield from _advance_queue(state, session, key, ended, deadline)
         for _ in snapshot.record.fitting():  # the waiters that are due may be stuck, too
@@ -223,12 +231,13 @@ def _reread(
         interval = poll.poll_interval(state, session, snapshot.record)
         for local_waiter in state.waiting.by_key.get(key, {}).values():
             local_waiter.poll_at = state.clock.monotonic() + interval
-        return snapshot
+        return QueueView(snapshot)
 
     waiter.needs_read = False
     try:
         read_deadline = state.clock.monotonic() + state.ttl / 2
-        return (yield from coalesce(state, ("read", key, poll is None), read, read_deadline))
+        waiter.view = yield from coalesce(state, ("read", key, poll is None), read, read_deadline)
+        waiter.see(waiter.view.snapshot)
     except BaseException:
         waiter.needs_read = True  # if this waiter gives up, another one inherits the read
         raise
@@ -334,8 +343,8 @@ def _on_session_ended(state: ClientState, session_id: str) -> None:
         state.sessions.suspect_current(state.clock.monotonic())
     for key, waiters in state.waiting.by_key.items():
         record = state.cache.last(key).record
-        for ticket_id, waiter in waiters.items():
-            if record.waits(ticket_id) and session_id in watched(record, ticket_id):
+        for position, ticket in enumerate(record.queue):
+            if (waiter := waiters.get(ticket.id)) and session_id in watched(record, position):
                 waiter.request_probe()
 
 

@@ -31,6 +31,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from distjob._util.keys import VMS, KeySpace
 from distjob.errors import RecordError
@@ -42,6 +43,7 @@ from distjob.rules.tail import committed_at, fold, has_leaves, unnotified
 from distjob.rules.ticket import NO_EXTENSION, AsyncHolder, Eviction, Holder
 
 T = TypeVar("T")
+H = TypeVar("H", bound=Holder)
 
 FORMAT = 2
 MALFORMED = msgspec.DecodeError, ValueError, LookupError, RecursionError
@@ -71,14 +73,25 @@ class _StoredRecord(
 
     def to_record(self, version: int) -> JobRecord:
         """Return the record as committed at ``version``, with all tokens filled in."""
+        sync, agent, async_ = self.sync, self.agent, self.async_
+        if self.queue:  # each waiter remembers the holders that it has seen
+            sync, agent, async_ = _copied(sync), _copied(agent), _copied(async_)
         return JobRecord(
-            self.sync and self.sync.minted(version),
-            self.agent and self.agent.minted(version),
-            self.async_ and self.async_.minted(version),
+            sync and sync.minted(version),
+            agent and agent.minted(version),
+            async_ and async_.minted(version),
             queue=unpack(self.queue) if self.queue else (),
             evicted=self.evicted,
             more=self.more,
         )
+
+
+def _copied(holder: H | None) -> H | None:
+    """Copy the extension data of a holder. A decoded `Raw` keeps the whole record in memory."""
+    if holder is None:
+        return None
+    ticket = replace(holder.ticket, more=holder.ticket.more.copy())
+    return replace(holder, ticket=ticket, more=holder.more.copy())
 
 
 _encoder = msgspec.json.Encoder()
@@ -175,7 +188,7 @@ def _decode_format_1(body: bytes, version: int) -> JobRecord:
     """
     record = _decoder_1.decode(body).at(version)
     if (running := record.async_) and running.ticket.stays:
-        return record.with_async_holder(running, msgspec.structs.replace(running, outlives=True))
+        return record.with_async_holder(running, replace(running, outlives=True))
     return record
 
 

@@ -40,12 +40,8 @@ class DelayLog:
         self._ahead = 0
         """The number of requests that were then ahead in the queue."""
 
-    def note(self, record: Record, ticket_id: str, wall: float) -> None:
-        """Process a record that the waiter sees at ``wall``, unless it does not wait in it."""
-        ids = [ticket.id for ticket in record.queue]
-        if ticket_id not in ids:
-            return
-        ahead = ids.index(ticket_id)
+    def note(self, record: Record, ahead: int, wall: float) -> None:
+        """Process a record that the waiter sees at ``wall``, with ``ahead`` waiters before it."""
         blockers = record.blockers(record.queue[ahead])
         old, new = self._blocker, blockers[0][1] if blockers else None
         if not (old and new and old.ticket.id == new.ticket.id):

@@ -89,6 +89,8 @@ def unpack(packed: PackedQueue) -> tuple[Ticket, ...]:
         Ticket(*astuple(request), id="", session="", owner=_PLACEHOLDER_OWNER, asked=0.0)
         for request in packed.requests
     ]
+    # A decoded `Raw` would keep the whole record in memory with each ticket.
+    by_request = [replace(each, more=each.more.copy()) for each in by_request]
     queue = []
     for session_index, short_id, request_index, asked in packed.tickets:
         session, owner = sessions[session_index]

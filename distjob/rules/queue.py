@@ -124,6 +124,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return this committed record with the ``queue`` that results from its log entries."""
         return replace(self, queue=queue)
 
+    def for_fence(self, holder: Holder) -> Self:  # noqa: ARG002
+        """Return the part of this record that a lease must keep to compute its fence."""
+        return replace(self, queue=()) if self.queue else self
+
     def holders_to_wake(self, new: Self) -> Iterable[str]:  # noqa: ARG002
         """Return the sessions of holders that stay in ``new``, but must act on the change."""
         return ()

@@ -25,14 +25,10 @@ from distjob.rules.ticket import Ticket
 _NO_SESSIONS: frozenset[str] = frozenset()
 
 
-def watched(record: Record, ticket_id: str) -> frozenset[str]:
-    """Return the sessions that this waiter must watch for expiry, excluding its own."""
-    predecessor: Ticket | None = None
-    for ticket in record.queue:
-        if ticket.id == ticket_id:
-            return _targets(record, predecessor) - {ticket.session}
-        predecessor = ticket
-    return frozenset()
+def watched(record: Record, position: int) -> frozenset[str]:
+    """Return the sessions that the waiter at this index must watch for expiry, but not its own."""
+    predecessor = record.queue[position - 1] if position else None
+    return _targets(record, predecessor) - {record.queue[position].session}
 
 
 def affected_waiters(old: Record, new: Record) -> Iterator[Ticket]:
@@ -81,11 +77,9 @@ def woken(old: Record, new: Record, author: str) -> frozenset[str]:
 
 def displaced_sessions(old: Record, new: Record, author: str) -> set[str]:
     """Return the sessions, other than ``author``, that lose a job or a queue entry in ``new``."""
-    taken = {
-        holder.ticket.session
-        for holder in old.owners()
-        if holder.ticket.session != author and not new.holder_of(holder.ticket.id)
-    }
+    kept = {holder.ticket.id for holder in new.owners()}
+    taken = {holder.ticket.session for holder in old.owners() if holder.ticket.id not in kept}
+    taken.discard(author)
     if len(new.queue) < len(old.queue):
         taken.update(ticket.session for ticket in _dropped(old, new) if ticket.session != author)
     return taken

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Container
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from distjob.protocol.effects import Clock
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
+from distjob.rules.status import JobStatus
 from distjob.store import ABSENT
 
 MAX_RECORD_AGE = 0.1
@@ -42,6 +43,14 @@ class Snapshot(msgspec.Struct, frozen=True, gc=False):
     """
 
 
+class Described(NamedTuple):
+    """The statuses of a record's holders at a wall-clock time."""
+
+    record: Record
+    wall: float
+    holders: tuple[JobStatus, ...]
+
+
 class RecordCache:
     """The last known record of each VM. The next commit for a VM starts from it."""
 
@@ -62,6 +71,8 @@ class RecordCache:
         """
         self.confirmed: deque[object] = deque(maxlen=MAX_ENTRIES)
         """The latest outcomes of accepted jobs that the replicas are known to have."""
+        self.described: Described | None = None
+        """The holders that the last refusal or timeout has named."""
         self._recent: dict[Key, tuple[Snapshot, float]] = {}
         """By key, a record without the current session, and when it was seen; see `MAX_ENTRIES`."""
 

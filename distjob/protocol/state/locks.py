@@ -10,16 +10,24 @@ to the operation weakly, and treat it as finished once it has been garbage-colle
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any
+from math import inf
+from typing import Any, Generic, TypeVar
 from weakref import ref
 
-from distjob.protocol.effects import Signal
-from distjob.rules.keys import Key
+from distjob.protocol.effects import Clock, Signal
+
+K = TypeVar("K")
 
 
 class LockTimeout(Exception):
     """Other operations of this client kept the VM's local lock until the deadline."""
+
+    def __init__(self, *, is_busy: bool) -> None:
+        super().__init__()
+        self.is_busy = is_busy
+        """The store was still answering the writes of those operations."""
 
 
 class LockToken:
@@ -28,62 +36,95 @@ class LockToken:
     __slots__ = ("__weakref__",)
 
 
-class RecordLocks:
-    """One client-local FIFO lock for each record."""
+class _Queues:
+    """The operations that wait for one lock. An owner that had to wait is still among them."""
+
+    __slots__ = ("by_kind", "progress_at", "served_request")
+
+    def __init__(self) -> None:
+        self.by_kind: dict[bool, OrderedDict[ref[LockToken], Signal]] = {
+            False: OrderedDict(),
+            True: OrderedDict(),
+        }
+        """The requests for new jobs (True) and all other updates (False), oldest first."""
+        self.served_request = True
+        """The kind of operation that got the lock last."""
+        self.progress_at = -inf
+
+
+class RecordLocks(Generic[K]):
+    """One client-local lock for each record.
+
+    Requests for new jobs and all other updates wait in two FIFO queues, which take turns. So a
+    thousand new requests do not delay the end of the job that they are going to wait for.
+    """
 
     def __init__(self, new_signal: Callable[[], Signal]) -> None:
         self._new_signal = new_signal
-        self._locks: dict[Key, tuple[ref[LockToken], list[tuple[ref[LockToken], Signal]]]] = {}
-        """By key, the lock's owner and its queue. An owner that had to wait is still queued.
-
-        A key is removed when its lock is released and no operation waits for it.
-        """
+        self._locks: dict[K, ref[LockToken]] = {}
+        """The owner of each lock. A key is removed when no operation has the lock or waits."""
+        self._queues: dict[K, _Queues] = {}
+        """The queues of the locks for which an operation has had to wait."""
 
     def __contains__(self, key: object) -> bool:
         return key in self._locks
 
-    def locked_keys(self) -> list[Key]:
+    def locked_keys(self) -> list[K]:
         """Return the keys whose lock has a live owner."""
-        return [key for key, (owner, _) in self._locks.items() if owner() is not None]
+        return [key for key, owner in self._locks.items() if owner() is not None]
 
-    def acquire(self, key: Key, token: LockToken) -> Signal | None:
+    def acquire(self, key: K, token: LockToken, *, is_request: bool = False) -> Signal | None:
         """Take the lock and return None, or join its queue and return a signal to wait for.
 
         The caller must call `release` in both cases.
         """
-        if key in self._locks and self._locks[key][0]() is None:
+        if key in self._locks and self._locks[key]() is None:
             self._pass_on(key)
         if key not in self._locks:
-            self._locks[key] = ref(token), []
+            self._locks[key] = ref(token)
             return None
-        signal = self._new_signal()
-        self._locks[key][1].append((ref(token), signal))
+        if key not in self._queues:
+            self._queues[key] = _Queues()
+        signal = self._queues[key].by_kind[is_request][ref(token)] = self._new_signal()
         return signal
 
-    def is_owner(self, key: Key, token: LockToken) -> bool:
+    def is_owner(self, key: K, token: LockToken) -> bool:
         """Return whether ``token`` owns the lock of ``key``."""
-        return key in self._locks and self._locks[key][0]() is token
+        return key in self._locks and self._locks[key]() is token
 
-    def release(self, key: Key, token: LockToken) -> None:
+    def note_progress(self, key: K, clock: Clock) -> None:
+        """Note that the lock's owner is not stuck, so that it is worth waiting for."""
+        if queues := self._queues.get(key):
+            queues.progress_at = clock.monotonic()
+
+    def progress_at(self, key: K) -> float:
+        """Return the time of the last `note_progress` since operations began to wait."""
+        return self._queues[key].progress_at if key in self._queues else -inf
+
+    def release(self, key: K, token: LockToken) -> None:
         """Release the lock, or leave its queue. Safe to call twice."""
         if key not in self._locks:
             return
-        owner, queue = self._locks[key]
-        if owner() is token or owner() is None:
+        if queues := self._queues.get(key):
+            for queue in queues.by_kind.values():
+                queue.pop(ref(token), None)
+        owner = self._locks[key]()
+        if owner is token or owner is None:
             self._pass_on(key)
-        else:
-            self._locks[key] = owner, [entry for entry in queue if entry[0]() is not token]
 
-    def _pass_on(self, key: Key) -> None:
+    def _pass_on(self, key: K) -> None:
         """Give the lock to the next live operation. If interrupted, the next call continues."""
-        owner, queue = self._locks[key]
-        while queue:
-            first, signal = queue[0]
-            if first is not owner and first() is not None:
-                signal.set()
-                self._locks[key] = first, queue
-                return
-            del queue[0]
+        if queues := self._queues.get(key):
+            for is_request in (not queues.served_request, queues.served_request):
+                queue = queues.by_kind[is_request]
+                while queue:
+                    first = next(iter(queue))
+                    if first() is not None:
+                        queue[first].set()
+                        self._locks[key], queues.served_request = first, is_request
+                        return
+                    del queue[first]
+            del self._queues[key]
         del self._locks[key]
 
 
@@ -115,6 +156,8 @@ class SharedRuns:
         """The published runs. Callers that need the same operation use the same key."""
         self.started = 0
         """Number of runs that have been created."""
+        self.turns: RecordLocks[SharedRun] = RecordLocks(new_signal)
+        """A lock for each finished run, through which its callers pass."""
 
     def create(self, leader: LockToken) -> SharedRun:
         """Return a new run, which other callers cannot see before `publish`."""

@@ -6,15 +6,40 @@ all. The receiver is normally a waiter; if there is none, it is housekeeping.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import cached_property
 from math import inf
 
 from distjob.protocol.effects import Clock, Signal
+from distjob.protocol.state.cache import Snapshot
 from distjob.rules.delays import DelayLog
 from distjob.rules.keys import Key
+from distjob.rules.record import JobRecord
+from distjob.store import ABSENT
 
 HOUSEKEEPING = object()
 """The value of `Waiters.receiver` while the housekeeping loop receives."""
+
+
+class QueueView:
+    """A snapshot with an index of its queue. The waiters of one key share it.
+
+    If each of thousands of waiters searched the queue, the client could not renew its session.
+    """
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
+        self.record = snapshot.record
+        self.positions = {ticket.id: index for index, ticket in enumerate(self.record.queue)}
+        """The index of each waiter, by ticket id."""
+
+    @cached_property
+    def due(self) -> frozenset[str]:
+        """The ticket ids of the waiters that must commit their own grants."""
+        return frozenset(ticket.id for ticket in self.record.due())
+
+
+_NO_VIEW = QueueView(Snapshot(ABSENT, JobRecord()))
 
 
 class Waiter:
@@ -25,9 +50,11 @@ class Waiter:
         "needs_probe",
         "needs_read",
         "poll_at",
+        "seen_version",
         "signal",
         "ticket_id",
         "timed_out",
+        "view",
         "woken",
     )
 
@@ -44,6 +71,16 @@ class Waiter:
         """When to read the record even if no message has arrived, on the local clock."""
         self.timed_out = False
         """The waiter is leaving the queue. It keeps a job that is granted at the last moment."""
+        self.view = _NO_VIEW
+        """The record in which it waits. A newer one replaces it while the waiter sleeps."""
+        self.seen_version = ABSENT
+        """The version of the last view that the waiter itself has looked at."""
+
+    def see(self, snapshot: Snapshot) -> None:
+        """Make ``snapshot`` the waiter's view."""
+        if self.view.snapshot is not snapshot:
+            self.view = QueueView(snapshot)
+        self.seen_version = snapshot.version
 
     def wake(self) -> None:
         """Make the waiter check its state."""
@@ -148,9 +185,9 @@ class Waiters:
         if self.receiver is not None:
             return
         if self.by_key:
-            self._all()[0].wake()
+            next(self._all()).wake()
         else:
             self._housekeeping_wakeup.set()
 
-    def _all(self) -> list[Waiter]:
-        return [waiter for waiters in self.by_key.values() for waiter in waiters.values()]
+    def _all(self) -> Iterator[Waiter]:
+        return (waiter for waiters in self.by_key.values() for waiter in waiters.values())

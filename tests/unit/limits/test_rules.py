@@ -100,7 +100,7 @@ def test_readers_start_when_the_writer_before_them_withdraws() -> None:
 
 def test_the_first_waiter_watches_all_holders_and_is_woken_when_they_change() -> None:
     record = with_requests(a=SHARED, b=SHARED, c=SHARED, d=EXCLUSIVE, e=SHARED)
-    assert (watched(record, "d"), watched(record, "e")) == ({"a", "b", "c"}, {"d"})
+    assert (watched(record, 0), watched(record, 1)) == ({"a", "b", "c"}, {"d"})
     assert woken(record, record.end("a", wall=0.0), "a") == {"d"}
 
 

@@ -101,7 +101,9 @@ def test_the_commit_after_a_tail_notifies_each_waiter_with_a_new_predecessor(
         old, record = record, record.withdraw(item.id, wall=0.0)
         value = appended(value, 5, log_entry_for(old, record, item.session))
     assert sessions_to_notify(value) == {
-        item.session for item in record.queue if watched(full, item.id) != watched(record, item.id)
+        item.session
+        for position, item in enumerate(record.queue)
+        if watched(full, full.queue.index(item)) != watched(record, position)
     }
 
 
