@@ -111,3 +111,8 @@ def test_guard_loses_no_mark_after_a_fork_without_hooks(run, scenario):
 
 def test_guard_that_was_in_use_is_refused_after_a_fork_without_hooks(run):
     run("fork_inside_guard", {}, "libc")
+
+
+@pytest.mark.parametrize("way", ["gevent", "eventlet"])
+def test_greenlets_wait_for_a_block_only_in_the_process_that_made_the_call(run, way):
+    run("wait_for_guard_in_greenlets", {}, way)

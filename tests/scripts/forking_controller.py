@@ -32,7 +32,9 @@ from types import SimpleNamespace
 
 import distjob
 from distjob import BackendUnavailable, ClientClosed, hooks
+from distjob._util.sqlitefile import namelocks
 from distjob._util.sqlitefile.forks import FORKS
+from distjob.backend._inherited import halt_if_forked
 from distjob.fencing import Guard
 
 SETTINGS = json.loads(sys.argv[3])
@@ -272,8 +274,47 @@ def leave_guard_unused():
 
 def fork_inside_guard():
     guard = open_guard()
-    with guard.exclusively("vm", OLD):
-        join(start(lambda: os._exit(not raises(ClientClosed, open_guard, "fork"))))
+    guard._file.write(
+        lambda _: join(start(lambda: os._exit(not raises(ClientClosed, open_guard, "fork"))))
+    )
+    guard.close()
+
+
+def wait_for_guard_in_greenlets():
+    """Two greenlets wait for a block of a child. In a second child, they give up their calls."""
+    guard, (entered, enter), (left, leave) = open_guard(), os.pipe(), os.pipe()
+    results, parent = [], os.getpid()
+
+    def hold():
+        os.close(leave)
+        with guard.exclusively("vm", OLD):
+            os.write(enter, b".")
+            os.read(left, 1)
+
+    def admit():
+        try:
+            results.append(guard.admit("vm", NEW))
+        except distjob.DistjobError as error:
+            results.append(type(error))
+        halt_if_forked(parent)
+
+    def check_results(expected):
+        while len(results) < 2:
+            time.sleep(0.01)
+        assert results == [expected] * 2
+
+    holder = start(hold)
+    os.read(entered, 1)
+    for _ in range(2):
+        threading.Thread(target=admit).start()
+    while len(namelocks._this_process().calls) < 2:
+        time.sleep(0.01)
+    guard.admit("other", OLD)
+    join(start(lambda: (check_results(ClientClosed), os._exit(0))))
+    assert not results
+    os.write(leave, b".")
+    check_results(None)
+    join(holder)
     guard.close()
 
 

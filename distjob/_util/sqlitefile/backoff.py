@@ -55,7 +55,7 @@ def retries(file: Path, users: int, timeout: float) -> Generator[bool, None, Non
     first = queue.acquire(blocking=False)
     try:
         while not first and (limit := deadline - clock.monotonic()) > 0:
-            first = queue.acquire(timeout=_jitter(min(queued_delay, limit)))
+            first = queue.acquire(timeout=jitter(min(queued_delay, limit)))
             yield True  # Retry at once: the previous first thread probably found the file free.
         started = clock.monotonic()
         while (now := clock.monotonic()) < deadline:
@@ -75,10 +75,11 @@ def sleep_before_retry(file: Path, users: int, waited: float, limit: float) -> N
     with ExitStack() as cleanup:
         if seconds > FAST_DELAY and _try_lock_directory(file.parent, cleanup):
             seconds = FAST_DELAY
-        time.sleep(_jitter(seconds))
+        time.sleep(jitter(seconds))
 
 
-def _jitter(seconds: float) -> float:
+def jitter(seconds: float) -> float:
+    """Return a random delay between half of ``seconds`` and ``seconds``."""
     return random.uniform(seconds / 2, seconds)  # noqa: S311  not for security
 
 

@@ -15,7 +15,7 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Literal, TypeVar
 
@@ -102,14 +102,6 @@ class SqliteFile(ABC):
             steps.close()  # a call into C, so no signal handler runs before it
         return result
 
-    def transaction(self) -> AbstractContextManager[sqlite3.Connection]:
-        """Like `write`, for a ``with`` block. Errors from the block are not translated.
-
-        Prefer `write`. A signal handler can raise inside ``__enter__`` or ``__exit__``, and the
-        file then stays locked for as long as that exception's traceback exists.
-        """
-        return contextmanager(self._transaction)()
-
     def _transaction(self) -> Generator[sqlite3.Connection, None, None]:
         reentrant = self._is_reentrant()
         try:
@@ -166,6 +158,11 @@ class SqliteFile(ABC):
         except sqlite3.Error as error:
             raise self.translate_error(error) from error
 
+    def check_open(self) -> None:
+        """Raise if the file was closed, or was abandoned by a fork."""
+        if self._permanent_fault is not None:
+            raise self.make_error(self._permanent_fault, self._permanent_fault.value)
+
     def close(self) -> None:
         """Close the file permanently. Does nothing if it is closed, or was abandoned by a fork."""
         FORKS.check_process()
@@ -221,14 +218,13 @@ class SqliteFile(ABC):
 
         SQLite's errors are not translated.
         """
-        if self._permanent_fault is not None:  # Another thread has closed the file meanwhile.
-            raise self.make_error(self._permanent_fault, self._permanent_fault.value)
+        self.check_open()  # Another thread may have closed the file meanwhile.
         try:
             result = action(self._conn or self._open())
             if (current_id := file_id(self._name)) != self._file_id:
-                raise self._lost_error(current_id)
+                raise self.lost_error(current_id)
             if (current_id := file_id(self._shm[0])) != self._shm[1]:
-                raise self._lost_error(current_id, self._shm[0])
+                raise self.lost_error(current_id, self._shm[0])
         # SQLite's error message quotes bytes of a corrupt file.
         except UnicodeDecodeError as error:
             detail = error.object.decode(errors="backslashreplace")
@@ -242,8 +238,7 @@ class SqliteFile(ABC):
 
         For a retry, ``busy_since`` is the time at which the call first found the file locked.
         """
-        if self._permanent_fault is not None:
-            raise self.make_error(self._permanent_fault, self._permanent_fault.value)
+        self.check_open()
         if not FORKS.wait_for_fork():
             raise self.make_error(FileFault.REENTERED, FileFault.REENTERED.value)
         seconds = max(0.0, left(self.timeout))
@@ -299,7 +294,7 @@ class SqliteFile(ABC):
 
     def _open(self) -> sqlite3.Connection:
         if self._file_id is not None and (current_id := file_id(self._name)) != self._file_id:
-            raise self._lost_error(current_id)
+            raise self.lost_error(current_id)
         if os.path.exists(self._name) and not os.path.isfile(self._name):  # noqa: PTH110, PTH113
             # SQLite would block forever on a read-only FIFO.
             raise self.make_error(FileFault.UNUSABLE, "it is not a regular file")
@@ -354,7 +349,7 @@ class SqliteFile(ABC):
             raise self.make_error(FileFault.FOREIGN, FileFault.FOREIGN.value)
         return bool(owner != self.application_id)
 
-    def _lost_error(self, current_id: FileId | None, detail: str = "it") -> Exception:
+    def lost_error(self, current_id: FileId | None, detail: str = "it") -> Exception:
         """Return the error for a file that was deleted or replaced while it was open.
 
         Every operation checks for this. Clients of the old and of the new file would not see each

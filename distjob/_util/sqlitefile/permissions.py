@@ -1,7 +1,7 @@
 """Let the users of one group share an SQLite file.
 
-Nothing here opens a file, because closing it would release the locks that SQLite holds in this
-process.
+Nothing here opens an existing file, because closing it would release the locks that this process
+holds on it.
 """
 
 from __future__ import annotations
@@ -26,6 +26,24 @@ def create(path: str) -> None:
         os.mknod(path, stat.S_IFREG | 0o664)
 
 
+def create_like(path: str, model: Path) -> None:
+    """Create a missing side file with the mode, group and owner of ``model``. Raises OSError.
+
+    The side file stays, so a command that root runs once must not lock the file's owner out.
+    """
+    status = model.stat()
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, status.st_mode & 0o666)
+    except FileExistsError:
+        return
+    try:
+        with suppress(OSError):  # This user is not in the group, or the file system has no owners.
+            os.fchmod(descriptor, status.st_mode & 0o666)
+            os.fchown(descriptor, -1 if os.geteuid() else status.st_uid, status.st_gid)
+    finally:
+        os.close(descriptor)
+
+
 def share_side_files(path: str) -> None:
     """Give the side files the group of the file. SQLite does so only for root."""
     for suffix in _SIDE_FILES:
@@ -42,14 +60,24 @@ def find_problem(path: str) -> str:
     for name in (path, *(path + suffix for suffix in _SIDE_FILES)):
         with suppress(OSError):  # The file is missing.
             status = Path(name).stat()
-            if os.access(name, os.R_OK | os.W_OK, effective_ids=True):
+            if can_write(name):
                 continue
             # Another process may have just removed a side file, or may be setting its mode.
             is_settled = status.st_size or name == path
             is_same = os.path.samestat(status, Path(name).stat())
             if is_settled and is_same and not os.statvfs(name).f_flag & os.ST_RDONLY:
-                return (
-                    f"user {os.geteuid()} has no permission to write {Path(name).name} (owner"
-                    f" {status.st_uid}, group {status.st_gid}, mode {status.st_mode & 0o777:o})"
-                )
+                return describe(name, status)
     return ""
+
+
+def can_write(path: str) -> bool:
+    """Return whether this user can open ``path`` for reading and writing."""
+    return os.access(path, os.R_OK | os.W_OK, effective_ids=True)
+
+
+def describe(path: str, status: os.stat_result) -> str:
+    """Describe a file that this user cannot write, for an error message."""
+    return (
+        f"user {os.geteuid()} has no permission to write {Path(path).name} (owner"
+        f" {status.st_uid}, group {status.st_gid}, mode {status.st_mode & 0o777:o})"
+    )

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,11 @@ def database_of(store: Any) -> Database:
     """Return the connection that the store uses for its operations."""
     database: Database = store.operations.connection.database
     return database
+
+
+def transaction_of(store: Any) -> AbstractContextManager[sqlite3.Connection]:
+    """Run a ``with`` block inside a write transaction of the store."""
+    return contextmanager(database_of(store)._transaction)()
 
 
 @pytest.fixture
@@ -328,7 +333,7 @@ def test_child_forked_during_a_transaction_cannot_use_that_database(
     inside, leave = threading.Event(), threading.Event()
 
     def write_slowly() -> None:
-        with database_of(store).transaction():
+        with transaction_of(store):
             inside.set()
             leave.wait()
 
@@ -362,7 +367,7 @@ def test_child_that_exits_an_inherited_transaction_does_not_commit_it(
     store: Store, path: Path
 ) -> None:
     session = store.open_session(10.0, "me")
-    with database_of(store).transaction() as sql:
+    with transaction_of(store) as sql:
         sql.execute("DELETE FROM session")
         if (pid := os.fork()) != 0:
             os.waitpid(pid, 0)
@@ -385,7 +390,7 @@ def exit_after_a_fork_in_a_transaction(path: Path) -> None:
     """Let the child exit normally, so that Python finalizes the inherited connection."""
     store = connect(path)
     parent_has_closed, closed = os.pipe()
-    with database_of(store).transaction():
+    with transaction_of(store):
         if (pid := os.fork()) == 0:
             os.read(parent_has_closed, 1)
     if pid == 0:

@@ -82,7 +82,7 @@ def test_all_files_follow_the_umask(tmp_path, umask, mode):
             modes = [stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()]
     finally:
         os.umask(before)
-    assert modes == [mode] * 7  # two files with their -wal and -shm, and one FIFO
+    assert modes == [mode] * 8  # two files with their -wal and -shm, a FIFO, and marks.db-locks
 
 
 @needs_root
@@ -105,6 +105,7 @@ def test_two_users_of_a_group_hold_jobs_at_the_same_time(folder, start, setgid):
         ("jobs.db", "ConfigError"),
         ("jobs.db-shm", "ConfigError"),
         ("marks.db", "BackendUnavailable"),
+        ("marks.db-locks", "BackendUnavailable"),
     ],
 )
 def test_user_without_permission_is_told_which_file_lacks_it(folder, start, name, error):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from distjob import fencing
 from distjob.errors import StaleToken
 from distjob.rules.jobs import Slot
 from support.guards import Guard, sync
+from support.sqlite_files import transaction
 
 
 def in_child(work: Callable[[], object]) -> str:
@@ -72,10 +74,10 @@ def test_marks_of_a_child_persist_after_the_parent_closes(guard: fencing.Guard, 
 
 
 @pytest.mark.forks
-def test_child_forked_inside_an_exclusive_block_cannot_use_the_file(
+def test_child_forked_inside_a_transaction_cannot_use_the_file(
     guard: fencing.Guard, path: Path
 ) -> None:
-    with guard.exclusively("vm", sync(1)):
+    with transaction(guard._file):
         assert in_child(lambda: guard.admit("vm", sync(2))) == "ClientClosed"
         assert in_child(lambda: Guard(path)) == "ClientClosed"
         assert in_child(guard.close) == "None"
@@ -83,13 +85,13 @@ def test_child_forked_inside_an_exclusive_block_cannot_use_the_file(
 
 
 @pytest.mark.forks
-def test_child_forked_during_another_threads_exclusive_block_cannot_admit(
+def test_child_forked_during_another_threads_transaction_cannot_admit(
     guard: fencing.Guard,
 ) -> None:
     inside, leave = threading.Event(), threading.Event()
 
     def body() -> None:
-        with guard.exclusively("vm", sync(1)):
+        with transaction(guard._file):
             inside.set()
             leave.wait()
 
@@ -100,3 +102,34 @@ def test_child_forked_during_another_threads_exclusive_block_cannot_admit(
     leave.set()
     thread.join()
     guard.admit("vm", sync(2))
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("has_same_pid", [False, True])  # as in a new PID namespace
+def test_child_forked_inside_a_block_uses_the_inherited_guard_as_another_process(
+    path: Path, has_same_pid: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if has_same_pid:
+        monkeypatch.setattr(os, "getpid", partial(int, os.getpid()))
+    with Guard(path, wait=0) as guard:
+        with guard.exclusively("vm", sync(1)):
+            assert in_child(lambda: guard.admit("vm", sync(2))) == "BackendUnavailable"
+            assert in_child(lambda: guard.admit("other", sync(2))) == "None"
+            assert in_child(guard.close) == "None"
+        assert in_child(lambda: guard.admit("vm", sync(2))) == "None"
+
+
+@pytest.mark.forks
+def test_call_that_continues_in_a_child_is_not_admitted_without_the_lock(
+    guard: fencing.Guard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A greenlet that has its VM's lock, and waits for the file, continues after a fork."""
+    write, results = guard._file.write, []
+
+    def write_after_fork(action: Callable[[object], None]) -> None:
+        results.append(in_child(lambda: write(action)))
+        write(action)
+
+    monkeypatch.setattr(guard._file, "write", write_after_fork)
+    guard.admit("vm", sync(1))
+    assert results == ["ClientClosed"]

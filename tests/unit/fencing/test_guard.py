@@ -94,26 +94,14 @@ def test_marks_are_committed_before_the_exclusive_block_runs(
         assert other.execute(select).fetchall() == [*(("agent", 1), ("async", 1), ("sync", 7))]
 
 
-def test_other_guards_admit_nothing_during_an_exclusive_block(
+def test_other_guards_admit_nothing_for_the_vm_of_an_exclusive_block(
     guard: fencing.Guard, path: Path
 ) -> None:
-    with Guard(path, wait=0.1) as other, guard.exclusively("vm", sync(7)):
+    with guard.exclusively("vm", sync(7)), Guard(path, wait=0.1) as other:
         assert other.highest("vm", Slot.SYNC) == 7
-        with pytest.raises(BackendUnavailable, match=r"0\.1 s"):
-            other.admit("another", sync(8))
-        errors: list[BaseException] = []
-
-        def admit() -> None:
-            try:
-                with Guard(path, wait=0.1) as third:
-                    third.admit("vm", sync(8))
-            except BackendUnavailable as error:
-                errors.append(error)
-
-        thread = threading.Thread(target=admit)
-        thread.start()
-        thread.join()
-        assert len(errors) == 1
+        with pytest.raises(BackendUnavailable, match=r"'vm' locked for 0\.1 s"):
+            other.admit("vm", sync(8))
+        other.admit("another", sync(8))
     guard.admit("vm", sync(8))
 
 

@@ -21,6 +21,7 @@ from distjob._util.sqlitefile.backoff import (
 )
 from distjob.config import load, open_backend
 from distjob_sqlite.database import Database
+from support.sqlite_files import transaction
 
 
 @pytest.mark.parametrize(
@@ -81,7 +82,7 @@ def test_interrupted_waiter_leaves_the_queue(tmp_path, monkeypatch):
         monkeypatch.setattr(
             backoff, "sleep_before_retry", lambda *_: setattr(waiter, "_acquire", interrupt)
         )
-        with other.transaction(), pytest.raises(KeyboardInterrupt) as caught, waiter.transaction():
+        with transaction(other), pytest.raises(KeyboardInterrupt) as caught, transaction(waiter):
             pass
         del waiter._acquire
         assert caught.traceback
@@ -102,6 +103,6 @@ def test_backoff_gets_the_session_count_while_another_connection_writes(tmp_path
     ):
         *_, session = (store.open_session(600.0, "one") for _ in range(7))
         monkeypatch.setattr(backoff, "sleep_before_retry", paused)
-        writing.enter_context(other.transaction())
+        writing.enter_context(transaction(other))
         assert store.keep_alive(session)
     assert count_requests == [7]

@@ -24,6 +24,7 @@ from distjob.store import ABSENT, Committed, Store, Unreadable, Versioned
 from distjob_sqlite.database import Database
 from support.connect_errors import documented
 from support.outages import ROUNDING, reported_seconds
+from support.sqlite_files import transaction
 
 Connect = Callable[..., Store]
 
@@ -85,7 +86,7 @@ def test_wait_for_another_thread_names_the_elapsed_time(path: Path, is_retry: bo
 
     with closing(Database(path, 60.0)) as database, ThreadPoolExecutor(1) as pool:
         started = clock.monotonic() - (2.0 if is_retry else 0.0)
-        with database.transaction():
+        with transaction(database):
             error = pool.submit(wait).exception()
     assert "threads" in str(error)
     assert 2.0 * is_retry <= reported_seconds(error) <= clock.monotonic() - started + ROUNDING

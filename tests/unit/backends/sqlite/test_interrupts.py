@@ -5,9 +5,12 @@ keep the interrupted frames alive, so no finalizer can do the cleanup.
 """
 
 import gc
+import os
+import re
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +19,7 @@ from distjob.store import ABSENT
 from distjob_sqlite.database import Database
 from support.guards import Guard, sync
 from support.interrupts import interrupt
+from support.sqlite_files import transaction
 
 # An exception can come between the creation of a coroutine and its first step.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -73,7 +77,7 @@ def test_collecting_an_interrupted_operation_does_not_roll_back_a_later_one(conn
     store = connect()
     session = store.open_session(TTL, "me")
     errors = interrupt_everywhere(lambda: OPERATIONS[operation](store, session), lambda: None)
-    with store.operations.connection.database.transaction() as conn:
+    with transaction(store.operations.connection.database) as conn:
         errors.clear()
         gc.collect()
         assert conn.in_transaction
@@ -107,10 +111,19 @@ def test_interrupted_close_can_be_repeated_by_another_thread(path, thread):
     assert point > 5
 
 
+def count_locks(path):
+    """Return the number of the kernel's locks on the VMs of a guard."""
+    inode = Path(f"{path}-locks").stat().st_ino
+    return len(
+        set(re.findall(rf" {os.getpid()} \S+:{inode} (.*)", Path("/proc/locks").read_text()))
+    )
+
+
+@pytest.mark.parametrize("has_block", [False, True])  # it keeps the descriptor of the locks open
 @pytest.mark.parametrize("operation", ["admit", "reject", "forget"])
-def test_interrupted_guard_leaves_the_file_unlocked(path, thread, operation):
+def test_interrupted_guard_leaves_the_file_unlocked(path, thread, operation, has_block):
     tokens = count(2)
-    with Guard(path, wait=5) as guard, Guard(path, wait=5) as other:
+    with Guard(path, wait=5) as guard, Guard(path, wait=5) as other, Guard(path) as third:
 
         def admit(guard):
             guard.admit("vm", sync(next(tokens)))
@@ -120,6 +133,7 @@ def test_interrupted_guard_leaves_the_file_unlocked(path, thread, operation):
                 guard.admit("vm", sync(1))
 
         def check():
+            assert count_locks(path) <= has_block
             admit(other)
             thread(admit, guard)
 
@@ -129,4 +143,23 @@ def test_interrupted_guard_leaves_the_file_unlocked(path, thread, operation):
             "reject": reject,
             "forget": lambda: guard.forget("vm"),
         }
-        interrupt_everywhere(calls[operation], check)
+        with third.exclusively("other", sync(1)) if has_block else nullcontext():
+            interrupt_everywhere(calls[operation], check)
+
+
+def test_interrupted_block_unlocks_its_vm_when_the_exception_is_deleted(path, thread):
+    with Guard(path, wait=0) as guard:
+
+        def write():
+            with guard.exclusively("vm", sync(1)):
+                pass
+
+        write()
+        for point in count():
+            if not interrupt(write, point):
+                break
+            if count_locks(path):
+                gc.collect()
+            assert count_locks(path) == 0
+            thread(write)
+    assert point > 20
