@@ -251,20 +251,29 @@ class Worker:
         for name, pool in self._pools.items():
             now, has_tried = self._now(), False
             candidates, skipped = self._candidates[name], []
-            while candidates and pool.has_room():
-                is_late = has_tried and self._now() > until
-                if is_late or self._runtime.is_stopping():
-                    break
-                job, _, due, waits_for = candidate = candidates.popleft()
-                may_wait = pool.has_room_to_wait(waits_for, has_permits=bool(job.permits))
+            # Thousands of jobs can wait for the same permits, and then get the same answer.
+            blocked: set[object] = set()
+            while candidates:
+                job, _, due, waits_for = candidates[0]
                 capacities = self._capacities.get(job.vm, {})
-                can_go_on = may_wait or self._last_scan.are_free(waits_for, capacities)
-                if due <= now and can_go_on and job.vm not in self._running.copy().values():
+                need = waits_for, job.permits, *capacities.items()
+                if due > now or need in blocked:
+                    skipped.append(candidates.popleft())
+                    continue
+                is_late = has_tried and self._now() > until
+                if is_late or self._runtime.is_stopping() or not pool.has_room():
+                    break
+                may_wait = pool.has_room_to_wait(waits_for, has_permits=bool(job.permits))
+                if not (may_wait or self._last_scan.are_free(waits_for, capacities)):
+                    blocked.add(need)
+                    skipped.append(candidates.popleft())
+                elif job.vm in self._running.copy().values():
+                    skipped.append(candidates.popleft())
+                else:
                     has_tried = True
+                    candidates.popleft()
                     self._last_scan.add_requests(waits_for)
                     await self._start(job, name)
-                else:
-                    skipped.append(candidate)
             candidates.extendleft(reversed(skipped))
 
     async def _start(self, job: WaitingJob, name: str | None) -> None:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import random
-import sys
 import uuid
 import zlib
-from contextlib import contextmanager
 from types import SimpleNamespace
 
 import msgspec
@@ -16,18 +14,8 @@ from distjob import BadRequest, JobFailed, worker
 from distjob.worker import delegation, loop, parts, protocol, results
 from distjob.worker.replay import Caller, Replay
 from distjob.worker.results import Compressor, Results
+from support.wait import until
 from support.workers import do, ending, module_for, nothing, step
-
-
-@contextmanager
-def counted_calls():
-    """Yield a list that gets an item for each call in this thread, of Python or C functions."""
-    calls, previous = [], sys.getprofile()
-    sys.setprofile(lambda _frame, event, _: event.endswith("call") and calls.append(event))
-    try:
-        yield calls
-    finally:
-        sys.setprofile(previous)
 
 
 def calls_to(monkeypatch, module, name):
@@ -107,16 +95,15 @@ def test_results_of_earlier_attempts_count_towards_the_limit():
     assert replay.room("c") == results.MAX_STORED - (2 + 4) - (1 + 2) - 1
 
 
-def test_replay_of_a_long_rollback_takes_a_few_calls_for_each_step():
-    work = [f"change {number}" for number in range(300)]
+def test_replay_of_a_rollback_does_not_compare_each_step_with_all_others(monkeypatch):
+    work = [f"change {number}" for number in range(30)]
     names = [*work, *(f"undo {name}" for name in work)]
     replay = Replay(msgspec.Raw(b"{}"), names[-1])
     replay.stored = Results(dict.fromkeys(names, "null"), latest=names[-1:])
-    with counted_calls() as calls:
-        for name in names:
-            replay.reach(name, Caller(None, is_handler=True, is_marked=name.startswith("undo")))
-    assert replay.refusal is None
-    assert len(calls) < 20 * len(names)
+    comparisons = calls_to(monkeypatch, Replay, "_compare_order")
+    for name in names:
+        replay.reach(name, Caller(None, is_handler=True, is_marked=name.startswith("undo")))
+    assert (replay.refusal, comparisons) == (None, [])
 
 
 # -- delegated jobs ----------------------------------------------------------------------------
@@ -183,3 +170,22 @@ def test_worker_does_not_look_through_all_waiting_jobs_for_each_one(jobs, start,
     start({"backup": nothing}, concurrency=1)
     assert {ending(jobs, vm, ticket)[0] for vm, ticket in tickets.items()} == {"done"}
     assert len(looks) < 5 * len(tickets)
+
+
+def test_jobs_that_wait_for_the_same_permits_share_one_check(jobs, start, monkeypatch):
+    async def handler(job):
+        await do(job.add_limits({"pool": 1}, wait=3600))
+
+    def has_deferred_all():
+        statuses = [vm.long for vm in jobs.list()]
+        return all(job.accepted.waits_for for job in statuses)
+
+    with jobs.acquire("pool"):
+        for vm in guests(30):
+            worker.accept(jobs, vm, "backup")
+        start({"backup": handler}, concurrency=1)
+        until(has_deferred_all)
+        passes = calls_to(monkeypatch, loop.Worker, "_start_jobs")
+        checks = calls_to(monkeypatch, loop.Scan, "are_free")
+        until(lambda: len(passes) >= 10)
+        assert len(checks) <= 3 * len(passes)
