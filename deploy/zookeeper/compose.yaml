@@ -18,7 +18,7 @@ services:
       # Every renewal is logged. Without the hourly purge, old logs and snapshots fill the disk.
       ZOO_CFG_EXTRA: "maxSessionTimeout=60000 autopurge.purgeInterval=1 autopurge.snapRetainCount=3 \
         ${DISTJOB_ZOOKEEPER_CONFIG:-}"
-      JVMFLAGS: "-Xmx256m ${DISTJOB_ZOOKEEPER_JVMFLAGS:-}"
+      JVMFLAGS: "-Xmx1g ${DISTJOB_ZOOKEEPER_JVMFLAGS:-}"
     ports:
       - "127.0.0.1:${DISTJOB_ZOOKEEPER_PORT:-2181}:2181"
     volumes:

@@ -27,6 +27,6 @@ services:
       ZOO_MAX_CLIENT_CNXNS: "0"
       ZOO_ADMINSERVER_ENABLED: "false"
       ZOO_CFG_EXTRA: maxSessionTimeout=3600000
-      JVMFLAGS: -Xmx256m
+      JVMFLAGS: -Xmx1g
     network_mode: bridge
     ports: ["127.0.0.1::2181"]

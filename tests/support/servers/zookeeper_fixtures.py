@@ -23,7 +23,7 @@ TICK = 0.1
 """ZooKeeper's tickTime in seconds. Session timeouts may range from two ticks to a minute."""
 SUPERUSER = ("super", "for-tests-only")
 """The name and password of the superuser, for the "digest" scheme."""
-JVM = "-XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Xmx256m"
+JVM = "-XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Xmx1g"
 
 
 def _digest(user: str, password: str) -> str:
