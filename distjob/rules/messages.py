@@ -6,6 +6,7 @@ the same line. These functions are pure: the caller passes the wall-clock time a
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from distjob.rules.jobs import NESTED_PREFIX, Job, Slot
@@ -169,7 +170,17 @@ def _own_job_advice(slot: Slot, holder: Holder, ticket: Ticket) -> str:
     return f" (held by this same client: {advice})"
 
 
-def full_text(vm: str, record: Record, ticket: Ticket, limit: int, wall: float) -> str:
+def hard_limit_text(record: Record, noun: str, max_bytes: float) -> str:
+    """Name the limit that has left no room for a request: that of waiters, or else of bytes."""
+    if len(record.queue) >= MAX_QUEUE_LENGTH:
+        return f"the limit is {MAX_QUEUE_LENGTH} waiters per {noun}"
+    size = f" (at most {max_bytes:.0f} bytes)" if max_bytes < math.inf else ""
+    return f"the store accepts no larger record{size}"
+
+
+def full_text(
+    vm: str, record: Record, ticket: Ticket, limit: int, wall: float, *, max_bytes: float
+) -> str:
     """Return the message of `QueueFull`."""
     details = [
         f"blocked by {describe_holder(slot, holder, wall)}"
@@ -178,10 +189,8 @@ def full_text(vm: str, record: Record, ticket: Ticket, limit: int, wall: float) 
     # `limit` is max_queued; 0 means no limit. Async jobs and destroy jobs are exempt.
     if 0 < limit <= record.count() and not ticket.exempt:
         cause = f"max_queued is {limit}"
-    elif len(record.queue) >= MAX_QUEUE_LENGTH:
-        cause = f"the limit is {MAX_QUEUE_LENGTH} waiters per VM"
     else:
-        cause = "the store accepts no larger record"
+        cause = hard_limit_text(record, "VM", max_bytes)
     count = f"{record.count()} jobs are held or queued, {cause}"
     return (
         f"{libvirt_text(record, ticket, full=True)}: VM {vm!r}: {_request_title(ticket)} refused:"

@@ -139,7 +139,7 @@ def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool)
     lease = holder.begin("vm", "modify")
     session = store.open_session(LONG, "crowd")
     overfill(store, session)
-    with pytest.raises(QueueFull, match="the store accepts no larger record"):
+    with pytest.raises(QueueFull, match=r"no larger record \(at most \d+ bytes\)"):
         other.begin("vm", "modify", wait=LONG)
     destroy = pool.submit(other.begin, "vm", "destroy", wait=LONG)
     until(lambda: stored(store).queue[-1].job is Job.DESTROY or destroy.done())
