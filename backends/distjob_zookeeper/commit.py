@@ -103,9 +103,8 @@ class Commit:
         else:
             self._new = Version(ABSENT, old.incarnation, old.data_version + 1, old.entry_count)
         self._data = b"" if value is None else encode_record(self._new.incarnation, value)
-        included_value = (
-            None if value is None or len(value) * len(self.wake) > MAX_WAKEUP_BYTES else value
-        )
+        fits_wakeups = 0 < len(value or b"") * len(self.wake) <= MAX_WAKEUP_BYTES
+        included_value = value if fits_wakeups else None
         self._wakeup = encode_wakeup(vm, included_value, self._new, removed=value is None)
         self.size = self._checked_size()
         """An upper bound on the bytes that the commit adds to a multi."""

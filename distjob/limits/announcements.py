@@ -15,6 +15,7 @@ its announcement is still there, and then moves it to the new session.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
@@ -335,7 +336,7 @@ def abort(
         if not is_meant or each.session in ended:
             continue
         try:
-            for waiter in (yield from _cancel(state, vm, [each.id], reason)):
+            for waiter in (yield from _cancel(state, vm, {each.id}, reason)):
                 return waiter
         except OutcomeUnknown:
             with suppress(*STORE_ERRORS):
@@ -373,19 +374,23 @@ def evict(
         announced = yield from with_retries(state, partial(read_targets, state, vm))
     except RecordError:  # the jobs in the VM's record can still be evicted
         return []
+    tickets = set(tickets)
     # Such a ticket may have been granted just now, and its call would then request the job again.
     if queued := [t.id for t, to in announced if to.key == Key(VM, vm) and to.ticket in tickets]:
         yield from admin.evict(state, vm, queued, reason, ANNOUNCEMENT)
-    named = [each.id for each, _ in announced if each.id in tickets]
+    named = {each.id for each, _ in announced if each.id in tickets}
     return (yield from _cancel(state, vm, named, reason)) if named else []
 
 
-def _cancel(state: ClientState, vm: str, tickets: list[str], reason: str) -> Op[list[JobStatus]]:
+def _cancel(state: ClientState, vm: str, tickets: set[str], reason: str) -> Op[list[JobStatus]]:
     """Evict these announcements, and their waiting targets. Raises as `admin.evict_waiters`."""
     removed = yield from admin.evict_waiters(state, Key(ANNOUNCEMENT, vm), tickets, reason)
     evicted = cast("list[Announced]", removed)
-    for to in (job.target for job in evicted):
-        remove = partial(admin.evict_waiters, key=to.key, tickets=[to.ticket], reason=reason)
-        with suppress(*STORE_ERRORS):  # the request then fails when its turn comes
-            yield from on_shard(state, to.name, remove)
+    targets: dict[Key, set[str]] = defaultdict(set)
+    for job in evicted:
+        targets[job.target.key].add(job.target.ticket)
+    for key, waiting in targets.items():
+        remove = partial(admin.evict_waiters, key=key, tickets=waiting, reason=reason)
+        with suppress(*STORE_ERRORS):  # the requests then fail when their turn comes
+            yield from on_shard(state, key.name, remove)
     return [job.waiter() for job in evicted]

@@ -13,6 +13,8 @@ aborted**:
 
 from __future__ import annotations
 
+from itertools import chain
+
 from distjob.errors import BackendUnavailable, JobEvicted, OutcomeUnknown
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.retry import ENDED_BY_STORE, GRACE, backoff, live_session, lose_session
@@ -20,7 +22,7 @@ from distjob.protocol.state import ClientState, HeldJob, Session
 from distjob.protocol.update import read_record
 from distjob.protocol.wait import probe
 from distjob.protocol.withdraw import abandon_now
-from distjob.rules.eviction import cancellation_of
+from distjob.rules.eviction import cancellations_of
 from distjob.rules.keys import Key
 from distjob.rules.messages import owner_name, shown
 from distjob.rules.queue import Record
@@ -90,7 +92,7 @@ class AbortCheck:
     ) -> None:
         removed = (notice for notice in state.cleanup.aborted if notice.ticket == ticket.id)
         held = self.job.abort if self.job else None
-        if found := held or next(removed, None) or cancellation_of(record, ticket.id):
+        if found := held or next(chain(removed, cancellations_of(record, {ticket.id})), None):
             raise cancelled(key, "cancelled", found.by, found.reason)
 
     def _is_accounted_for(self, ticket: Ticket, record: Record) -> bool:

@@ -15,7 +15,7 @@ from typing import TypeVar
 from distjob.protocol.effects import Op, Wait, perform
 from distjob.protocol.retry import GRACE, STORE_ERRORS, SessionEnded
 from distjob.protocol.state import ClientState
-from distjob.protocol.state.locks import LockToken, SharedRun
+from distjob.protocol.state.locks import LockToken
 
 T = TypeVar("T")
 
@@ -45,34 +45,34 @@ def coalesce(
             raise CoalesceTimeout
         yield from perform(Wait(timeout, run.finished))
         if run.number > started_before and run.has_outcome:
-            yield from _take_turn(state, run)
+            yield from take_turn(state, run)
             if run.error is not None:
                 raise run.error.with_traceback(None)
             result: T = run.result
             return result
 
 
-def _take_turn(state: ClientState, run: SharedRun) -> Op[None]:
-    """Let the callers of ``run`` go on one after the other, so that other work runs in between.
+def take_turn(state: ClientState, cause: object) -> Op[None]:
+    """Let the callers that one ``cause`` has woken go on one after the other.
 
     Each may then look through a long queue. If thousands did so at once, the keep-alive loop would
     have to wait for all of them, and the client would lose its session.
     """
     token, turns = LockToken(), state.coalesced.turns
     try:
-        turn = turns.acquire(run, token)
+        turn = turns.acquire(cause, token)
         if turn is None:  # the other callers queue up meanwhile
             yield from perform(Wait(0.0))
-        while not turns.is_owner(run, token):
+        while not turns.is_owner(cause, token):
             yield from perform(Wait(GRACE, turn))
-            if state.clock.monotonic() >= turns.progress_at(run) + GRACE:
+            if state.clock.monotonic() >= turns.progress_at(cause) + GRACE:
                 break  # the caller ahead is stuck, for example in a hook
-        turns.note_progress(run, state.clock)
+        turns.note_progress(cause, state.clock)
     finally:
         try:
-            turns.release(run, token)
+            turns.release(cause, token)
         except BaseException:  # a signal handler interrupted the release
-            turns.release(run, token)
+            turns.release(cause, token)
             raise
 
 

@@ -96,8 +96,8 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
     deadline: float,
     check: BlockerCheck,
     supervisor: Supervisor = NO_SUPERVISOR,
-) -> Op[Snapshot]:
-    """Wait until the ticket has left the queue or ``deadline`` passes. Return the last snapshot.
+) -> Op[QueueView]:
+    """Wait until the ticket has left the queue or ``deadline`` passes. Return the last record.
 
     Raises:
         SessionEnded: ``session`` has ended.
@@ -162,7 +162,7 @@ def wait_in_queue(  # noqa: C901, PLR0912, PLR0915  one branch for each reason t
         waiter.clear_wakeup()
         if key not in state.cache.snapshots:  # the latest record does not contain this session
             waiter.needs_read = True
-    return waiter.view.snapshot
+    return waiter.view
 
 
 def _see_newer_record(state: ClientState, key: Key, waiter: Waiter) -> bool:

@@ -20,7 +20,7 @@ from distjob.protocol.retry import ENDED_BY_STORE, GRACE, STORE_ERRORS, SessionE
 from distjob.protocol.state import ClientState, HeldJob, Session
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, removal_edit, update_record
 from distjob.protocol.wait import find_expired
-from distjob.rules.eviction import acknowledge_eviction, cancellation_of, release_atomically
+from distjob.rules.eviction import acknowledge_eviction, cancellations_of, release_atomically
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
 
@@ -67,7 +67,7 @@ def _withdraw(
 
     def edit(record: Record) -> tuple[Record, Withdrawal]:
         abandoned = state.cleanup.pending_on(key)
-        state.cleanup.note_aborted(cancellation_of(record, ticket_id) for ticket_id in abandoned)
+        state.cleanup.note_aborted(cancellations_of(record, abandoned))
         waiters = state.waiting.by_key.get(key, {})
         leaving = {ticket_id for ticket_id, waiter in waiters.items() if waiter.timed_out}
         spared = set()
@@ -83,9 +83,7 @@ def _withdraw(
             return current
 
         new = release_atomically(record, free_slots, leaving, wall=state.clock.wall())
-        for notice in record.evicted:
-            if notice.ticket in abandoned:
-                new = acknowledge_eviction(new, notice.ticket)
+        new = acknowledge_eviction(new, *abandoned)
         return new, Withdrawal(record, frozenset(abandoned), bool(spared))
 
     while True:

@@ -112,7 +112,7 @@ def encode(record: JobRecord) -> bytes | None:
     return _frame(stored)
 
 
-def _frame(stored: JobRecord | _StoredRecord) -> bytes:
+def _frame(stored: JobRecord | _StoredRecord | dict[str, object]) -> bytes:
     """Return the header and the JSON of a record whose queue, if it has one, is packed."""
     body = _encoder.encode(stored)
     return b"%b %08x %b" % (_HEAD, zlib.crc32(body), body)
@@ -120,7 +120,7 @@ def _frame(stored: JobRecord | _StoredRecord) -> bytes:
 
 def wrap(extension: object) -> bytes:
     """Return the stored form of an idle VM's record that has ``extension`` as its ``more``."""
-    return _frame(JobRecord(more=msgspec.Raw(_encoder.encode(extension))))
+    return _frame({"more": extension})
 
 
 def decode(vm: str, version: int, value: bytes | None) -> JobRecord:

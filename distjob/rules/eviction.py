@@ -7,7 +7,7 @@ session ends. It is therefore never lost, and stays no longer than a dead client
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 
 import msgspec
 
@@ -49,12 +49,14 @@ def eviction_of(record: Record, *ticket_ids: str) -> Eviction | None:
     return None
 
 
-def cancellation_of(record: Record, ticket_id: str) -> Eviction | None:
-    """Like `eviction_of`, but also describe the abort request of the ticket's job as a notice."""
-    holder = record.async_holder(ticket_id)
-    if holder is not None and holder.abort:
-        return Eviction(ticket_id, holder.ticket.session, holder.abort.by, holder.abort.reason)
-    return eviction_of(record, ticket_id)
+def cancellations_of(record: Record, ticket_ids: Container[str]) -> list[Eviction]:
+    """Return the notices for these tickets. An abort request of a ticket's job counts as one."""
+    notices = {notice.ticket: notice for notice in record.evicted if notice.ticket in ticket_ids}
+    for _, holder in record.holders():
+        ticket = holder.ticket
+        if isinstance(holder, AsyncHolder) and (abort := holder.abort) and ticket.id in ticket_ids:
+            notices[ticket.id] = Eviction(ticket.id, ticket.session, abort.by, abort.reason)
+    return list(notices.values())
 
 
 def still_waiting(record: Record, ticket_ids: Collection[str]) -> list[str]:
@@ -63,9 +65,10 @@ def still_waiting(record: Record, ticket_ids: Collection[str]) -> list[str]:
     return [ticket.id for ticket in (*granted, *record.queue) if ticket.id in ticket_ids]
 
 
-def acknowledge_eviction(record: Record, ticket_id: str) -> Record:
-    """Remove the eviction notice for this ticket. Return ``record`` itself if there is none."""
-    rest = tuple(notice for notice in record.evicted if notice.ticket != ticket_id)
+def acknowledge_eviction(record: Record, *ticket_ids: str) -> Record:
+    """Remove the eviction notices for these tickets. Return ``record`` itself if there is none."""
+    read = set(ticket_ids)
+    rest = tuple(notice for notice in record.evicted if notice.ticket not in read)
     if len(rest) == len(record.evicted):
         return record
     return msgspec.structs.replace(record, evicted=rest)

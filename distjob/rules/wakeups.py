@@ -65,7 +65,7 @@ def woken(old: Record, new: Record, author: str) -> frozenset[str]:
         sessions |= new.holders_to_inform(author)
     if new.evicted:
         # The author's own waiter may be blocked in a receive, which only a message ends.
-        known = [notice for notice in old.evicted if notice.session == author]
+        known = {notice for notice in old.evicted if notice.session == author}
         sessions.update(notice.session for notice in new.evicted if notice not in known)
     if not old.queue and not new.queue:
         return frozenset(sessions)

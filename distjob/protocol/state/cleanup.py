@@ -119,9 +119,10 @@ class Cleanup:
         else:
             self._tickets.pop(key, None)
 
-    def note_aborted(self, notices: Iterable[Eviction | None]) -> None:
+    def note_aborted(self, notices: Iterable[Eviction]) -> None:
         """Add to `aborted` the notices of tickets that are about to be removed."""
-        self.aborted.extend([each for each in notices if each and each not in self.aborted])
+        known = set(self.aborted)
+        self.aborted.extend(each for each in notices if each not in known)
 
     def keep_only_orphans(self) -> None:
         """Forget the tickets that ended with the session, and make the others due now."""

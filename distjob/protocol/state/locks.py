@@ -156,8 +156,8 @@ class SharedRuns:
         """The published runs. Callers that need the same operation use the same key."""
         self.started = 0
         """Number of runs that have been created."""
-        self.turns: RecordLocks[SharedRun] = RecordLocks(new_signal)
-        """A lock for each finished run, through which its callers pass."""
+        self.turns: RecordLocks[object] = RecordLocks(new_signal)
+        """The locks of `protocol.coalesce.take_turn`."""
 
     def create(self, leader: LockToken) -> SharedRun:
         """Return a new run, which other callers cannot see before `publish`."""

@@ -46,6 +46,7 @@ class Waiter:
     """The local state of one begin call that waits."""
 
     __slots__ = (
+        "_latest",
         "delays",
         "needs_probe",
         "needs_read",
@@ -75,12 +76,25 @@ class Waiter:
         """The record in which it waits. A newer one replaces it while the waiter sleeps."""
         self.seen_version = ABSENT
         """The version of the last view that the waiter itself has looked at."""
+        self._latest = _NO_VIEW
 
     def see(self, snapshot: Snapshot) -> None:
         """Make ``snapshot`` the waiter's view."""
-        if self.view.snapshot is not snapshot:
+        if self._latest.snapshot is snapshot:
+            self.view = self._latest
+        elif self.view.snapshot is not snapshot:
             self.view = QueueView(snapshot)
         self.seen_version = snapshot.version
+
+    def see_later(self, view: QueueView) -> None:
+        """Give the waiter a newer record, so that it keeps no older one while it sleeps.
+
+        A record in which it no longer waits is not its view yet: the job that this record grants
+        may be evicted before the waiter runs.
+        """
+        self._latest = view
+        if self.ticket_id in view.positions and view.snapshot.version > self.view.snapshot.version:
+            self.view = view
 
     def wake(self) -> None:
         """Make the waiter check its state."""

@@ -256,7 +256,7 @@ def eviction_notices_ignored(patch: Mutation) -> None:
 
 
 def eviction_notices_never_removed(patch: Mutation) -> None:
-    patch.replace(acknowledge_eviction, lambda record, ticket_id: record)
+    patch.replace(acknowledge_eviction, lambda record, *_: record)
 
 
 def hold_limit_not_enforced(patch: Mutation) -> None:
