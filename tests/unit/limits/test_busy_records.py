@@ -308,7 +308,8 @@ def test_removal_of_eviction_notices_is_linear(new_peers):
     def prepare(size):
         a, _ = peers = new_peers()
         for call in evict_waiters(peers, size):
-            call.wake().raises(JobEvicted)
+            with pytest.raises(JobEvicted):
+                call.wake().finish()
 
         def remove():
             a.housekeep()
