@@ -196,7 +196,8 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
             builder.make_room(error, from_store=from_store)
             must_read = not from_store
             continue
-        state.locks.note_progress(key, state.clock)
+        if state.locks.queues:  # other updates are waiting
+            state.locks.note_progress(key, state.clock)
         if isinstance(reply, Committed):
             snapshot = _note_committed(builder, snapshot.record, reply, ended)
             return UpdateResult(snapshot, result, True, retry.maybe_applied)  # noqa: FBT003

@@ -218,7 +218,8 @@ class SqliteFile(ABC):
 
         SQLite's errors are not translated.
         """
-        self.check_open()  # Another thread may have closed the file meanwhile.
+        if self._permanent_fault is not None:  # Another thread has closed the file meanwhile.
+            self.check_open()
         try:
             result = action(self._conn or self._open())
             if (current_id := file_id(self._name)) != self._file_id:
@@ -238,7 +239,8 @@ class SqliteFile(ABC):
 
         For a retry, ``busy_since`` is the time at which the call first found the file locked.
         """
-        self.check_open()
+        if self._permanent_fault is not None:
+            self.check_open()
         if not FORKS.wait_for_fork():
             raise self.make_error(FileFault.REENTERED, FileFault.REENTERED.value)
         seconds = max(0.0, left(self.timeout))

@@ -14,7 +14,7 @@ from distjob.protocol.state.held import HeldJob
 from distjob.protocol.state.outbox import Outbox
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
-from distjob.rules.ticket import AsyncHolder, Progress
+from distjob.rules.ticket import AsyncHolder, Holder, Progress
 
 STALL_AFTER = 60.0
 """Seconds without a change after which a job's progress is reported as stalled."""
@@ -170,11 +170,13 @@ class Holdings:
 
     def apply_record(self, key: Key, record: Record, version: int) -> None:
         """Compare the jobs held on ``key`` with a record; report evictions and abort requests."""
-        owners = {holder.ticket.id: holder for holder in record.owners()}
+        owners: dict[str, Holder] | None = None  # an ordinary end does not need them
         for held in self.by_key.get(key, ()):
             # A job's token is the version of the record that granted it.
             if held.token >= version or held.ended:
                 continue  # the record is no newer than the grant, or the end call reports a loss
+            if owners is None:
+                owners = {holder.ticket.id: holder for holder in record.owners()}
             if (owned := owners.get(held.ticket.id)) is None:
                 self.mark_missing(held)
             elif isinstance(owned, AsyncHolder) and owned.abort and held.abort is None:

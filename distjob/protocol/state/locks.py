@@ -63,7 +63,7 @@ class RecordLocks(Generic[K]):
         self._new_signal = new_signal
         self._locks: dict[K, ref[LockToken]] = {}
         """The owner of each lock. A key is removed when no operation has the lock or waits."""
-        self._queues: dict[K, _Queues] = {}
+        self.queues: dict[K, _Queues] = {}
         """The queues of the locks for which an operation has had to wait."""
 
     def __contains__(self, key: object) -> bool:
@@ -83,9 +83,9 @@ class RecordLocks(Generic[K]):
         if key not in self._locks:
             self._locks[key] = ref(token)
             return None
-        if key not in self._queues:
-            self._queues[key] = _Queues()
-        signal = self._queues[key].by_kind[is_request][ref(token)] = self._new_signal()
+        if key not in self.queues:
+            self.queues[key] = _Queues()
+        signal = self.queues[key].by_kind[is_request][ref(token)] = self._new_signal()
         return signal
 
     def is_owner(self, key: K, token: LockToken) -> bool:
@@ -94,18 +94,18 @@ class RecordLocks(Generic[K]):
 
     def note_progress(self, key: K, clock: Clock) -> None:
         """Note that the lock's owner is not stuck, so that it is worth waiting for."""
-        if queues := self._queues.get(key):
+        if queues := self.queues.get(key):
             queues.progress_at = clock.monotonic()
 
     def progress_at(self, key: K) -> float:
         """Return the time of the last `note_progress` since operations began to wait."""
-        return self._queues[key].progress_at if key in self._queues else -inf
+        return self.queues[key].progress_at if key in self.queues else -inf
 
     def release(self, key: K, token: LockToken) -> None:
         """Release the lock, or leave its queue. Safe to call twice."""
         if key not in self._locks:
             return
-        if queues := self._queues.get(key):
+        if queues := self.queues.get(key):
             for queue in queues.by_kind.values():
                 queue.pop(ref(token), None)
         owner = self._locks[key]()
@@ -114,7 +114,7 @@ class RecordLocks(Generic[K]):
 
     def _pass_on(self, key: K) -> None:
         """Give the lock to the next live operation. If interrupted, the next call continues."""
-        if queues := self._queues.get(key):
+        if queues := self.queues.get(key):
             for is_request in (not queues.served_request, queues.served_request):
                 queue = queues.by_kind[is_request]
                 while queue:
@@ -124,7 +124,7 @@ class RecordLocks(Generic[K]):
                         self._locks[key], queues.served_request = first, is_request
                         return
                     del queue[first]
-            del self._queues[key]
+            del self.queues[key]
         del self._locks[key]
 
 
