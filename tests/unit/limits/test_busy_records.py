@@ -9,10 +9,11 @@ import tracemalloc
 import pytest
 from msgspec.structs import replace
 
-from distjob import JobEvicted, JobTimeout, OutcomeUnknown
+from distjob import JobEvicted, JobTimeout, OutcomeUnknown, RecordError
 from distjob.limits import announcements
 from distjob.limits.arguments import permit_request
-from distjob.limits.kind import _decode_permit
+from distjob.limits.kind import RESOURCE, _decode_permit
+from distjob.limits.rules import Terms, encode_terms
 from distjob.protocol import lease
 from distjob.protocol.effects import Commit, Read, Wait
 from distjob.protocol.retry import GRACE
@@ -20,6 +21,7 @@ from distjob.protocol.wait import dispatch
 from distjob.rules.labels import encode_labels
 from distjob.store import Ended
 from support.growth import assert_linear, count_lines
+from support.state import KEY
 from support.stepping import ANNOUNCED, MODIFY, POOL, TTL, WAIT, Peer, Server
 
 SHARED = permit_request("pool", {}, shared=True)
@@ -153,6 +155,47 @@ def test_ended_job_does_not_keep_the_queue_of_its_grant(new_peers):
     third.close()
 
 
+def test_permit_keeps_no_other_permit(a):
+    *_, last = hold_permits(a, 3)
+    assert [permit.ticket.id for permit in last._fence.permits] == [last.ticket.id]
+
+
+def test_versions_of_a_record_share_their_permits(a, store):
+    hold_permits(a, 2)
+    before = store.record(POOL)
+    a.acquire(shared=True)
+    assert store.record(POOL).permits[0] is before.permits[0]
+
+
+@pytest.mark.parametrize(("name", "key"), [("vm", KEY), ("pool", POOL)])
+def test_decoded_tickets_are_no_views_of_the_whole_record(a, store, name, key):
+    fill_queue([a], name, 1)
+    record = store.record(key)
+    holders = [record.sync.ticket] if key is KEY else []  # a permit is a view of its own bytes
+    for ticket in (*holders, *record.queue):
+        assert ticket.more
+        assert ticket.more.copy() is ticket.more  # only a view is copied
+
+
+def test_sleeping_waiter_is_not_given_a_grant_that_was_evicted_since(a, b):
+    blocker = b.begin()
+    call = a.request().until_waiting()
+    b.end(blocker)
+    a.receive()
+    b.request().until_waiting()
+    b.evict()
+    a.receive()
+    call.wake().raises(JobTimeout)
+
+
+def test_record_with_a_waiter_whose_limit_is_out_of_range_is_refused(a, store):
+    fill_queue([a], "pool", 1)
+    record = store.record(POOL)
+    waiter = replace(record.queue[0], more=encode_terms(Terms(shared=True, limit=1001), {}))
+    with pytest.raises(RecordError, match="a limit is out of range"):
+        RESOURCE.decode("pool", 100, RESOURCE.encode(replace(record, queue=(waiter,))))
+
+
 # -- calls that wait for other calls of their client -----------------------------------------------
 
 
@@ -165,10 +208,10 @@ def start_ends(peer, count):
 
 
 def test_end_waits_for_as_long_as_the_store_answers_the_ends_ahead(a, store):
-    *ahead, last = start_ends(a, 5)
     deadlines = []
     a.state.set_deadline = deadlines.append
     a.state.time_left = lambda: TTL / 2
+    *ahead, last = start_ends(a, 5)
     ahead.pop(0).finish()
     for end in ahead:  # each reply takes most of the time that an end has
         store.now += 0.4 * TTL
@@ -176,8 +219,9 @@ def test_end_waits_for_as_long_as_the_store_answers_the_ends_ahead(a, store):
         end.finish()
         if end is not ahead[-1]:
             assert isinstance(last.wake().effect, Wait), "it would conflict without the lock"
+    deadlines.clear()
     assert isinstance(last.step().effect, Commit)
-    assert deadlines[-1] >= store.now + TTL / 2
+    assert deadlines == [pytest.approx(store.now + TTL / 2)]
     last.finish()
     assert store.holders(POOL) == []
 
@@ -240,11 +284,17 @@ def queue_behind_slow_requests(peer, wait):
 def test_request_that_does_not_wait_for_jobs_waits_for_the_requests_ahead(a):
     running, late = queue_behind_slow_requests(a, 0)
     running.finish()
-    blocking = a.request(SHARED, "pool")
-    late.before(Read).step()  # it has found a free permit, and queues for the local lock again
-    a.store.now += GRACE / 2
-    blocking.finish()
+    late.before(Read)
+    ahead = a.request(SHARED, "pool")
+    late.step()  # it finds a free permit, and queues for the local lock again
+    assert (late.effect.seconds, is_woken(late)) == (GRACE, False)
+    ahead.finish()
     assert a.holds(late.finish())
+
+
+def test_request_is_sent_at_its_time_limit_if_the_request_ahead_hangs(a):
+    a.request(SHARED, "pool")
+    assert a.holds(a.request(SHARED, "pool").finish())
 
 
 def test_request_keeps_its_time_limit_behind_the_requests_ahead(a, store):
@@ -336,3 +386,9 @@ def test_waiters_that_time_out_together_share_the_description_of_the_holders(a, 
     first, second = (call.raises(JobTimeout) for call in time_out_together(a, b, 2))
     assert len(first.holders) == 3
     assert first.holders is second.holders
+
+
+def test_timeout_on_another_record_describes_its_own_holders(a, b):
+    jobs = [b.begin(vm=vm) for vm in ("vm-1", "vm-2")]
+    errors = [a.request(vm=job.key.name, wait=0).raises(JobTimeout) for job in jobs]
+    assert [error.holders[0].ticket for error in errors] == [job.ticket.id for job in jobs]
