@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec.structs import replace
@@ -145,17 +145,23 @@ class _Jobs(Generic[R]):
 
         # All earlier jobs are held, so any further one is later, and must not be held in any wait.
         holds_later_jobs = len(self.held) > index
-        release_at = (
-            -math.inf if holds_later_jobs else next(iter(self._blocking.values()), deadline)
-        )
+        oldest = next((self._blocking[other] for other in self._still_blocking()), deadline)
+        release_at = -math.inf if holds_later_jobs else oldest
         if max(release_at, runner.state.clock.monotonic()) < deadline:
             try:
                 return (yield from begin_by(release_at, replace(request, will_retry=True)))
             except (JobTimeout, BackendUnavailable, OutcomeUnknown):
                 pass  # the caller's deadline has not passed: the request below waits until then
             later = [other for other in self.held if other > index]
-            yield from self.release({*later, *self._blocking})
+            yield from self.release({*later, *self._still_blocking()})
         return (yield from begin_by(deadline, request))
+
+    def _still_blocking(self) -> Iterator[int]:
+        """Yield the jobs in `_blocking` whose VM's async job has not ended since."""
+        for index in self._blocking:
+            runner, job = self.held[index]
+            if _blocks_nested_jobs(runner.state, job):
+                yield index
 
     def release(self, indexes: Collection[int]) -> Plan[R, None]:
         """End the jobs at ``indexes``, which are then missing again. Raise if one was aborted."""

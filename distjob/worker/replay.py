@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from distjob._util.cached import cached_property
 from distjob.errors import BadRequest
 from distjob.worker import results, rules
 from distjob.worker.failures import Failure

@@ -71,11 +71,13 @@ class Compressor:
         if stable < MIN_PREFIX:
             return zlib.compress(text)
         prefix = text[:stable]
-        if self._stream is None or not prefix.startswith(self._prefix):
-            self._stream, self._prefix, self._output = zlib.compressobj(), b"", b""
-        self._output += self._stream.compress(prefix[len(self._prefix) :])
-        self._prefix = prefix
-        rest = self._stream.copy()
+        # Without a stream, the next call starts again if a signal handler interrupts this one.
+        stream, self._stream = self._stream, None
+        if stream is None or not prefix.startswith(self._prefix):
+            stream, self._prefix, self._output = zlib.compressobj(), b"", b""
+        self._output += stream.compress(prefix[len(self._prefix) :])
+        self._prefix, self._stream = prefix, stream
+        rest = stream.copy()
         return self._output + rest.compress(text[stable:]) + rest.flush()
 
 

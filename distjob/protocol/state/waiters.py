@@ -7,9 +7,9 @@ all. The receiver is normally a waiter; if there is none, it is housekeeping.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import cached_property
 from math import inf
 
+from distjob._util.cached import cached_property
 from distjob.protocol.effects import Clock, Signal
 from distjob.protocol.state.cache import Snapshot
 from distjob.rules.delays import DelayLog

@@ -9,7 +9,7 @@ import tracemalloc
 import pytest
 from msgspec.structs import replace
 
-from distjob import JobEvicted, JobTimeout, OutcomeUnknown, RecordError
+from distjob import Job, JobEvicted, JobTimeout, OutcomeUnknown, RecordError
 from distjob.limits import announcements
 from distjob.limits.arguments import permit_request
 from distjob.limits.kind import RESOURCE, _decode_permit
@@ -17,12 +17,13 @@ from distjob.limits.rules import Terms, encode_terms
 from distjob.protocol import lease
 from distjob.protocol.effects import Commit, Read, Wait
 from distjob.protocol.retry import GRACE
+from distjob.protocol.update import read_record
 from distjob.protocol.wait import dispatch
 from distjob.rules.labels import encode_labels
 from distjob.store import Ended
 from support.growth import assert_linear, count_lines
 from support.state import KEY
-from support.stepping import ANNOUNCED, MODIFY, POOL, TTL, WAIT, Peer, Server
+from support.stepping import ANNOUNCED, BACKUP, MODIFY, POOL, TTL, WAIT, Peer, Server
 
 SHARED = permit_request("pool", {}, shared=True)
 LABELLED = replace(MODIFY, more=encode_labels({"request": "r-1"}))
@@ -392,3 +393,19 @@ def test_timeout_on_another_record_describes_its_own_holders(a, b):
     jobs = [b.begin(vm=vm) for vm in ("vm-1", "vm-2")]
     errors = [a.request(vm=job.key.name, wait=0).raises(JobTimeout) for job in jobs]
     assert [error.holders[0].ticket for error in errors] == [job.ticket.id for job in jobs]
+
+
+# -- many VMs --------------------------------------------------------------------------------------
+
+
+def test_begin_many_keeps_a_job_that_no_longer_blocks_an_async_job(a, b, store):
+    query = replace(MODIFY, job=Job.QUERY)
+    backup, second = b.begin(BACKUP), b.begin(vm="vm-2")
+    b.begin(vm="vm-3")
+    call = a.request_all(dict.fromkeys(["vm", "vm-2", "vm-3"], query)).until_waiting()
+    b.end(backup)
+    a.run(read_record, KEY)
+    b.end(second)
+    a.receive()
+    call.wake().until_waiting().step().until_waiting()
+    assert store.holders() == ["a"]

@@ -132,7 +132,7 @@ def test_huge_call_is_refused_soon_and_names_the_limit(jobs, start, monkeypatch)
     assert jobs.list() == []
 
 
-@pytest.mark.parametrize(("number", "error"), [(25, "JobFailed"), (60, "BadRequest")])
+@pytest.mark.parametrize(("number", "error"), [(25, "JobFailed"), (80, "BadRequest")])
 def test_tickets_and_errors_stay_within_the_limit(jobs, start, monkeypatch, number, error):
     async def fail(_job):
         raise JobFailed(f"full: {random_text(200)}")
@@ -150,6 +150,17 @@ def test_tickets_and_errors_stay_within_the_limit(jobs, start, monkeypatch, numb
     assert max(sizes) <= 3000
     if error == "JobFailed":
         assert found[2].count("(failed: full: ") == parts.MAX_NAMED_PARTS
+
+
+def test_stored_call_is_continued_even_if_a_new_one_would_be_too_large(jobs, start, monkeypatch):
+    vms = guests(3)
+    ticket = worker.accept(jobs, "host", "backup")
+    first = start({"backup": delegating(vms)})
+    until(lambda: all(jobs.status(vm).long for vm in vms))
+    first.stop()
+    monkeypatch.setattr(delegation, "TICKET_SIZE", delegation.MAX_STORED)
+    start({"backup": delegating(vms), "start": nothing})
+    assert ending(jobs, "host", ticket)[0] == "done"
 
 
 # -- waiting jobs ------------------------------------------------------------------------------
