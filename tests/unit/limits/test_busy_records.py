@@ -15,6 +15,7 @@ from distjob.limits.arguments import permit_request
 from distjob.limits.kind import RESOURCE, _decode_permit
 from distjob.limits.rules import Terms, encode_terms
 from distjob.protocol import lease
+from distjob.protocol.begin_many import MAX_NESTED_DELAY
 from distjob.protocol.effects import Commit, Read, Wait
 from distjob.protocol.retry import GRACE
 from distjob.protocol.update import read_record
@@ -407,5 +408,7 @@ def test_begin_many_keeps_a_job_that_no_longer_blocks_an_async_job(a, b, store):
     a.run(read_record, KEY)
     b.end(second)
     a.receive()
-    call.wake().until_waiting().step().until_waiting()
+    call.wake().until_waiting()
+    store.now += 2 * MAX_NESTED_DELAY
+    call.wake().until_waiting()
     assert store.holders() == ["a"]
