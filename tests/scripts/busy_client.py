@@ -7,10 +7,11 @@ This is a process of its own, so that its peak memory is that of the client.
 
 import asyncio
 import json
-import resource
+import re
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import distjob
 from distjob import aio
@@ -60,6 +61,11 @@ async def in_tasks(settings, begin):
         return begun, holders, ended
 
 
+def peak_bytes():
+    """Return the peak memory. ``getrusage`` would include that of the parent at the fork."""
+    return 1024 * int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+
+
 def main(settings, api, scenario):
     arguments = json.loads(settings), SCENARIOS[scenario]
     if api == "asyncio":
@@ -70,7 +76,7 @@ def main(settings, api, scenario):
         "begun": Counter(map(outcome, begun)),
         "holders": holders,
         "ended": Counter(map(outcome, ended)),
-        "bytes": 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss,
+        "bytes": peak_bytes(),
     }
     print(json.dumps(report))
 
