@@ -17,6 +17,8 @@ import distjob
 from distjob import aio
 
 CALLS = 1000
+THREADS = 250
+"""The size of the pool. Each thread that makes a call takes about 50 kB, on any name."""
 SCENARIOS = {
     "shared": lambda jobs, _: jobs.acquire("template", shared=True, wait=200),
     "shared without waiting": lambda jobs, _: jobs.acquire("template", shared=True, wait=0),
@@ -38,8 +40,8 @@ def failure_or(call):
         return error
 
 
-def in_threads(settings, begin, threads):
-    with distjob.connect(settings) as jobs, ThreadPoolExecutor(threads) as pool:
+def in_threads(settings, begin):
+    with distjob.connect(settings) as jobs, ThreadPoolExecutor(THREADS) as pool:
         other = jobs.begin("other", "modify")
         begun = list(pool.map(lambda n: failure_or(lambda: begin(jobs, n)), range(CALLS)))
         holders = len(jobs.resource("template").holders)
@@ -70,8 +72,8 @@ def main(settings, api, scenario):
     arguments = json.loads(settings), SCENARIOS[scenario]
     if api == "asyncio":
         begun, holders, ended = asyncio.run(in_tasks(*arguments))
-    else:  # a call that times out keeps its thread, and all of them must wait at once
-        begun, holders, ended = in_threads(*arguments, CALLS if scenario == "timeouts" else 100)
+    else:
+        begun, holders, ended = in_threads(*arguments)
     report = {
         "begun": Counter(map(outcome, begun)),
         "holders": holders,
