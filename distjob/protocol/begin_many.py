@@ -122,7 +122,7 @@ class _Jobs(Generic[R]):
         self.missing = list(range(len(items)))
         """A heap, so the first index is the next in the order."""
         self._blocking: dict[int, float] = {}
-        """Until when each job that blocks nested jobs may be kept, in the order of the grants."""
+        """The time at which to give back each job that blocks nested jobs, oldest first."""
 
     def begin_next(self, deadline: float) -> Plan[R, None]:
         """Begin the first missing job.

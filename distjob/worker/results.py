@@ -21,7 +21,7 @@ MAX_STORED = 200_000
 SMALL = 16
 """A result of this many bytes is stored in a full job too, so that its cleanup can succeed."""
 MIN_PREFIX = 8192
-"""A shorter text is compressed anew, which is quick. The state of zlib takes 256 KiB."""
+"""A shorter text is compressed from its start, to avoid keeping zlib's state of 256 KiB."""
 
 
 class Results(msgspec.Struct, omit_defaults=True):
