@@ -27,8 +27,8 @@ from kazoo.exceptions import (
 )
 from kazoo.handlers.threading import KazooTimeoutError
 
+from distjob.backend._net.tls import Cause
 from distjob.backend.connection import StoreError
-from distjob.backend.tls import Cause
 
 EXPECTED_ERRORS = (NoNodeError, NodeExistsError, BadVersionError, NotEmptyError)
 """Errors that are normal results of a request. They are returned to the caller, not raised."""

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 
 from distjob._util.redact import HIDDEN, is_secret, redacted
-from distjob.backend._tls_setup import client_context, server_name
+from distjob.backend._net.tls_setup import client_context, server_name
 from distjob.backend.sections import InvalidSetting
 
 

@@ -17,7 +17,7 @@ import trustme
 import distjob.aio
 from distjob import BackendUnavailable, ConfigError, DistjobError
 from distjob._util import clock, deadline
-from distjob.backend import _names
+from distjob.backend._net import names
 from distjob.config import load, open_backend, open_backend_async, shards_of
 from distjob.store import ABSENT, Committed
 from distjob.testing.contract import try_until
@@ -63,7 +63,7 @@ def network(kind, request):
     servers = [(node.host, node.port) for node in nodes]
     with closing(Network(servers)) as network, pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "getaddrinfo", network.getaddrinfo)
-        patch.setattr(_names, "_lookups", {})  # as in a new process
+        patch.setattr(names, "_lookups", {})  # as in a new process
         yield network
 
 
@@ -238,7 +238,7 @@ def test_error_names_dns_until_a_moved_name_can_be_resolved(store, network, how)
 
 @broken_dns
 def test_connect_names_dns_as_the_cause(connect, network, how, monkeypatch):
-    monkeypatch.setattr(_names, "FIRST_LOOKUP_TIMEOUT", 0.3)
+    monkeypatch.setattr(names, "FIRST_LOOKUP_TIMEOUT", 0.3)
     network.break_dns(how)
     with pytest.raises(BackendUnavailable, match="DNS"):
         connect(timeout=0.2)

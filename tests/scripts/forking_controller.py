@@ -34,7 +34,7 @@ import distjob
 from distjob import BackendUnavailable, ClientClosed, hooks
 from distjob._util.sqlitefile import namelocks
 from distjob._util.sqlitefile.forks import FORKS
-from distjob.backend._inherited import halt_if_forked
+from distjob.backend._net.inherited import halt_if_forked
 from distjob.fencing import Guard
 
 SETTINGS = json.loads(sys.argv[3])

@@ -6,7 +6,7 @@ import ssl
 
 import pytest
 
-from distjob.backend._tls_setup import wrap_socket
+from distjob.backend._net.tls_setup import wrap_socket
 
 ETCDCTL = "docker compose run --rm -T etcdctl"
 KEY = "distjob/prod/format"

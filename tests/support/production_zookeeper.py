@@ -10,7 +10,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 from kazoo.security import OPEN_ACL_UNSAFE
 
-from distjob.backend._tls_setup import wrap_socket
+from distjob.backend._net.tls_setup import wrap_socket
 from support.wait import until
 
 CLIENT_PORT, QUORUM_PORT, ELECTION_PORT = 2281, 2888, 3888

@@ -23,7 +23,7 @@ from distjob._util import clock
 from distjob._util.deadline import left
 from distjob._util.redact import Secret
 from distjob._util.renewal import PendingRenewal
-from distjob.backend._names import ClientResolver
+from distjob.backend._net.names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.backend.runtime import Runtime

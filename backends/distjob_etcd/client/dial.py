@@ -25,10 +25,10 @@ from typing import TypeAlias, TypeVar
 import msgspec
 
 from distjob._util import clock
-from distjob.backend import tls
-from distjob.backend._dialing import Dialed, dial
-from distjob.backend._names import Address, ClientResolver, explain_lookup
-from distjob.backend._tls_setup import server_name, wrap_socket
+from distjob.backend._net import tls
+from distjob.backend._net.dialing import Dialed, dial
+from distjob.backend._net.names import Address, ClientResolver, explain_lookup
+from distjob.backend._net.tls_setup import server_name, wrap_socket
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
 from distjob_etcd import faults

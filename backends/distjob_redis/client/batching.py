@@ -30,7 +30,7 @@ from redis.exceptions import (
 
 from distjob._util import clock
 from distjob._util.deadline import left, suspended
-from distjob.backend._inherited import halt_if_forked
+from distjob.backend._net.inherited import halt_if_forked
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob_redis.client.attempts import Attempts

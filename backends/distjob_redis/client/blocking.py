@@ -26,7 +26,7 @@ from redis.exceptions import (
 )
 
 from distjob._util.deadline import left, wait_until
-from distjob.backend._inherited import disconnect_in_children
+from distjob.backend._net.inherited import disconnect_in_children
 from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.runtime import run_sync
 from distjob_redis.client.batching import Batcher, run_in_thread

@@ -14,11 +14,11 @@ import ssl
 
 from redis.exceptions import InvalidResponse, ResponseError
 
-from distjob.backend._dialing import dial
-from distjob.backend._names import ClientResolver, addresses_of
-from distjob.backend._tls_setup import client_context, server_name, wrap_socket
+from distjob.backend._net.dialing import dial
+from distjob.backend._net.names import ClientResolver, addresses_of
+from distjob.backend._net.tls import speaks_tls
+from distjob.backend._net.tls_setup import client_context, server_name, wrap_socket
 from distjob.backend.connection import StoreError
-from distjob.backend.tls import speaks_tls
 from distjob.backend.transport import proxy_outage
 from distjob_redis.faults import CLOSED_ADVICE, TLS, Address, FaultKind, is_timeout, to_fault
 from distjob_redis.url import Url

@@ -20,9 +20,9 @@ from kazoo.protocol.states import KazooState, KeeperState
 
 from distjob._util import failover
 from distjob._util.locks import signal_safe
+from distjob.backend._net.tls import Cause
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime
-from distjob.backend.tls import Cause
 from distjob.backend.transport import stays_here
 from distjob_zookeeper.client.probes import NOT_SERVING, Server, diagnose, has_running_server
 from distjob_zookeeper.client.requests import InflightLimiter, Request, Requester

@@ -13,7 +13,7 @@ from kazoo.security import CREATOR_ALL_ACL
 
 from distjob._util.extras import missing_extra
 from distjob._util.redact import Secret
-from distjob.backend._names import ClientResolver
+from distjob.backend._net.names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse
 from distjob.errors import ConfigError

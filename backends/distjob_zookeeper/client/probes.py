@@ -12,9 +12,9 @@ import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from distjob.backend._names import Address, Answer, Host, as_host, explain_lookup
-from distjob.backend._tls_setup import wrap_socket
-from distjob.backend.tls import ALERT, Cause, TlsDiagnosis, speaks_tls
+from distjob.backend._net.names import Address, Answer, Host, as_host, explain_lookup
+from distjob.backend._net.tls import ALERT, Cause, TlsDiagnosis, speaks_tls
+from distjob.backend._net.tls_setup import wrap_socket
 from distjob.backend.transport import proxy_outage
 from distjob_zookeeper.faults import CLOSED_BY_SERVER_ADVICE, UNREACHABLE_ADVICE
 from distjob_zookeeper.settings import format_address

@@ -33,11 +33,11 @@ from typing import TYPE_CHECKING, Any
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 
 from distjob._util.clock import monotonic
-from distjob.backend._dialing import KEEPALIVE_OPTIONS, enable_keepalive
-from distjob.backend._inherited import halt_if_forked
-from distjob.backend._names import Answer, ClientResolver, addresses_of, as_host
-from distjob.backend._tls_setup import server_name
-from distjob.backend.tls import Cause
+from distjob.backend._net.dialing import KEEPALIVE_OPTIONS, enable_keepalive
+from distjob.backend._net.inherited import halt_if_forked
+from distjob.backend._net.names import Answer, ClientResolver, addresses_of, as_host
+from distjob.backend._net.tls import Cause
+from distjob.backend._net.tls_setup import server_name
 from distjob_zookeeper import faults
 from distjob_zookeeper.client.requests import RequestResult
 from distjob_zookeeper.client.tls import TlsDialer

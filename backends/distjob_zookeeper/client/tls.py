@@ -8,7 +8,7 @@ import socket
 import ssl
 from typing import Any
 
-from distjob.backend._tls_setup import wrap_socket
+from distjob.backend._net.tls_setup import wrap_socket
 from distjob.backend.transport import tls_context
 from distjob.errors import ConfigError
 from distjob_zookeeper.settings import ZookeeperSettings

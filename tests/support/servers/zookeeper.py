@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from distjob.backend._tls_setup import wrap_socket
+from distjob.backend._net.tls_setup import wrap_socket
 from support.plugins.processes import end
 from support.servers.node import Group, Node, wait_for_server
 

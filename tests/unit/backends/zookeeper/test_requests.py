@@ -34,7 +34,7 @@ from kazoo.handlers.threading import (
 )
 from kazoo.protocol.states import KeeperState
 
-from distjob.backend._names import ClientResolver
+from distjob.backend._net.names import ClientResolver
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import Runtime, run_sync
 from distjob.backend.threads import Threads

@@ -26,9 +26,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 from distjob._util import clock
 from distjob._util.deadline import left
+from distjob.backend._net.tls import Cause
 from distjob.backend.interrupts import ThreadEvent
 from distjob.backend.runtime import Runtime
-from distjob.backend.tls import Cause
 
 log = logging.getLogger("distjob.store")
 

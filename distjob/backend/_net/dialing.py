@@ -13,8 +13,8 @@ from contextlib import closing, suppress
 from typing import TypeAlias
 
 from distjob._util import clock
-from distjob.backend._inherited import disconnect_in_children
-from distjob.backend._names import Address
+from distjob.backend._net.inherited import disconnect_in_children
+from distjob.backend._net.names import Address
 
 Dialed: TypeAlias = tuple[socket.socket, Address]
 """A connected, non-blocking socket, and its peer."""

@@ -1,0 +1,1 @@
+"""Name lookups, dialing and TLS, for the backends that connect to servers."""
