@@ -6,7 +6,7 @@ result. So a change replaces only the bytes of the mark.
 
 from __future__ import annotations
 
-from distjob._util.libvirt_xml import Element, end_of, is_at, parse_uuid, prepend, walk
+from distjob._virt.xml import Element, end_of, is_at, parse_uuid, prepend, walk
 from distjob.errors import BadRequest
 
 NAMESPACE = "urn:distjob:migration"

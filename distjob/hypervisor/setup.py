@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from distjob._util import clock
-from distjob._util.libvirt_keepalive import keepalive_for
 from distjob._util.url import split_url
+from distjob._virt.keepalive import keepalive_for
 from distjob.backend.findings import Finding
 from distjob.client import connect
 from distjob.config import Settings

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 from uuid import uuid4
 
-from distjob._util.libvirt_xml import Element, check_size, is_at, parse_uuid, prepend, walk
+from distjob._virt.xml import Element, check_size, is_at, parse_uuid, prepend, walk
 from distjob.errors import BadRequest
 
 

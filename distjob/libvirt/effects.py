@@ -16,7 +16,7 @@ from enum import Enum, auto
 
 import libvirt
 
-from distjob._util.libvirt_xml import Element, is_at, walk
+from distjob._virt.xml import Element, is_at, walk
 from distjob.errors import OutcomeUnknown
 from distjob.libvirt import domain_xml
 from distjob.libvirt.calls import as_integer

@@ -8,7 +8,7 @@ after its lease has expired if three conditions hold, which this module ensures:
 3. The connection was open at the check. libvirt never reconnects, and a call is bound to its
    connection before its job is requested.
 
-`distjob._util.libvirt_keepalive` derives the time in the second condition.
+`distjob._virt.keepalive` derives the time in the second condition.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from weakref import WeakSet
 import libvirt
 
 from distjob._clients.base import BaseLease
-from distjob._util.libvirt_keepalive import KeepAlive
+from distjob._virt.keepalive import KeepAlive
 from distjob.errors import BadRequest
 from distjob.libvirt import green, native, periodic
 from distjob.libvirt.plan import Held

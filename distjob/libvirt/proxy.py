@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 import libvirt
 import libvirt_qemu
 
-from distjob._util.libvirt_keepalive import KeepAlive, parse_keepalive
 from distjob._util.validation import Limits, Seconds, check_wait, parse_enum
+from distjob._virt.keepalive import KeepAlive, parse_keepalive
 from distjob.errors import BadRequest
 from distjob.libvirt import domain_xml, green, native, unidentified
 from distjob.libvirt.calls import RequiredJobs, as_integer, table

@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import libvirt
 
-from distjob._util.libvirt_xml import Element, is_at, prepend, walk
+from distjob._virt.xml import Element, is_at, prepend, walk
 
 _MAY_BE_COMPLETE = re.compile(r"[/:]domain\s*>|encoding")
 """A guest's XML has an end tag, which only a declared encoding can hide."""

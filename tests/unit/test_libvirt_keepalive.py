@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distjob._util.libvirt_keepalive import KeepAlive, keepalive_for, parse_keepalive
+from distjob._virt.keepalive import KeepAlive, keepalive_for, parse_keepalive
 from distjob.config import load
 from distjob.errors import BadRequest
 from distjob.protocol.state.session import Session
