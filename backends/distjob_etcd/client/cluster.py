@@ -20,9 +20,8 @@ from math import inf
 from typing import Any
 
 from distjob._util import clock
-from distjob._util.deadline import left
+from distjob._util.deadline import PendingRenewal, left
 from distjob._util.redact import Secret
-from distjob._util.renewal import PendingRenewal
 from distjob.backend._net.names import ClientResolver
 from distjob.backend.credentials import current
 from distjob.backend.greenlets import refuse

@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import msgspec
 
 from distjob._util import clock
-from distjob._util.deadline import left
-from distjob._util.renewal import PendingRenewal
+from distjob._util.deadline import PendingRenewal, left
 from distjob_etcd.client.attempt import Attempt, AttemptResults
 from distjob_etcd.client.members import MIN_TIMEOUT, Member, NewResults
 from distjob_etcd.faults import CANCELLED, EXPIRED, Code, Failure, no_reply
