@@ -67,3 +67,11 @@ def suggestion(name: str, known: Collection[str]) -> str:
 def normalize_name(name: str) -> str:
     """Convert ``name`` to lower case, with underscores in place of hyphens and spaces."""
     return name.lower().replace("-", "_").replace(" ", "_")
+
+
+def plain_text(text: str) -> str:
+    """Return the characters of ``text`` as an exact str, because msgspec encodes no subclass.
+
+    ``str(text)`` would call the subclass, and give ``Color.RED`` for a member of a string enum.
+    """
+    return str.__str__(text)

@@ -14,7 +14,8 @@ from math import inf
 from typing import Any
 
 from distjob._util import clock, deadline
-from distjob._util.validation import Seconds, check_vm, check_wait
+from distjob._util.durations import Seconds, check_wait
+from distjob._util.names import check_vm
 from distjob.drivers.aio import NOT_OPEN, AsyncConnection, TaskCaller
 from distjob.drivers.common import check_fork
 from distjob.errors import BackendUnavailable, ClientClosed

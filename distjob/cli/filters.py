@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import click
 
 from distjob._clients.internal import overview, read_by_shard, run_with_vms_of_shard
+from distjob._util.names import check_vm
 from distjob._util.text import suggestion
-from distjob._util.validation import check_vm
 from distjob.cli.names import note_names, resolve_all
 from distjob.cli.options import Line, Seconds
 from distjob.cli.output.rows import (

@@ -18,7 +18,7 @@ from shlex import quote
 import click
 
 from distjob._util import clock
-from distjob._util.validation import check_label
+from distjob._util.labels import check_label
 from distjob.cli.names import resolve_for_begin
 from distjob.cli.options import (
     ParamType,

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 import click
 
 from distjob._util import clock
-from distjob._util.validation import SPELLING_WARNING
+from distjob._util.names import SPELLING_WARNING
 from distjob.cli.advice import AdvisingGroup
 from distjob.cli.libvirt_agent import agent, hook_settings_option, host_option
 from distjob.cli.libvirt_exec import exec_

@@ -11,7 +11,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from distjob._util.validation import DURATION_PATTERN
+from distjob._util.durations import DURATION_PATTERN
 from distjob.config import backends
 from distjob.config.build import FILE_SUFFIX
 from distjob.config.field_types import (

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from distjob._util.redact import printable_key, redacted
-from distjob._util.validation import plain_text
+from distjob._util.text import plain_text
 from distjob.errors import ConfigError
 
 

@@ -23,8 +23,8 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
+from distjob._util.labels import MAX_LABEL
 from distjob._util.locks import signal_safe
-from distjob._util.validation import MAX_LABEL
 from distjob.hooks import (
     Begun,
     Blocker,

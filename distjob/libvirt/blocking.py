@@ -28,7 +28,7 @@ from contextlib import (
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
-from distjob._util.validation import Limits, Seconds
+from distjob._util.durations import Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.client import Client
@@ -43,6 +43,7 @@ from distjob.libvirt.plan import AnyClient, Held
 from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
 from distjob.libvirt.runtime import Condition, Event, Step, Work, Worker
+from distjob.limits.arguments import Limits
 from distjob.rules.jobs import (
     AgentJobLike,
     AsyncJobLike,

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 import libvirt
 import libvirt_qemu
 
-from distjob._util.validation import Limits, Seconds, check_wait, parse_enum
+from distjob._util.durations import Seconds, check_wait
 from distjob._virt.keepalive import KeepAlive, parse_keepalive
 from distjob.errors import BadRequest
 from distjob.libvirt import domain_xml, green, native, unidentified
@@ -25,7 +25,9 @@ from distjob.libvirt.errors import convert
 from distjob.libvirt.keepalive import await_renewal, ensure_event_loop, process_keepalive
 from distjob.libvirt.plan import AnyClient, Held, check_limits, jobs_for_block
 from distjob.libvirt.runtime import Runtime
+from distjob.limits.arguments import Limits
 from distjob.rules.fence import Fence
+from distjob.rules.job_names import parse_enum
 from distjob.rules.jobs import AsyncJob, Job
 
 T = TypeVar("T")

@@ -7,8 +7,11 @@ import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from operator import attrgetter
+from typing import TypeAlias
 
-from distjob._util.validation import Seconds, check_hold, check_label, check_vm, check_wait
+from distjob._util.durations import Seconds, check_hold, check_wait
+from distjob._util.labels import check_label
+from distjob._util.names import check_vm
 from distjob.drivers.arguments import check_tickets, parse_labels
 from distjob.errors import BadRequest, JobTimeout, QueueFull
 from distjob.limits.kind import RESOURCE, PermitStatus
@@ -21,6 +24,9 @@ from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
 from distjob.protocol.state import ClientState, HeldJob
 from distjob.rules.labels import decode_labels
+
+Limits: TypeAlias = Mapping[str, int | str | None] | Collection[str]
+"""The ``limits`` of a begin call: the terms for each resource, or only the resources' names."""
 
 log = logging.getLogger("distjob")
 

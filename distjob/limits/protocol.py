@@ -32,7 +32,7 @@ from typing import Any, Generic, cast
 
 from msgspec.structs import replace
 
-from distjob._util.validation import canonical_uuid
+from distjob._util.names import canonical_uuid
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,

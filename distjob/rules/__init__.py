@@ -23,6 +23,7 @@ The other files describe jobs, or serve the optional parts. A review of the lock
 
     status.py            the public descriptions of holders and waiters
     messages.py          the texts of errors, with delays.py (where a waiter's time went)
+    job_names.py         the job types as callers write them, and the errors for wrong ones
     labels.py            the encoding of a job's labels
     optional_formats/    the data that workers, reservations and the libvirt wrapper store in a job
 """

@@ -25,7 +25,7 @@ from starlette.routing import Route
 
 from distjob._clients.internal import run_on_shard_of_async
 from distjob._util import clock
-from distjob._util.validation import check_vm
+from distjob._util.names import check_vm
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,

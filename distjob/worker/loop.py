@@ -21,12 +21,13 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
-from distjob._util.validation import Seconds, check_hold, parse_enum
+from distjob._util.durations import Seconds, check_hold
 from distjob.drivers import arguments
 from distjob.errors import BadRequest, ClientClosed, DistjobError, LeaseLost, NotOwner, WrongJob
 from distjob.history.protocol import buffer_of
 from distjob.limits import protocol as limits_ops
 from distjob.protocol.state import ClientState
+from distjob.rules.job_names import parse_enum
 from distjob.rules.jobs import AsyncJob
 from distjob.worker import protocol
 from distjob.worker.attempt import Attempt, Context, Handler, result_of, step_for

@@ -16,13 +16,8 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from distjob._util.validation import (
-    Seconds,
-    check_spelling,
-    check_vm,
-    check_wait,
-    is_misspelled_uuid,
-)
+from distjob._util.durations import Seconds, check_wait
+from distjob._util.names import check_spelling, check_vm, is_misspelled_uuid
 from distjob.drivers import arguments
 from distjob.errors import (
     BackendUnavailable,

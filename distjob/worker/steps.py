@@ -37,7 +37,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from distjob._util.validation import check_label
+from distjob._util.labels import check_label
 from distjob.errors import BadRequest, JobEvicted, OutcomeUnknown
 from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob

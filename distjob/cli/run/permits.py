@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 import click
 
 from distjob._util import clock
-from distjob._util.validation import check_wait
+from distjob._util.durations import check_wait
 from distjob.cli.options import complete_resources
 from distjob.client import Client
 from distjob.config import Settings

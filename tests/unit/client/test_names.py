@@ -9,16 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distjob import Client
+from distjob._util.durations import MAX_TTL, MAX_WAIT, check_ttl, check_wait
+from distjob._util.labels import check_label
+from distjob._util.names import MAX_SPELLING_WARNINGS, check_vm
 from distjob._util.text import check_path
-from distjob._util.validation import (
-    MAX_SPELLING_WARNINGS,
-    MAX_TTL,
-    MAX_WAIT,
-    check_label,
-    check_ttl,
-    check_vm,
-    check_wait,
-)
 from distjob.aio import AsyncClient
 from distjob.errors import BadRequest
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
@@ -29,7 +23,7 @@ UUID = "6f1c2a9e-03bd-4e57-a1c8-5d2f7b90e4aa"
 
 @pytest.fixture(autouse=True)
 def _no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distjob._util.validation._warned", {})
+    monkeypatch.setattr("distjob._util.names._warned", {})
 
 
 @given(st.text() | st.text("a🦉\x00/\n", min_size=50, max_size=260))

@@ -7,7 +7,7 @@ import pytest
 
 import distjob
 from distjob import BadRequest, worker
-from distjob._util import validation
+from distjob._util import names
 from distjob.worker import aio as aio_worker
 
 UUID = "6f1c2a9e-03bd-4e57-a1c8-5d2f7b90e4aa"
@@ -45,7 +45,7 @@ def jobs(settings):
 def without_the_check():
     """Store jobs as a release did that accepted every spelling."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(validation, "_SPELLED_UUID", validation.re.compile("(?!)"))
+        patch.setattr(names, "_SPELLED_UUID", names.re.compile("(?!)"))
         yield
 
 
