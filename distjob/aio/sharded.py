@@ -1,7 +1,7 @@
 """Routers, which give the `AsyncClient` the connection to use for each VM.
 
 A namespace can be split into shards. Each shard is a separate store with its own session, so a
-failed shard affects only the jobs on it. `distjob.sharded` has the blocking counterparts.
+failed shard affects only the jobs on it. `distjob.sync.sharded` has the blocking counterparts.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from distjob._clients.sharding import check_sharding
 from distjob._util import clock, deadline
 from distjob._util.durations import Seconds, check_wait
 from distjob._util.names import check_vm
@@ -23,7 +24,6 @@ from distjob.protocol.effects import Op
 from distjob.protocol.shards import ShardWait
 from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
-from distjob.sharded import check_sharding
 from distjob.store import AsyncStore
 
 

@@ -9,11 +9,11 @@ from typing import Any, cast
 import msgspec
 
 from distjob.aio import AsyncClient
-from distjob.client import client_options
 from distjob.config import Settings, open_backend_async, shards_of
 from distjob.hooks import Hook
 from distjob.rules.shards import shard_of
 from distjob.store import AsyncStore
+from distjob.sync.client import client_options
 
 _WRITE_METHODS = frozenset(("commit", "append"))
 _UNCOUNTED = frozenset(("guarantees", "interrupt", "scan", "receive", "close"))

@@ -14,11 +14,11 @@ from distjob.bench.comparison import MeasurementFailed
 from distjob.bench.counting import Counts, counted_client
 from distjob.bench.fairness import Grant
 from distjob.bench.workers import WorkerPool
-from distjob.client import connect
 from distjob.config import Settings, open_backend, shards_of
 from distjob.hooks import Event, Waiting
 from distjob.rules.jobs import Job
 from distjob.rules.shards import shard_of
+from distjob.sync.client import connect
 
 QUEUE_TIMEOUT = 60.0
 """Seconds allowed for all sessions to queue, and again for all of them to get the job."""

@@ -23,10 +23,10 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.cli.output.rows import Status, describe_job, describe_subject
-from distjob.client import Client, connect
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.messages import status_title
 from distjob.rules.status import JobStatus, VMStatus, parse_job
+from distjob.sync.client import Client, connect
 
 
 @click.command()

@@ -28,7 +28,6 @@ from distjob.cli.output.rows import (
     natural_key,
     table_key,
 )
-from distjob.client import Client
 from distjob.limits.arguments import check_resource
 from distjob.limits.status import (
     ResourceStatus,
@@ -39,6 +38,7 @@ from distjob.limits.status import (
 )
 from distjob.placement.conflicts import Conflict, conflicts_of, find_conflicts
 from distjob.rules.status import VMStatus
+from distjob.sync.client import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 SORT_ORDERS = ("vm", "name", "age", "waiting", "controller")

@@ -23,11 +23,11 @@ from distjob.cli.options import (
 from distjob.cli.output import fail, mute_controller_warnings, print_note, printable
 from distjob.cli.output.json_format import history_json
 from distjob.cli.output.rows import Row
-from distjob.client import connect
 from distjob.config._selection import load_selected
 from distjob.history.display import for_display
 from distjob.history.rules import History, HistoryEntry, HistoryGap, select
 from distjob.history.times import parse_period, parse_time
+from distjob.sync.client import connect
 
 COLUMNS = (
     "requested",

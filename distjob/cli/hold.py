@@ -33,10 +33,10 @@ from distjob.cli.run.execute import open_client
 from distjob.config._selection import load_selected
 from distjob.errors import BadRequest, DistjobError
 from distjob.history.times import parse_time
-from distjob.lease import AsyncJobLease
 from distjob.placement.twins import begin_async_jobs
 from distjob.rules.jobs import AsyncJob, Job
 from distjob.rules.messages import HOLD_API_PREFIX
+from distjob.sync.lease import AsyncJobLease
 
 
 class _FutureTime(ParamType):

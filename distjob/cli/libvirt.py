@@ -38,7 +38,6 @@ from distjob.cli.output import (
     print_message,
     printable,
 )
-from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import DistjobError, RecordError
 from distjob.hypervisor import deleted_guests, kept_off, late_starts, pending, saves, stopped
@@ -54,6 +53,7 @@ from distjob.placement.machines import Identity
 from distjob.placement.rules import Placement
 from distjob.rules.messages import status_title
 from distjob.store import Guarantees
+from distjob.sync.client import connect
 
 if TYPE_CHECKING:
     from distjob.hypervisor.markers import Markers

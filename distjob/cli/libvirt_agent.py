@@ -13,9 +13,9 @@ import click
 
 from distjob.cli.options import InputPath, Line, Source, store_options
 from distjob.cli.output import mute_controller_warnings, print_note
-from distjob.client import connect
 from distjob.hypervisor.identity import identify
 from distjob.hypervisor.settings import SETTINGS_FILE
+from distjob.sync.client import connect
 
 host_option = click.option(
     "--host", type=Line(), metavar="NAME", help="The host's name. Default: that of its hook."

@@ -27,7 +27,6 @@ from distjob.cli.output import (
     printable,
 )
 from distjob.cli.output.rows import natural_key
-from distjob.client import Client, connect
 from distjob.config import Settings
 from distjob.config._selection import load_selected
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
@@ -37,6 +36,7 @@ from distjob.placement.host import format_time
 from distjob.placement.machines import by_machine, short_id
 from distjob.placement.protocol import release_all
 from distjob.placement.rules import Claim, Placement
+from distjob.sync.client import Client, connect
 
 _COLUMNS = ("vm", "name", "host", "since", "state")
 _json_option = click.option("--json", "json_", is_flag=True, help="Print a JSON array.")

@@ -13,8 +13,8 @@ from distjob.cli.output import (
     mute_controller_warnings,
     print_result,
 )
-from distjob.client import connect
 from distjob.rules.messages import status_title
+from distjob.sync.client import connect
 from distjob.worker.retry import retry as retry_job
 
 

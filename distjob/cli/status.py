@@ -20,10 +20,10 @@ from distjob.cli.options import (
 from distjob.cli.output import mute_controller_warnings, print_message, print_note
 from distjob.cli.output.jobs import exit_if_unreadable, print_jobs, shows_table
 from distjob.cli.output.rows import describe_subject, name_of, table_key
-from distjob.client import connect
 from distjob.config._selection import load_selected
 from distjob.limits.status import ResourceStatus
 from distjob.rules.status import VMStatus
+from distjob.sync.client import connect
 
 
 @click.command()

@@ -16,10 +16,10 @@ from distjob.cli.output import (
     print_result,
 )
 from distjob.cli.output.rows import describe_job
-from distjob.client import connect
 from distjob.history.protocol import count_deleted
 from distjob.hooks import Event, Evicted
 from distjob.rules.messages import owner_name
+from distjob.sync.client import connect
 
 
 @click.command()

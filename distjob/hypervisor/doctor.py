@@ -11,7 +11,6 @@ from itertools import starmap
 from pathlib import Path
 
 from distjob.backend.findings import Finding, danger, ok, warning
-from distjob.client import connect
 from distjob.config import Settings
 from distjob.errors import ConfigError
 from distjob.hypervisor import daemons, driver_files, kept_off, probe, selinux, units
@@ -37,6 +36,7 @@ from distjob.hypervisor.setup import (
 )
 from distjob.placement.conflicts import WHEN_TO_DESTROY
 from distjob.placement.host import Host
+from distjob.sync.client import connect
 
 _START_SECONDS = 1.0
 """How long a guest that is starting or stopping gets to finish, before it is checked again."""

@@ -24,7 +24,7 @@ from distjob.placement.machines import Identity, differ
 from distjob.placement.rules import check_host
 
 if TYPE_CHECKING:
-    from distjob.client import Client
+    from distjob.sync.client import Client
 
 NAMES = SETTINGS_FILE.with_name("distjob.names")
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")

@@ -30,7 +30,7 @@ from distjob.hypervisor.incoming import state_folder
 from distjob.hypervisor.settings import HostSettings
 
 if TYPE_CHECKING:
-    from distjob.client import Client
+    from distjob.sync.client import Client
 
 T = TypeVar("T")
 _TICKS_PER_SECOND = 10

@@ -21,7 +21,6 @@ from distjob._util import clock
 from distjob._util.url import split_url
 from distjob._virt.keepalive import keepalive_for
 from distjob.backend.findings import Finding
-from distjob.client import connect
 from distjob.config import Settings
 from distjob.config._local import has_only_local_addresses
 from distjob.errors import ConfigError
@@ -44,6 +43,7 @@ from distjob.hypervisor.plan import DEFAULT_CONFIG, Plan
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, Source
 from distjob.placement.machines import Identity
 from distjob.placement.rules import check_host
+from distjob.sync.client import connect
 
 PRIVATE_STORE = (
     "the store has a loopback address, so each host may have a store of its own",

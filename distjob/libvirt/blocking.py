@@ -31,8 +31,6 @@ from typing import Any, Literal, TypeVar, overload
 from distjob._util.durations import Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
-from distjob.client import Client
-from distjob.lease import AsyncJobLease, Lease
 from distjob.libvirt import collector, periodic, proxy, signals
 from distjob.libvirt.asyncio_events import allow_threads
 from distjob.libvirt.errors import as_libvirt_errors
@@ -51,6 +49,8 @@ from distjob.rules.jobs import (
     OnOwnerLoss,
     OnOwnerLossLike,
 )
+from distjob.sync.client import Client
+from distjob.sync.lease import AsyncJobLease, Lease
 
 T = TypeVar("T")
 

@@ -22,7 +22,6 @@ import libvirt
 from distjob._clients.base import merge_statuses
 from distjob._clients.internal import run_with_vms_of_shard
 from distjob.backend.runtime import run_sync
-from distjob.client import Client
 from distjob.errors import (
     BadRequest,
     DistjobError,
@@ -58,6 +57,7 @@ from distjob.rules.optional_formats.work_labels import (
 )
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
+from distjob.sync.client import Client
 
 log = logging.getLogger("distjob")
 

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from distjob._clients.internal import run_on_shard_of, run_with_vms_of_shard
 from distjob._util import clock
-from distjob.client import Client
 from distjob.errors import WrongHost
 from distjob.placement import protocol as ops
 from distjob.placement import rules, saves
@@ -23,6 +22,7 @@ from distjob.placement.machines import Identity, by_machine, explain_foreign
 from distjob.placement.rules import Claim, Placement, check_host
 from distjob.placement.saves import Saves
 from distjob.protocol.state import ClientState
+from distjob.sync.client import Client
 
 _THIRD_HOST = (
     "A migration cannot add a third host. Wait for the other migration, or run distjob libvirt sync"

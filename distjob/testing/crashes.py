@@ -12,7 +12,7 @@ from distjob.errors import BackendUnavailable, BadRequest
 
 if TYPE_CHECKING:
     from distjob.aio import AsyncClient
-    from distjob.client import Client
+    from distjob.sync.client import Client
 
 _REASON = "the client was stopped by distjob.testing.crash"
 

@@ -14,10 +14,10 @@ from tooz import coordination, utils
 from tooz.coordination import Characteristics
 
 from distjob._util.redact import parsing_secrets
-from distjob.client import Client, connect
 from distjob.config import Settings
 from distjob.errors import BackendUnavailable, ConfigError, OutcomeUnknown
 from distjob.hooks.logs import LogHook
+from distjob.sync.client import Client, connect
 from distjob.tooz.lock import Lock, tooz_errors
 from distjob.tooz.naming import settings_from_url
 from distjob.tooz.store_locks import EtcdLock, FileLock, ZooKeeperLock

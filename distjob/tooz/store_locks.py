@@ -17,10 +17,10 @@ from pathlib import Path
 import tooz
 
 from distjob._util import clock
-from distjob.client import Client
 from distjob.config import Settings
 from distjob.errors import DistjobError
-from distjob.lease import Lease
+from distjob.sync.client import Client
+from distjob.sync.lease import Lease
 from distjob.tooz.lock import Lock
 
 _POLL_INTERVAL = 0.02

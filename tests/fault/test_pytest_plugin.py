@@ -446,8 +446,8 @@ def test_wheel_without_the_extra_imports_and_rewrites_nothing(wheel):
 import sys
 def test_unused():
     assert not sys.modules.keys() & {{"distjob", "msgspec", "yaml"}}
-    import distjob.client, distjob_sqlite.settings
-    for module in (distjob.client, distjob_sqlite.settings):
+    import distjob.sync.client, distjob_sqlite.settings
+    for module in (distjob.sync.client, distjob_sqlite.settings):
         assert type(module.__loader__).__name__ == "SourceFileLoader"
 {ONE_TEST}""")
     report = run(".venv/bin/pytest", "-W", "error", "--distjob-store=sqlite,redis", status=1)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from distjob._util import clock
-from distjob.client import Client, connect
+from distjob.sync.client import Client, connect
 
 TTL = 4.0
 TIMEOUT = 60.0

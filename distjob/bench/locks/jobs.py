@@ -10,12 +10,12 @@ from typing import Any, NamedTuple, cast
 from distjob import aio
 from distjob.aio import AsyncClient
 from distjob.bench.locks.lock import AsyncLock, Lock
-from distjob.client import Client, client_options, connect
 from distjob.config import Settings, open_backend, shards_of
-from distjob.lease import Lease
 from distjob.rules.jobs import Job
 from distjob.rules.shards import shard_of
 from distjob.store import Reply, Stale, Store
+from distjob.sync.client import Client, client_options, connect
+from distjob.sync.lease import Lease
 
 ACQUIRE_TIMEOUT = 100.0
 """Seconds that an acquire waits for the lock."""

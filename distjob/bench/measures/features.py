@@ -15,8 +15,8 @@ import msgspec
 
 from distjob.bench.comparison import Comparison
 from distjob.bench.context import BenchContext
-from distjob.client import Client, connect
-from distjob.lease import Lease
+from distjob.sync.client import Client, connect
+from distjob.sync.lease import Lease
 
 BASELINE = "a job"
 

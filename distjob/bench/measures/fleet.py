@@ -19,8 +19,8 @@ import msgspec
 from distjob.bench.comparison import Comparison, MeasurementFailed
 from distjob.bench.context import BenchContext
 from distjob.bench.fleet import GUESTS_PER_HOST, Fleet, guest
-from distjob.client import connect
 from distjob.placement.host import Host
+from distjob.sync.client import connect
 
 # A child's peak memory starts at that of its parent, so a small process starts the command.
 _LAUNCHER = """if True:

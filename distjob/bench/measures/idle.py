@@ -13,9 +13,9 @@ from distjob.bench.context import BenchContext
 from distjob.bench.locks.registry import DISTJOB
 from distjob.bench.waiters import queued_sessions
 from distjob.bench.workers import REPLY_TIMEOUT, WorkerPool
-from distjob.client import connect
 from distjob.config import Settings
 from distjob.rules.jobs import Job
+from distjob.sync.client import connect
 
 BASELINE = "a client that waits for nothing"
 

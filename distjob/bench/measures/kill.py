@@ -12,9 +12,9 @@ from distjob.bench.context import BenchContext, with_ttl
 from distjob.bench.locks.registry import DISTJOB
 from distjob.bench.results import quantile
 from distjob.bench.workers import WorkerPool
-from distjob.client import connect
 from distjob.config import Settings
 from distjob.rules.jobs import Job
+from distjob.sync.client import connect
 
 BASELINE = "the TTL"
 TTL = 3.0

@@ -13,10 +13,10 @@ from distjob.bench.context import BenchContext
 from distjob.bench.counting import Counts, counted_client
 from distjob.bench.locks.registry import DISTJOB
 from distjob.bench.waiters import QUEUE_TIMEOUT
-from distjob.client import connect
 from distjob.errors import JobTimeout
 from distjob.hooks import Event, Waiting
 from distjob.rules.jobs import Job
+from distjob.sync.client import connect
 
 BASELINE = "one bare write"
 

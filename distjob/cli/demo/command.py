@@ -31,10 +31,10 @@ from distjob.cli.demo.processes import (
 )
 from distjob.cli.options import Source, store_options
 from distjob.cli.output import exit_on_signals, print_message
-from distjob.client import Client, connect
 from distjob.errors import DistjobError
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.status import parse_job
+from distjob.sync.client import Client, connect
 
 TTL = 2.5
 """The session TTL in seconds. It is short because two scenarios wait for an expiry."""

@@ -38,7 +38,7 @@ from distjob.errors import (
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-    from distjob.client import Client
+    from distjob.sync.client import Client
 
 # Exit codes. Most names and values follow sysexits.h. EX_LOST: the job was lost, or its command was
 # stopped. EX_EVICTED: the request was removed by force while it waited.

@@ -12,12 +12,12 @@ import click
 from distjob._util import clock
 from distjob._util.durations import check_wait
 from distjob.cli.options import complete_resources
-from distjob.client import Client
 from distjob.config import Settings
 from distjob.errors import BadRequest, DistjobError
-from distjob.lease import Lease, Leases
 from distjob.limits.arguments import check_limit, check_resource, warn_about_pattern
 from distjob.limits.rules import configured_limit
+from distjob.sync.client import Client
+from distjob.sync.lease import Lease, Leases
 
 log = logging.getLogger("distjob")
 

@@ -25,8 +25,8 @@ from typing import NamedTuple
 from distjob._util import clock
 from distjob.cli.run import watchdog
 from distjob.errors import LeaseLost
-from distjob.lease import AsyncJobLease, Lease, Leases
 from distjob.rules.messages import owner_name
+from distjob.sync.lease import AsyncJobLease, Lease, Leases
 
 log = logging.getLogger("distjob")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from distjob._util import clock
-from distjob.client import connect
+from distjob.sync.client import connect
 from support.plugins.processes import started
 
 DEMO = (sys.executable, "-c", "from distjob.cli import main; main()", "demo")

@@ -314,7 +314,7 @@ def test_sigterm_ends_a_command_that_was_stopped(harness: RunHarness) -> None:
 SIGNAL_BEFORE_THE_END = """
 import ctypes, os, signal, sys
 from distjob.cli import main
-from distjob.lease import Leases
+from distjob.sync.lease import Leases
 
 number = int(sys.argv.pop(1))
 signal.signal(number, signal.SIG_DFL)  # a shell makes background commands ignore SIGQUIT

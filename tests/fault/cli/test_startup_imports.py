@@ -20,5 +20,5 @@ def test_run_does_not_import_unneeded_modules(config) -> None:
     result = process(*args, env=os.environ | {"PYTHONPROFILEIMPORTTIME": "1"}, capture_output=True)
     assert result.returncode == 0, result.stderr
     imported = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
-    assert "distjob.client" in imported
+    assert "distjob.sync.client" in imported
     assert imported & unneeded == set()

@@ -287,10 +287,10 @@ def test_only_the_operations_that_need_python_start_it(libvirtd, tmp_path, place
 def test_a_start_imports_no_click_and_a_migrate_call_no_client(libvirtd, tmp_path, config) -> None:
     settings = {"DISTJOB_CONFIG": config, "PYTHONPROFILEIMPORTTIME": "1"}
     hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
-    for operation, expected in ("migrate", set()), ("prepare", {"distjob.client", "msgspec"}):
+    for operation, expected in ("migrate", set()), ("prepare", {"distjob.sync.client", "msgspec"}):
         status, stderr = hook.run(f"{operation} begin")
         imported = {line.rpartition("|")[2].strip() for line in stderr.splitlines()}
-        assert (status, imported & {"distjob.client", "msgspec", "click"}) == (0, expected)
+        assert (status, imported & {"distjob.sync.client", "msgspec", "click"}) == (0, expected)
 
 
 @pytest.mark.parametrize(("choice", "status"), [("refuse", 1), ("allow", 0)])

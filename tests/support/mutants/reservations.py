@@ -10,11 +10,11 @@ from distjob import reservations
 from distjob.errors import DistjobError, StepRefused
 from distjob.history import protocol as history
 from distjob.history import rules as history_rules
-from distjob.lease import AsyncJobLease, _StepLease
 from distjob.protocol import async_job, lease
 from distjob.reservations import adopt_for_step
 from distjob.rules.optional_formats.operations import is_late, reservation_of
 from distjob.rules.ticket import Left, with_fields
+from distjob.sync.lease import AsyncJobLease, _StepLease
 from support.mutants.async_jobs import with_async_job
 from support.mutants.mutation import Mutation
 

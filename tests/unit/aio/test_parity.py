@@ -11,9 +11,9 @@ import pytest
 
 import distjob
 import distjob.aio
-from distjob import client, lease
 from distjob.aio import client as aio_client
 from distjob.aio import lease as aio_lease
+from distjob.sync import client, lease
 from distjob.worker import aio as aio_worker
 from support.docstrings import shared_doc
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob.client import Client, connect
+from distjob.sync.client import Client, connect
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from distjob import errors
 from distjob.cli.advice import _ADVICE
 from distjob.cli.app import _GROUPS, cli
 from distjob.cli.output import exit_code, printable
-from distjob.client import Client
+from distjob.sync.client import Client
 from support.cli import invoke, process, python
 from support.leases import keep
 

@@ -15,10 +15,10 @@ from rich.console import Console
 
 from distjob.cli.history import COLUMNS, history_rows
 from distjob.cli.output.tables import HistoryTable
-from distjob.client import Client, connect
 from distjob.history.rules import History, HistoryEntry, HistoryGap, Outcome
 from distjob.placement.host import Host
 from distjob.rules.jobs import Slot
+from distjob.sync.client import Client, connect
 from support.cli import invoke
 
 UUID = "6695eb01-f6a4-8304-79aa-97f2502e193f"

@@ -10,8 +10,8 @@ import pytest
 
 from distjob import errors
 from distjob.cli.app import cli
-from distjob.client import Client
 from distjob.rules.jobs import AsyncJob
+from distjob.sync.client import Client
 from support.cli import invoke, process
 
 
@@ -67,7 +67,7 @@ def test_hold_is_ended_if_its_setup_fails(
     def raise_error(*_: object) -> None:
         raise errors.BackendUnavailable("away")
 
-    monkeypatch.setattr("distjob.lease.AsyncJobLease.allow", raise_error)
+    monkeypatch.setattr("distjob.sync.lease.AsyncJobLease.allow", raise_error)
     assert invoke("hold", "vm", "--reason", "new disk", "--config", config).exit_code == 75
     assert client.status("vm").idle
 
@@ -78,8 +78,8 @@ def test_hold_that_cannot_be_ended_after_a_failure_is_reported(
     def raise_error(*_: object) -> None:
         raise errors.OutcomeUnknown("away")
 
-    monkeypatch.setattr("distjob.lease.AsyncJobLease.allow", raise_error)
-    monkeypatch.setattr("distjob.lease.AsyncJobLease.end", raise_error)
+    monkeypatch.setattr("distjob.sync.lease.AsyncJobLease.allow", raise_error)
+    monkeypatch.setattr("distjob.sync.lease.AsyncJobLease.end", raise_error)
     result = invoke("hold", "vm", "--reason", "new disk", "--config", config)
     assert result.exit_code == 75
     assert "away; if the VM stays on hold, run: distjob discard vm" in result.stderr

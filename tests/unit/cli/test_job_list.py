@@ -16,12 +16,12 @@ from rich.console import Console
 from distjob._util import clock
 from distjob.cli.output.rows import job_rows, row_color
 from distjob.cli.output.tables import JobList, distinct_jobs
-from distjob.client import Client
 from distjob.errors import RecordError
 from distjob.protocol.status import unreadable_status
 from distjob.rules.jobs import Slot
 from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left, Progress
+from distjob.sync.client import Client
 from support.cli import invoke
 
 UUID = "0b5c2a1e-7d43-4f0a-9c11-5e8f3a6d2b90"

@@ -18,10 +18,10 @@ from distjob.cli.app import cli
 from distjob.cli.filters import SORT_ORDERS
 from distjob.cli.output.jobs import print_jobs
 from distjob.cli.output.rows import COLUMNS
-from distjob.client import Client, connect
 from distjob.config import load, open_backend
 from distjob.placement.host import Host
 from distjob.store import ABSENT
+from distjob.sync.client import Client, connect
 from support.cli import invoke
 from support.leases import keep
 from support.plugins.processes import started

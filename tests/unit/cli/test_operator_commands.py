@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from distjob import errors
 from distjob._util import clock
-from distjob.client import Client, connect
 from distjob.config import HistorySettings, load
+from distjob.sync.client import Client, connect
 from distjob.testing import crash
 from support.cli import invoke, process
 from support.leases import keep

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from distjob.cli.app import cli
-from distjob.client import Client
+from distjob.sync.client import Client
 from support.cli import invoke, process, python
 
 

@@ -18,8 +18,8 @@ from distjob import AsyncJobLease, connect, errors
 from distjob._util.keys import RESOURCES
 from distjob.cli.output.rows import job_rows
 from distjob.cli.output.tables import print_table
-from distjob.client import Client
 from distjob.config import load
+from distjob.sync.client import Client
 from distjob.testing import crash
 from support.cli import invoke, process
 from support.leases import keep

@@ -17,7 +17,7 @@ from rich.console import Console
 from distjob.cli.output.json_format import DoctorData, StatusData, output_schema
 from distjob.cli.output.rows import COLUMNS, job_rows
 from distjob.cli.output.tables import JobTable
-from distjob.client import Client, connect
+from distjob.sync.client import Client, connect
 from support.cli import invoke
 
 if TYPE_CHECKING:

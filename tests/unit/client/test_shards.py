@@ -20,11 +20,11 @@ from distjob import BackendUnavailable, ClientClosed, Job, LeaseLost, OutcomeUnk
 from distjob.aio.client import connect as connect_async
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
 from distjob.backend import Backend
-from distjob.client import connect as connect_blocking
 from distjob.config import backends, load, open_backend, shards_of
 from distjob.rules.shards import shard_of
-from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import AsyncStore, Store
+from distjob.sync.client import connect as connect_blocking
+from distjob.sync.sharded import ShardRouter, SingleRouter
 from support.sessions import expire_soon, renew_now
 from support.shards import VMS, Shards, async_sharded_client, sharded_client
 from support.wait import until

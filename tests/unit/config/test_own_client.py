@@ -14,9 +14,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from distjob import ConfigError
-from distjob._clients.forks import settings_for_children
 from distjob.config import load
 from distjob.config._own_client import with_client
+from distjob.sync.forks import settings_for_children
 from distjob_etcd.settings import _WithClient
 from distjob_zookeeper.client.factory import client_factory
 from support import leaks

@@ -48,7 +48,7 @@ COMMAND = (
     " sys.argv = ['distjob', 'config', 'path', '--store', 'redis://localhost']; main()"
 )
 ENTRY_SCRIPTS = [
-    "import distjob.client",
+    "import distjob.sync.client",
     "import distjob.aio",
     "import distjob.config",
     "import distjob.fencing",

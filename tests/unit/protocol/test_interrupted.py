@@ -318,7 +318,13 @@ def test_interrupted_store_call_does_not_block_other_threads(
     folders = tuple(str(PACKAGE / folder) for folder in ("testing", "rules", "protocol", "drivers"))
     modules = tuple(
         str(PACKAGE / file)
-        for file in ("client.py", "lease.py", "_clients/base.py", "sharded.py", "_util/clock.py")
+        for file in (
+            "sync/client.py",
+            "sync/lease.py",
+            "_clients/base.py",
+            "sync/sharded.py",
+            "_util/clock.py",
+        )
     )
     section = {"sqlite": {"path": str(tmp_path / "jobs.db")}}
     store = MemoryStore(server) if kind == "memory" else open_backend(load(section))

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from distjob.client import connect
 from distjob.config import load
 from distjob.errors import ConfigError
+from distjob.sync.client import connect
 from support.cli import invoke
 
 

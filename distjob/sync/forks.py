@@ -24,8 +24,8 @@ from distjob.config import Settings, load
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Connection, Runner
 from distjob.protocol.retry import STORE_ERRORS
-from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
+from distjob.sync.sharded import ShardRouter, SingleRouter
 
 Router: TypeAlias = SingleRouter | ShardRouter
 

@@ -26,7 +26,6 @@ from distjob._clients.base import (
     merge_placements,
     merge_statuses,
 )
-from distjob._clients.forks import ProcessRouters, Router, is_uwsgi_master, settings_for_children
 from distjob._util import clock, failover
 from distjob._util.durations import Seconds, check_hold, check_wait
 from distjob._util.exhaustion import naming_limits
@@ -42,7 +41,6 @@ from distjob.history import protocol as history_ops
 from distjob.history.rules import History, HistorySettings
 from distjob.history.times import TimeLike, parse_period
 from distjob.hooks import Hook
-from distjob.lease import AsyncJobLease, Lease, Leases, ResourceLease, _StepLease
 from distjob.limits import arguments as resource_args
 from distjob.limits import protocol as limits_ops
 from distjob.limits.arguments import Limits
@@ -67,8 +65,10 @@ from distjob.rules.jobs import (
     OnOwnerLossLike,
 )
 from distjob.rules.status import JobStatus, VMStatus
-from distjob.sharded import ShardRouter, SingleRouter
 from distjob.store import Store
+from distjob.sync.forks import ProcessRouters, Router, is_uwsgi_master, settings_for_children
+from distjob.sync.lease import AsyncJobLease, Lease, Leases, ResourceLease, _StepLease
+from distjob.sync.sharded import ShardRouter, SingleRouter
 
 log = logging.getLogger("distjob")
 

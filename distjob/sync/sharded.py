@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from distjob._clients.sharding import check_sharding
 from distjob._util import clock, deadline
 from distjob._util.durations import Seconds, check_wait
 from distjob._util.locks import signal_safe
@@ -24,16 +25,7 @@ from distjob.protocol.effects import Op
 from distjob.protocol.shards import ShardWait
 from distjob.protocol.state import CLOSED, ClientState
 from distjob.rules.shards import shard_of
-from distjob.store import Guarantees, Store
-
-
-def check_sharding(guarantees: Guarantees, expected: str) -> None:
-    """Raise `BackendUnavailable` if a shard assigns VMs differently than the first one opened."""
-    if guarantees.placement != expected:
-        raise BackendUnavailable(
-            f"the namespace was recreated with the sharding {guarantees.placement!r} instead of"
-            f" {expected!r}: connect again"
-        )
+from distjob.store import Store
 
 
 class SingleRouter:
