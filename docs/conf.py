@@ -115,7 +115,11 @@ def resolve_reference(
         "",
     ]
     scopes.append("distjob.rules.ticket")  # imported by distjob.errors for type checking only
-    scopes += ["distjob.backend", "distjob.libvirt.plan", "distjob.libvirt.job_monitor"]
+    scopes += [
+        "distjob.backend",
+        "distjob.libvirt._calls.plan",
+        "distjob.libvirt._long.job_monitor",
+    ]
     scopes.append("distjob.worker.blocking")  # Sphinx does not qualify a TypeVarTuple
     known = hasattr(builtins, target) or any(
         exists(f"{scope}.{target}".lstrip(".")) for scope in scopes

@@ -13,5 +13,5 @@ def libvirt_error(plain: type[Exception], args: tuple[Any, ...], fields: dict[st
     error.args = args
     vars(error).update(fields)
     with suppress(ImportError):
-        import_module("distjob.libvirt.errors").convert(error)
+        import_module("distjob.libvirt._calls.errors").convert(error)
     return error

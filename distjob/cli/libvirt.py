@@ -57,7 +57,7 @@ from distjob.sync.client import connect
 
 if TYPE_CHECKING:
     from distjob.hypervisor.markers import Markers
-    from distjob.libvirt.placement import SyncReport
+    from distjob.libvirt._sync.placement import SyncReport
 
 EX_DUPLICATED = 3
 METRICS = {
@@ -166,7 +166,9 @@ def sync(
     if stopped.must_not_connect(uri) and not late_starts.needs_daemon(settings):
         _sync_stopped(identity if settings.placement else None, store, metrics_file)
     with exit_on_signals(), _exit_if_unreadable(), _open_libvirt(uri) as conn, ExitStack() as stack:
-        from distjob.libvirt import Domains, orphans, placement
+        from distjob.libvirt import Domains
+        from distjob.libvirt._long import orphans
+        from distjob.libvirt._sync import placement
 
         daemon = name_of_uri(conn.getURI())
         state = None if remote else kept_off.state_of(settings, daemon)
@@ -235,7 +237,7 @@ def _print_starts(results: Iterable[late_starts.Result]) -> None:
 
 def _sync_stopped(identity: Identity | None, store: Settings, metrics: Path | None) -> NoReturn:
     """Do the part of sync that needs no daemon. A host without an ``identity`` keeps no claims."""
-    from distjob.libvirt.placement import SyncReport
+    from distjob.libvirt._sync.placement import SyncReport
 
     report, kept = SyncReport(), list[Placement]()
     if identity is not None:
@@ -300,7 +302,7 @@ def _open_libvirt(uri: str) -> Iterator[Any]:
 def _open_markers(conn: Any, metrics_file: Path | None) -> Iterator[Markers | None]:
     """Yield the daemon's markers. If the store fails in the block, report the stranded guests."""
     from distjob.hypervisor.driver_files import markers_of
-    from distjob.libvirt.stranded import MarkerSnapshot
+    from distjob.libvirt._sync.stranded import MarkerSnapshot
 
     markers = markers_of(conn.getURI())
     try:
@@ -338,7 +340,7 @@ def idle_host_of(vm: str) -> tuple[str, str] | None:
     if not (uri := os.environ.get("LIBVIRT_DEFAULT_URI")):
         return None
     try:
-        from distjob.libvirt import evidence, hosts
+        from distjob.libvirt._long import evidence, hosts
     except ModuleNotFoundError:
         return None
     import libvirt as api

@@ -2,8 +2,8 @@
 
 A connection would make systemd start the daemon, which an operator or a power-off has stopped. So
 ``sync`` asks the kernel instead: without a daemon, a guest that has no process is not starting
-either. As in distjob/libvirt/placement.py, the placements are read first and released only if they
-are unchanged, because a daemon can start at any time.
+either. As in distjob/libvirt/_sync/placement.py, the placements are read first and released only if
+they are unchanged, because a daemon can start at any time.
 """
 
 from __future__ import annotations

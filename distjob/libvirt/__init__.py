@@ -10,6 +10,15 @@ public API, so they work with every hypervisor driver.
 A *block* is the body of ``with dom.job(...)``. `Held` describes the jobs that a call or a block
 holds: ``held.long`` is the lease of the async job, and ``held.watch`` is its `JobMonitor`.
 
+``blocking.py`` and ``aio.py`` have the wrappers, and ``runner.py`` makes a call under its jobs. The
+folders are listed from the top down; a folder imports only those below it:
+
+    _install/    `install`, which uses the blocking wrapper
+    _sync/       ``distjob libvirt sync``, which repairs a host's claims
+    _long/       long calls: monitor, resume and reconcile their work
+    _calls/      which jobs a call needs, and the checks of its arguments
+    _process/    the program's signals, garbage collector, event loops and connections
+
 This package needs the ``libvirt`` extra. Of the rest, only ``distjob libvirt`` imports it.
 """
 
@@ -26,9 +35,9 @@ except ImportError as error:
         name="libvirt",
     ) from None
 
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._install.installed import install
+from distjob.libvirt._long.orphans import Orphan
 from distjob.libvirt.blocking import Domain, Domains
-from distjob.libvirt.installed import install
-from distjob.libvirt.orphans import Orphan
-from distjob.libvirt.plan import Held
 
 __all__ = ["Domain", "Domains", "Held", "Orphan", "install"]

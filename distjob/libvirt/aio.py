@@ -34,15 +34,17 @@ from distjob._util.durations import Seconds
 from distjob.aio.client import AsyncClient
 from distjob.aio.lease import AsyncJobLease, Lease
 from distjob.aio.opening import copy_doc
-from distjob.libvirt import blocking, green, periodic, proxy
-from distjob.libvirt.asyncio_events import allow_threads
-from distjob.libvirt.errors import as_libvirt_errors
-from distjob.libvirt.native import ConnectionLike, DomainLike
-from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import AnyClient, Held
-from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
+from distjob.libvirt import blocking
+from distjob.libvirt._calls import proxy
+from distjob.libvirt._calls.errors import as_libvirt_errors
+from distjob.libvirt._calls.plan import AnyClient, Held
+from distjob.libvirt._calls.proxy import DomainSettings, GuardLike, Wrapper
+from distjob.libvirt._long.orphans import Orphan, reconcile
+from distjob.libvirt._process import green, periodic
+from distjob.libvirt._process.asyncio_events import allow_threads
+from distjob.libvirt._process.native import ConnectionLike, DomainLike
+from distjob.libvirt._process.runtime import Condition, Event, Step, Work, Worker
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
-from distjob.libvirt.runtime import Condition, Event, Step, Work, Worker
 from distjob.limits.arguments import Limits
 from distjob.rules.jobs import (
     AgentJobLike,

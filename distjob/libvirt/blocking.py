@@ -31,16 +31,17 @@ from typing import Any, Literal, TypeVar, overload
 from distjob._util.durations import Seconds
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
-from distjob.libvirt import collector, periodic, proxy, signals
-from distjob.libvirt.asyncio_events import allow_threads
-from distjob.libvirt.errors import as_libvirt_errors
-from distjob.libvirt.keepalive import kept_alive
-from distjob.libvirt.native import ConnectionLike, Direct, DomainLike
-from distjob.libvirt.orphans import Orphan, reconcile
-from distjob.libvirt.plan import AnyClient, Held
-from distjob.libvirt.proxy import DomainSettings, GuardLike, Wrapper
+from distjob.libvirt._calls import proxy
+from distjob.libvirt._calls.errors import as_libvirt_errors
+from distjob.libvirt._calls.plan import AnyClient, Held
+from distjob.libvirt._calls.proxy import DomainSettings, GuardLike, Wrapper
+from distjob.libvirt._long.orphans import Orphan, reconcile
+from distjob.libvirt._process import collector, periodic, signals
+from distjob.libvirt._process.asyncio_events import allow_threads
+from distjob.libvirt._process.keepalive import kept_alive
+from distjob.libvirt._process.native import ConnectionLike, Direct, DomainLike
+from distjob.libvirt._process.runtime import Condition, Event, Step, Work, Worker
 from distjob.libvirt.runner import CallRunner, call_connection, open_block
-from distjob.libvirt.runtime import Condition, Event, Step, Work, Worker
 from distjob.limits.arguments import Limits
 from distjob.rules.jobs import (
     AgentJobLike,

@@ -39,7 +39,7 @@ def start_guests(client):
 
 def test_sync_sends_no_request_for_each_guest_and_no_scan(settings, monkeypatch):
     require_libvirt()
-    from distjob.libvirt.orphan_index import statuses_for
+    from distjob.libvirt._long.orphan_index import statuses_for
 
     def record(send, name, *_):
         requests.append(name)
@@ -79,7 +79,7 @@ def test_unreadable_placement_hides_no_other_in_either_api(settings):
 
 def test_foreign_value_on_redis_hides_no_other_record(redis_server, fresh_namespace):
     require_libvirt()
-    from distjob.libvirt.orphan_index import _read_own
+    from distjob.libvirt._long.orphan_index import _read_own
 
     settings = {
         "namespace": fresh_namespace,

@@ -95,7 +95,7 @@ def proxy(kind, request) -> Iterator[Proxy | None]:
 
 def sync(host: Host) -> None:
     """Run ``libvirt sync`` on the first host, whose guests all run."""
-    from distjob.libvirt import placement
+    from distjob.libvirt._sync import placement
 
     vms = map(vm_of_guest, range(GUESTS_PER_HOST))
     domains = [SimpleNamespace(UUIDString=lambda vm=vm: vm, name=lambda vm=vm: vm) for vm in vms]

@@ -26,7 +26,7 @@ import libvirt
 import distjob
 from distjob.cli.libvirt_exec import STARTUP
 from distjob.libvirt import install
-from distjob.libvirt.native import unpatched
+from distjob.libvirt._process.native import unpatched
 from distjob.testing.contract import try_until
 from support.fixtures.stores import create_namespace
 from support.plugins.processes import started

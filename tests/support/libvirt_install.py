@@ -19,7 +19,7 @@ from support.servers import require_libvirt
 @contextmanager
 def installed(source: Any = None) -> Iterator[None]:
     """Call ``install(source)``, and undo it on exit."""
-    libvirt, module = require_libvirt(), import_module("distjob.libvirt.installed")
+    libvirt, module = require_libvirt(), import_module("distjob.libvirt._install.installed")
     classes = ("virDomain", "virDomainSnapshot", "virDomainCheckpoint", "virConnect")
     owners = [import_module("libvirt_qemu"), *(getattr(libvirt, name) for name in classes)]
     originals = [(owner, dict(vars(owner))) for owner in owners]
@@ -29,7 +29,7 @@ def installed(source: Any = None) -> Iterator[None]:
     finally:
         module._close()
         module._installations.clear()
-        import_module("distjob.libvirt.definitions")._shared.clear()
+        import_module("distjob.libvirt._calls.definitions")._shared.clear()
         for owner, names in originals:
             vars(owner).get("_distjob_originals", {}).clear()
             for name, value in names.items():

@@ -68,7 +68,7 @@ def test_ended_job_keeps_no_object(
         rival.evict(env.vm, [job.ticket for job in rival.status(env.vm).holders])
         admit(*args)
 
-    references, admit = [], import_module("distjob.libvirt.proxy").admit
+    references, admit = [], import_module("distjob.libvirt._calls.proxy").admit
     settings = settings_of(kind, request, tmp_path, fresh_namespace)
     settings["job"] = {"wait": 0.01 if obstacle in ("job", "outage") else 30}
     with ExitStack() as stack:
@@ -81,7 +81,7 @@ def test_ended_job_keeps_no_object(
         if obstacle == "job":
             stack.enter_context(rival.begin(env.vm, "modify", wait=30))
         elif obstacle == "eviction":
-            monkeypatch.setattr("distjob.libvirt.proxy.admit", evict_and_admit)
+            monkeypatch.setattr("distjob.libvirt._calls.proxy.admit", evict_and_admit)
         elif obstacle == "outage":
             server = request.getfixturevalue(f"{kind}_server")
             server.kill()

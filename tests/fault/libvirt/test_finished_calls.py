@@ -47,7 +47,7 @@ class Lab:
         self.raw = self.conn.defineXML(self.xml)
         self.raw.create()
         self.vm, self.calls, self.around = self.raw.UUIDString(), 0, lambda invoke: invoke()
-        monitor = import_module("distjob.libvirt.job_monitor").JobMonitor
+        monitor = import_module("distjob.libvirt._long.job_monitor").JobMonitor
         original = monitor.follow
 
         def follow(monitor, domain, call, invoke):

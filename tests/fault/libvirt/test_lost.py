@@ -15,8 +15,8 @@ pytestmark = pytest.mark.xdist_group("libvirt")
 @pytest.mark.second_tier
 def test_has_ended_raises_when_the_daemon_has_stopped(libvirtd: Libvirtd) -> None:
     raw = require_libvirt().open(libvirtd.uri("test")).lookupByName("test")
-    held = import_module("distjob.libvirt.plan").Held()
-    monitor = import_module("distjob.libvirt.job_monitor").JobMonitor(
+    held = import_module("distjob.libvirt._calls.plan").Held()
+    monitor = import_module("distjob.libvirt._long.job_monitor").JobMonitor(
         raw, threading.Event(), held, held.check
     )
     assert monitor.has_ended()  # The test driver has no long jobs.

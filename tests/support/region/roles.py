@@ -83,7 +83,9 @@ def syncs(settings, counts: Counts, hosts: range, folder: Path) -> None:
     """Do the work of each host's ``sync`` once a minute, with libvirt's test driver."""
     import libvirt
 
-    from distjob.libvirt import Domains, orphans, placement
+    from distjob.libvirt import Domains
+    from distjob.libvirt._long import orphans
+    from distjob.libvirt._sync import placement
 
     os.nice(NICENESS)
     settings, conns = load(settings), {}

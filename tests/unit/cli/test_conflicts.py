@@ -34,7 +34,7 @@ def guest(client, config, monkeypatch):
 def sync(client, monkeypatch):
     """Return the sync of host a, whose libvirt runs the guest without a job."""
     require_libvirt()
-    placement = import_module("distjob.libvirt.placement")
+    placement = import_module("distjob.libvirt._sync.placement")
     monkeypatch.setattr(placement, "RELEASE_DELAYS", (0,))
     domain = Mock(UUIDString=lambda: UUID, jobStats=dict, state=lambda: (1, 1))
     domain.name = lambda: "web-1"

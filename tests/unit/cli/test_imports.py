@@ -49,7 +49,9 @@ def test_version_option_matches_the_package_version() -> None:
 @pytest.mark.second_tier
 def test_blocking_libvirt_program_does_not_import_asyncio() -> None:
     require_libvirt()
-    result = python("import sys, distjob.libvirt.installed; print('asyncio' in sys.modules)")
+    result = python(
+        "import sys, distjob.libvirt._install.installed; print('asyncio' in sys.modules)"
+    )
     assert result.stdout == "False\n", result.stderr
 
 

@@ -53,7 +53,9 @@ class Source:
         (self.markers.folder / f"{self.markers.key_of(vm, os.getpid())}.marker").write_text(text)
 
     def sync(self):
-        report = import_module("distjob.libvirt.placement").sync(self.host, self.conn, self.markers)
+        report = import_module("distjob.libvirt._sync.placement").sync(
+            self.host, self.conn, self.markers
+        )
         return [name for name, found in vars(report).items() for _ in found]
 
 
@@ -61,7 +63,7 @@ class Source:
 def source(client, config, tmp_path, monkeypatch):
     source = Source(client, tmp_path)
     monkeypatch.setenv("DISTJOB_CONFIG", str(config))
-    monkeypatch.setattr("distjob.libvirt.placement.RELEASE_DELAYS", ())
+    monkeypatch.setattr("distjob.libvirt._sync.placement.RELEASE_DELAYS", ())
     return source
 
 
@@ -74,7 +76,7 @@ def command(source, config, tmp_path, monkeypatch):
     monkeypatch.setattr(driver_files, "LIBVIRT", tmp_path)
     monkeypatch.setattr("distjob.cli.libvirt._open_libvirt", lambda _: nullcontext(source.conn))
     monkeypatch.setattr("distjob.cli.libvirt.living_at", lambda *_: [])
-    monkeypatch.setattr("distjob.libvirt.orphans.reconcile_host", lambda *_: [])
+    monkeypatch.setattr("distjob.libvirt._long.orphans.reconcile_host", lambda *_: [])
 
     def run():
         file = tmp_path / "metrics"
@@ -207,13 +209,16 @@ def test_sync_without_markers_keeps_the_flag_until_the_guest_runs(source):
 
 
 def test_guest_that_appears_in_the_last_round_is_left_to_the_next_sync(source, monkeypatch):
-    monkeypatch.setattr("distjob.libvirt.placement.MAX_ROUNDS", 1)
+    monkeypatch.setattr("distjob.libvirt._sync.placement.MAX_ROUNDS", 1)
     source.add(hosts="b")
     assert source.sync() == []
 
 
 def test_reconcile_counts_a_refused_source_as_stranded(source):
-    assert import_module("distjob.libvirt.hosts").state_of(source.add(state=[3, 14])) == "stranded"
+    assert (
+        import_module("distjob.libvirt._long.hosts").state_of(source.add(state=[3, 14]))
+        == "stranded"
+    )
 
 
 def test_guest_that_an_operator_pauses_during_the_sync_stays_paused(source):

@@ -37,7 +37,7 @@ def libvirt() -> Any:
 
 @pytest.fixture
 def calls(libvirt: Any) -> Any:
-    return import_module("distjob.libvirt.calls")
+    return import_module("distjob.libvirt._calls.calls")
 
 
 @pytest.fixture

@@ -77,7 +77,7 @@ def test_callers_phase_survives_calls_new_labels_and_an_adoption(env, me, phase)
 
 
 def test_name_of_each_long_call_is_known_as_the_wrappers_phase(env):
-    from distjob.libvirt.calls import table
+    from distjob.libvirt._calls.calls import table
 
     rows = [row for row in table().values() if any(needs.kind for _, needs in row.alternatives)]
     assert {callers_phase(with_own_labels({}, {}), row.label) for row in rows} == {""}

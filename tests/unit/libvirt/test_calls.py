@@ -181,7 +181,9 @@ def test_unknown_call_is_refused_unless_a_default_job_is_set(
     reduced_table = {
         key: row for key, row in calls.table().items() if key != ("virDomain", "suspend")
     }
-    monkeypatch.setattr(import_module("distjob.libvirt.proxy"), "table", lambda: reduced_table)
+    monkeypatch.setattr(
+        import_module("distjob.libvirt._calls.proxy"), "table", lambda: reduced_table
+    )
     with pytest.raises(
         BadRequest, match=r"job for virDomain\.suspend is unknown.*unknown='modify'"
     ):
@@ -269,7 +271,7 @@ def test_ctrl_c_in_a_long_call_keeps_the_job_until_libvirt_returns(env: LibvirtE
         held.extend(env.jobs.status(env.vm).holders)
 
     env.configure(guard=CallbackGuard(on_admit))
-    monitor_class = import_module("distjob.libvirt.job_monitor").JobMonitor
+    monitor_class = import_module("distjob.libvirt._long.job_monitor").JobMonitor
     original_stop = monitor_class.stop
 
     def stop(self: Any, *args: object) -> None:

@@ -32,7 +32,7 @@ UUID = "0d8f0c2e-5f3b-4d0c-9b7e-5a4f1a3c9d10"
 
 @pytest.fixture
 def other(env):
-    return import_module("distjob.libvirt.native").Direct(env.raw)
+    return import_module("distjob.libvirt._process.native").Direct(env.raw)
 
 
 def describe(dom, text):
@@ -325,7 +325,7 @@ def test_call_returns_although_the_definition_cannot_be_read_afterwards(env, gue
 
 
 def test_read_that_is_dropped_during_the_wait_still_refuses_the_edit(env, other, monkeypatch):
-    monkeypatch.setattr("distjob.libvirt.definitions.MAX_DOMAINS", 1)
+    monkeypatch.setattr("distjob.libvirt._calls.definitions.MAX_DOMAINS", 1)
     second = env.domains.defineXML(env.conn, DOMAIN % ("second", ""))
     env.configure(guard=SimpleNamespace(admit=lambda *_: second.XMLDesc()))
     xml = env.dom.XMLDesc(INACTIVE)
@@ -372,7 +372,7 @@ def test_domain_that_was_last_read_as_transient_accepts_an_older_xml(env, other)
 
 
 def test_read_of_a_recently_used_domain_is_not_dropped(env, other, monkeypatch):
-    monkeypatch.setattr("distjob.libvirt.definitions.MAX_DOMAINS", 2)
+    monkeypatch.setattr("distjob.libvirt._calls.definitions.MAX_DOMAINS", 2)
     for name in ("second", "third"):
         xml = env.dom.XMLDesc(INACTIVE)
         env.domains.defineXML(env.conn, DOMAIN % (name, "")).XMLDesc()
@@ -382,7 +382,7 @@ def test_read_of_a_recently_used_domain_is_not_dropped(env, other, monkeypatch):
 
 
 def test_reads_of_old_domains_and_of_ended_threads_are_dropped(env, monkeypatch):
-    definitions = import_module("distjob.libvirt.definitions")
+    definitions = import_module("distjob.libvirt._calls.definitions")
     monkeypatch.setattr(definitions, "MAX_DOMAINS", 3)
     for number in range(6):
         dom = env.domains.defineXML(env.conn, DOMAIN % (f"vm-{number}", ""))
@@ -435,7 +435,7 @@ def test_connections_with_one_uri_and_separate_domains_are_not_compared(env, pro
 def test_calls_through_a_second_connection_count_as_own(program, libvirt, request):
     first, second = libvirt.open("test:///default"), libvirt.open("test:///default")
     program.conn, raw = first, first.defineXML(DOMAIN % ("shared", ""))
-    other = import_module("distjob.libvirt.native").Direct(raw)
+    other = import_module("distjob.libvirt._process.native").Direct(raw)
     request.addfinalizer(other.undefine)
     xml, same = program.call(raw, "XMLDesc"), second.lookupByName("shared")
     program.call(same, "setMetadata", DESCRIPTION, "own", None, None, CONFIG)
@@ -553,7 +553,7 @@ def test_change_during_a_call_that_cannot_make_it_is_anothers(env, other):
 
 def test_extra_reads_report_no_error_to_the_program(env, program, reported):
     xml = program.call(env.raw, "XMLDesc")
-    import_module("distjob.libvirt.native").Direct(env.raw).destroy()
+    import_module("distjob.libvirt._process.native").Direct(env.raw).destroy()
     program.call(env.raw, "undefine")
     program.on_connection("createXML", xml)
     program.call(env.raw, "XMLDesc")
@@ -594,7 +594,7 @@ def test_edit_is_not_made_if_the_definition_cannot_be_read_after_the_wait(env, g
 
 
 def test_reads_through_old_connections_are_dropped(env, libvirt):
-    definitions = import_module("distjob.libvirt.definitions")
+    definitions = import_module("distjob.libvirt._calls.definitions")
     for _ in range(definitions.MAX_PLACES + 1):
         dom = env.domains.domain(libvirt.open("test:///default").lookupByName("test"))
         dom.XMLDesc()

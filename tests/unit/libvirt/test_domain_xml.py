@@ -16,7 +16,7 @@ VALIDATE = 1
 
 @pytest.fixture
 def domain_xml(libvirt):
-    return import_module("distjob.libvirt.domain_xml")
+    return import_module("distjob.libvirt._calls.domain_xml")
 
 
 def domain(body="", doctype="", name="new"):

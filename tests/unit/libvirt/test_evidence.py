@@ -60,7 +60,7 @@ PLACED = {"_placed": "a"}
 def test_work_is_over_only_with_evidence(
     libvirt: Any, labels: dict[str, str], seen: dict[str, str], placed: str, *, over: bool
 ) -> None:
-    evidence = import_module("distjob.libvirt.evidence")
+    evidence = import_module("distjob.libvirt._long.evidence")
     states = {host: evidence.State(state) for host, state in seen.items()}
     assert (not evidence.unfinished(AsyncJob.MAINTENANCE, labels, states, tuple(placed))) == over
 
@@ -84,14 +84,14 @@ def test_work_is_over_only_with_evidence(
 def test_guest_has_arrived_only_with_evidence(
     libvirt: Any, labels: dict[str, str], host: str, state: str, placed: str, *, arrived: bool
 ) -> None:
-    evidence = import_module("distjob.libvirt.evidence")
+    evidence = import_module("distjob.libvirt._long.evidence")
     seen = evidence.State(state)
     assert evidence.has_arrived(PEER_TO_PEER | labels, host, seen, tuple(placed)) == arrived
 
 
 @pytest.mark.parametrize("label", ["target", "_own_target"])
 def test_job_with_either_target_label_counts_as_a_migration(libvirt: Any, label: str) -> None:
-    evidence = import_module("distjob.libvirt.evidence")
+    evidence = import_module("distjob.libvirt._long.evidence")
     assert evidence.is_migration(AsyncJob.MAINTENANCE, {label: "b"})
 
 
@@ -101,6 +101,6 @@ def test_job_with_either_target_label_counts_as_a_migration(libvirt: Any, label:
 def test_discard_is_advised_only_if_no_host_can_supply_evidence(
     libvirt: Any, labels: dict[str, str], placed: str, *, advised: bool
 ) -> None:
-    evidence = import_module("distjob.libvirt.evidence")
+    evidence = import_module("distjob.libvirt._long.evidence")
     reason = evidence.unfinished(AsyncJob.MIGRATION_OUT, labels, {}, tuple(placed))
     assert ("distjob discard" in reason) == advised

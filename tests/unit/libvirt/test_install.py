@@ -422,7 +422,7 @@ def backup(libvirt, guest, monkeypatch):
     for name in ("backupBegin", "abortJob", "jobInfo", "jobStats"):
         method = vars(guest.raw).pop(name)
         monkeypatch.setattr(libvirt.virDomain, name, lambda self, *args, m=method: m(*args))
-    monkeypatch.setattr("distjob.libvirt.job_monitor.POLL_INTERVAL", 0.1)
+    monkeypatch.setattr("distjob.libvirt._long.job_monitor.POLL_INTERVAL", 0.1)
     return lambda: guest.raw.backupBegin("<domainbackup/>")
 
 

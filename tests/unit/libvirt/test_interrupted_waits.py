@@ -56,7 +56,7 @@ def test_cancelled_task_holds_its_job_until_a_short_call_returns(env, call):
 
 def test_call_that_is_abandoned_before_its_thread_starts_is_not_made(libvirt):
     calls = []
-    worker = import_module("distjob.libvirt.runtime").Worker(lambda: calls.append("made"))
+    worker = import_module("distjob.libvirt._process.runtime").Worker(lambda: calls.append("made"))
     worker.abandon()
     worker.run()
     assert calls == []
@@ -65,7 +65,7 @@ def test_call_that_is_abandoned_before_its_thread_starts_is_not_made(libvirt):
 @pytest.fixture
 def green(libvirt, monkeypatch):
     """Return the module for greenlets, which treats this process as monkey-patched."""
-    green = import_module("distjob.libvirt.green")
+    green = import_module("distjob.libvirt._process.green")
     monkeypatch.setattr(green, "is_green", lambda: True)
     monkeypatch.setattr(green, "_is_hub_callback", lambda: False)
     return green

@@ -15,7 +15,7 @@ from support.servers import require_libvirt
 def steps():
     """Return all triples of a state, the name of a transition, and the next state."""
     require_libvirt()
-    module = import_module("distjob.libvirt.job_state")
+    module = import_module("distjob.libvirt._long.job_state")
     arguments = {
         "enter_block": [{"survives_stop": value} for value in (False, True)],
         "take_over": [{"survives_stop": value} for value in (False, True)],

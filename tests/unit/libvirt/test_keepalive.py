@@ -21,7 +21,7 @@ VALUES, WINDOW = (1, 1), 3
 @pytest.fixture(autouse=True)
 def loops(env, libvirt, monkeypatch):
     """Record the steps that start libvirt's event loop, which could not be stopped again."""
-    module, steps = import_module("distjob.libvirt.keepalive"), []
+    module, steps = import_module("distjob.libvirt._process.keepalive"), []
 
     def add_timeout(*_):
         raise libvirt.libvirtError("no event loop is registered")
@@ -109,7 +109,7 @@ def test_call_waits_while_a_lease_is_about_to_expire(env, me, dom, monkeypatch, 
 
     events, remaining = [], BaseLease.remaining
     env.raw.suspend = lambda: events.append("suspend")
-    monkeypatch.setattr("distjob.libvirt.keepalive.time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr("distjob.libvirt._process.keepalive.time", SimpleNamespace(sleep=sleep))
     with (
         pytest.raises(LeaseLost) if outcome == "lost" else nullcontext(),
         me.block(dom.job("maintenance")),
@@ -135,7 +135,9 @@ def test_plain_call_in_an_asyncio_block_waits_for_the_blocks_lease(env, monkeypa
             await asyncio.to_thread(env.raw.suspend)
 
     waits = []
-    monkeypatch.setattr("distjob.libvirt.keepalive.time", SimpleNamespace(sleep=waits.append))
+    monkeypatch.setattr(
+        "distjob.libvirt._process.keepalive.time", SimpleNamespace(sleep=waits.append)
+    )
     monkeypatch.setattr(BaseLease, "remaining", property(lambda _: WINDOW if waits else 1))
     with installed(env.jobs):
         import_module("distjob.libvirt").install(env.jobs, keepalive=VALUES)

@@ -17,13 +17,13 @@ from support.libvirt_guest import job_state
 def threads(libvirt, monkeypatch) -> list[threading.Thread]:
     """Collect the threads that wait for backups, so that the test decides when they run."""
     threads = []
-    monkeypatch.setattr("distjob.libvirt.backups.start_thread", threads.append)
+    monkeypatch.setattr("distjob.libvirt._long.backups.start_thread", threads.append)
     return threads
 
 
 @pytest.fixture
 def backups(threads):
-    return import_module("distjob.libvirt.backups").KeptBackups()
+    return import_module("distjob.libvirt._long.backups").KeptBackups()
 
 
 @pytest.fixture
@@ -81,6 +81,8 @@ def test_close_waits_until_the_job_of_a_finished_backup_has_ended(
 
 
 def test_job_is_detached_if_no_thread_can_keep_it(env, guest, begin, monkeypatch):
-    monkeypatch.setattr("distjob.libvirt.backups.start_thread", Mock(side_effect=RuntimeError))
+    monkeypatch.setattr(
+        "distjob.libvirt._long.backups.start_thread", Mock(side_effect=RuntimeError)
+    )
     begin()
     assert (guest.working, job_state(env)) == ("backupBegin", "detached")

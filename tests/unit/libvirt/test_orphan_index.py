@@ -21,7 +21,10 @@ def others(env):
 @pytest.fixture
 def sync(env, monkeypatch):
     """Provide ``sync(host, late=)``, which returns whether it has listed the busy VMs."""
-    orphans, env.server.scan = import_module("distjob.libvirt.orphans"), Mock(wraps=env.server.scan)
+    orphans, env.server.scan = (
+        import_module("distjob.libvirt._long.orphans"),
+        Mock(wraps=env.server.scan),
+    )
 
     def sync(host, *, late=False):
         monkeypatch.setattr(listings, "INTERVAL", 0 if late else 600)

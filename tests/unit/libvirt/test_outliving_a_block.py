@@ -156,7 +156,7 @@ def test_call_that_registers_just_after_the_blocks_end_takes_its_own_job(env, mo
         owner.run(block.__exit__, None, None, None)
         return tuple(found)
 
-    module, found = import_module("distjob.libvirt.blocks"), []
+    module, found = import_module("distjob.libvirt._calls.blocks"), []
     owner, block, enclosing = copy_context(), env.dom.job("modify"), module._enclosing
     owner.run(block.__enter__)
     monkeypatch.setattr(module, "_enclosing", end_after_the_lookup)
@@ -202,7 +202,7 @@ def test_block_does_not_wait_for_its_own_interrupted_call(env, monkeypatch):
     def interrupt(*_, **__):
         raise Stop
 
-    monkeypatch.setattr("distjob.libvirt.blocks._Block.leave", interrupt)
+    monkeypatch.setattr("distjob.libvirt._calls.blocks._Block.leave", interrupt)
     monkeypatch.setattr(
         "distjob.libvirt.blocking.Threads.repeat_until", lambda *_: pytest.fail("the exit waits")
     )

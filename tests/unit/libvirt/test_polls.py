@@ -16,7 +16,7 @@ from support.wait import until
 
 @pytest.fixture
 def polls(libvirt):
-    return import_module("distjob.libvirt.polls")
+    return import_module("distjob.libvirt._process.polls")
 
 
 @pytest.mark.parametrize(("calls", "expected"), [(3, True), (4, False)])

@@ -27,7 +27,7 @@ def reconciling(guest, monkeypatch):
         method = getattr(guest.raw, name)
         monkeypatch.setattr(type(guest.raw), name, lambda self, *args, m=method: m(*args))
     monkeypatch.setattr("distjob.libvirt.runner.RECONCILE_WAIT", TIMEOUT)
-    monkeypatch.setattr("distjob.libvirt.periodic.INTERVAL", 0.01)
+    monkeypatch.setattr("distjob.libvirt._process.periodic.INTERVAL", 0.01)
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_timeout_does_not_wait_for_a_hung_query(env, guest, orphan, program, mon
 def test_destroy_kills_only_if_the_monitor_was_occupied_throughout(
     env, libvirt, guest, state, milliseconds, kills, monkeypatch
 ):
-    monkeypatch.setattr("distjob.libvirt.hosts.MIN_HANG", 0)
+    monkeypatch.setattr("distjob.libvirt._long.hosts.MIN_HANG", 0)
     info = state and [getattr(libvirt, f"VIR_DOMAIN_CONTROL_{state}"), 0, milliseconds]
     env.raw.controlInfo = lambda: info or guest.fail("NO_SUPPORT")
     with (
@@ -133,7 +133,7 @@ def test_destroy_spares_a_long_job_whose_commands_return(env, libvirt, monkeypat
 
     states = [libvirt.VIR_DOMAIN_CONTROL_JOB, libvirt.VIR_DOMAIN_CONTROL_OK]
     env.raw.controlInfo = lambda: [states.pop(), 0, 10**9]
-    monkeypatch.setattr("distjob.libvirt.hosts.MIN_HANG", 0)
+    monkeypatch.setattr("distjob.libvirt._long.hosts.MIN_HANG", 0)
     monkeypatch.setattr("distjob.Client.begin", time_out_after_a_look)
     with open_program("install", env.server, env.conn), pytest.raises(JobTimeout):
         env.raw.destroy()
@@ -284,7 +284,7 @@ def test_phase_that_is_set_while_a_call_reads_the_status_keeps_the_block(
 
 
 def test_reconcile_and_sync_keep_and_report_an_unfinished_block(env, me, unfinished):
-    sync = import_module("distjob.libvirt.orphans").reconcile_host
+    sync = import_module("distjob.libvirt._long.orphans").reconcile_host
     for [orphan] in me.do(me.domains.reconcile(env.conn)), sync(env.domains._settings, env.conn):
         assert (orphan.ended, "adopt or discard" in orphan.reason) == (False, True)
     assert env.jobs.status(env.vm).long.ticket == unfinished.ticket
@@ -297,7 +297,7 @@ def test_stopped_maintenance_block_does_not_promise_that_sync_ends_it(env, caplo
 
 
 def test_lookup_of_an_orphans_missing_guest_is_not_reported(env, libvirt, orphan, program):
-    raw = import_module("distjob.libvirt.native").Direct(env.raw)
+    raw = import_module("distjob.libvirt._process.native").Direct(env.raw)
     xml = raw.XMLDesc()
     raw.undefine()
     raw.destroy()

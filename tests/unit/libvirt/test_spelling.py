@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from distjob import AsyncJob, Job
-from distjob.libvirt.plan import jobs_for_block
+from distjob.libvirt._calls.plan import jobs_for_block
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ def sync(env, guest, host, monkeypatch):
     Each of its arguments runs after one listing of the active domains, and ``in_delay`` in place
     of the wait for another host's hook.
     """
-    module = import_module("distjob.libvirt.placement")
+    module = import_module("distjob.libvirt._sync.placement")
 
     def sync(*after_listing, in_delay=lambda: None, is_own=None, processes=tuple):
         steps = iter(after_listing)

@@ -153,7 +153,7 @@ def test_table_is_read_from_a_zip_archive(tmp_path: Path) -> None:
     root = Path(distjob.__file__).parents[1]
     archive = shutil.make_archive(str(tmp_path / "app"), "zip", root, "distjob")
     program = (
-        f"import sys; sys.path.insert(0, {archive!r}); from distjob.libvirt import calls; "
+        f"import sys; sys.path.insert(0, {archive!r}); from distjob.libvirt._calls import calls; "
         "assert 'app.zip' in calls.__file__ and calls.table()"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -102,7 +102,7 @@ def test_job_that_is_no_longer_held_is_neither_examined_nor_detached(
 ):
     crash_in_call(env, guest, "dump", "coreDump")
     guest.working, examined = "coreDump", []
-    monkeypatch.setattr("distjob.libvirt.tracking.state_of", examined.append)
+    monkeypatch.setattr("distjob.libvirt._long.tracking.state_of", examined.append)
     caplog.clear()
     with suppress(KeyError, LeaseLost), env.dom.adopt("dump") as held:
         held.lease.end() if how == "ended" else evict(env, held.lease)

@@ -70,7 +70,7 @@ def test_job_on_the_result_of_a_migration_names_the_target_host(env, me, target,
     new = me.do(me.domains.domain(env.raw).migrate3(target.conn))
     new.raw.managedSave = lambda: env.jobs.status(env.vm).long.labels
     labels = me.do(new.managedSave())
-    host = import_module("distjob.libvirt.hosts").host_of(target.conn)
+    host = import_module("distjob.libvirt._long.hosts").host_of(target.conn)
     assert (labels["source"], labels["_source"]) == ("host-b", host.identity)
 
 
@@ -207,14 +207,14 @@ def test_job_is_detached_if_its_monitoring_fails_during_the_call(env, me, monkey
     entered, release = threading.Event(), threading.Event()
     env.raw.managedSave = lambda: entered.set() or release.wait(TIMEOUT)
 
-    class InterruptedOnce(import_module("distjob.libvirt.runtime").Worker):
+    class InterruptedOnce(import_module("distjob.libvirt._process.runtime").Worker):
         async def is_done(self):
             self.is_done = super().is_done
             entered.wait(TIMEOUT)
             raise ZeroDivisionError
 
     if isinstance(me.jobs, distjob.Client):
-        monkeypatch.setattr("distjob.libvirt.long_jobs.Worker", InterruptedOnce)
+        monkeypatch.setattr("distjob.libvirt._long.long_jobs.Worker", InterruptedOnce)
     else:
         env.raw.jobStats = raises(ZeroDivisionError)
     try:

@@ -29,8 +29,8 @@ NOT_STORED = (
     "distjob.cli.output.json_format",
     "distjob.config.",
     "distjob.errors",
-    "distjob.libvirt.calls",
-    "distjob.libvirt.finalizers",
+    "distjob.libvirt._calls.calls",
+    "distjob.libvirt._install.finalizers",
     "distjob.serve.actions",
     "distjob.testing.",
 )

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from distjob.errors import BadRequest
-from distjob.libvirt.calls import RequiredJobs
+from distjob.libvirt._calls.calls import RequiredJobs
 from distjob.rules.fence import Fence
 from distjob.rules.jobs import AsyncJob, Job, Mask, Slot
 from distjob.rules.status import VMStatus, parse_job

@@ -5,11 +5,11 @@ from __future__ import annotations
 import libvirt
 
 from distjob.errors import BadRequest
-from distjob.libvirt import effects
-from distjob.libvirt.job_monitor import monitor_of
-from distjob.libvirt.long_jobs import LongJob
-from distjob.libvirt.plan import LongHeld
-from distjob.libvirt.proxy import DomainSettings, PlannedCall
+from distjob.libvirt._calls.plan import LongHeld
+from distjob.libvirt._calls.proxy import DomainSettings, PlannedCall
+from distjob.libvirt._long import effects
+from distjob.libvirt._long.job_monitor import monitor_of
+from distjob.libvirt._long.long_jobs import LongJob
 
 
 class LeftCall:

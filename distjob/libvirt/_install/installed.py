@@ -40,18 +40,19 @@ from distjob.errors import (
     OutcomeUnknown,
     QueueFull,
 )
-from distjob.libvirt import blocks, collector, definitions, green, native, proxy, signals
-from distjob.libvirt.backups import KeptBackups
+from distjob.libvirt._calls import blocks, definitions, proxy
+from distjob.libvirt._calls.outer import Claim, OuterJobs
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._calls.proxy import DomainSettings, PlannedCall
+from distjob.libvirt._install.finalizers import JobProcess
+from distjob.libvirt._install.patches import hub, is_patched, patch_libvirt
+from distjob.libvirt._long.backups import KeptBackups
+from distjob.libvirt._process import collector, green, native, signals
+from distjob.libvirt._process.keepalive import kept_alive, set_process_keepalive
+from distjob.libvirt._process.native import Direct
+from distjob.libvirt._process.runtime import Event, JobStack, Step, Worker
 from distjob.libvirt.blocking import Threads, run_outside_event_loop
-from distjob.libvirt.finalizers import JobProcess
-from distjob.libvirt.keepalive import kept_alive, set_process_keepalive
-from distjob.libvirt.native import Direct
-from distjob.libvirt.outer import Claim, OuterJobs
-from distjob.libvirt.patches import hub, is_patched, patch_libvirt
-from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings, PlannedCall
 from distjob.libvirt.runner import CallRunner
-from distjob.libvirt.runtime import Event, JobStack, Step, Worker
 from distjob.rules.jobs import Job
 from distjob.sync.client import Client, connect
 

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import libvirt
 
-from distjob.libvirt.hosts import is_stranded
+from distjob.libvirt._long.hosts import is_stranded
 from distjob.placement.tokens import Marker
 
 

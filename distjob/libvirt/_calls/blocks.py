@@ -14,9 +14,9 @@ from contextvars import ContextVar
 from types import MappingProxyType
 
 from distjob.errors import DistjobError, NotOwner
-from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import DomainSettings
-from distjob.libvirt.runtime import Event, Runtime
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._calls.proxy import DomainSettings
+from distjob.libvirt._process.runtime import Event, Runtime
 
 _NOTHING_HELD = Held()
 _RECHECK_INTERVAL = 1.0

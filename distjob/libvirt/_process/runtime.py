@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from distjob.libvirt.plan import AnyClient
+    from distjob.libvirt._calls.plan import AnyClient
 
 T = TypeVar("T")
 Condition = Callable[[], Awaitable[bool]]

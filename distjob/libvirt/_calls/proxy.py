@@ -19,12 +19,13 @@ import libvirt_qemu
 from distjob._util.durations import Seconds, check_wait
 from distjob._virt.keepalive import KeepAlive, parse_keepalive
 from distjob.errors import BadRequest
-from distjob.libvirt import domain_xml, green, native, unidentified
-from distjob.libvirt.calls import RequiredJobs, as_integer, table
-from distjob.libvirt.errors import convert
-from distjob.libvirt.keepalive import await_renewal, ensure_event_loop, process_keepalive
-from distjob.libvirt.plan import AnyClient, Held, check_limits, jobs_for_block
-from distjob.libvirt.runtime import Runtime
+from distjob.libvirt._calls import domain_xml, unidentified
+from distjob.libvirt._calls.calls import RequiredJobs, as_integer, table
+from distjob.libvirt._calls.errors import convert
+from distjob.libvirt._calls.plan import AnyClient, Held, check_limits, jobs_for_block
+from distjob.libvirt._process import green, native
+from distjob.libvirt._process.keepalive import await_renewal, ensure_event_loop, process_keepalive
+from distjob.libvirt._process.runtime import Runtime
 from distjob.limits.arguments import Limits
 from distjob.rules.fence import Fence
 from distjob.rules.job_names import parse_enum

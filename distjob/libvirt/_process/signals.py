@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from functools import partial
 from types import FrameType
 
-from distjob.libvirt import green
+from distjob.libvirt._process import green
 
 _Handler = Callable[[int, FrameType | None], object]
 _sigaction = ctypes.PyDLL(None).sigaction
@@ -66,7 +66,9 @@ class Deferral:
             return False
 
 
-_in_waits: ContextVar[Deferral | None] = ContextVar("distjob.libvirt.signals", default=None)
+_in_waits: ContextVar[Deferral | None] = ContextVar(
+    "distjob.libvirt._process.signals", default=None
+)
 
 
 def in_waits() -> Deferral | None:

@@ -12,11 +12,12 @@ import libvirt
 import libvirt_qemu
 
 from distjob.errors import BadRequest
-from distjob.libvirt import blocks, definitions, green, native, proxy, unidentified
-from distjob.libvirt.calls import Call, table
-from distjob.libvirt.errors import as_libvirt_errors
-from distjob.libvirt.plan import Held
-from distjob.libvirt.proxy import PlannedCall
+from distjob.libvirt._calls import blocks, definitions, proxy, unidentified
+from distjob.libvirt._calls.calls import Call, table
+from distjob.libvirt._calls.errors import as_libvirt_errors
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._calls.proxy import PlannedCall
+from distjob.libvirt._process import green, native
 from distjob.rules.jobs import Job
 
 Run: TypeAlias = Callable[[str, native.Direct | None, PlannedCall], Any]

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 from distjob.backend.greenlets import patched_by
 from distjob.errors import ConfigError
-from distjob.libvirt.runtime import Worker
+from distjob.libvirt._process.runtime import Worker
 
 T = TypeVar("T")
 

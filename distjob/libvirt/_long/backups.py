@@ -11,8 +11,8 @@ import libvirt
 from distjob.backend.interrupts import ThreadEvent, start_thread
 from distjob.backend.runtime import run_sync
 from distjob.errors import DistjobError
-from distjob.libvirt.job_monitor import monitor_of
-from distjob.libvirt.plan import Held
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._long.job_monitor import monitor_of
 
 log = logging.getLogger("distjob")
 

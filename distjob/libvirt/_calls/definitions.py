@@ -35,12 +35,13 @@ import libvirt
 
 from distjob._clients.base import BaseLease
 from distjob.errors import DistjobError, StaleDefinition
-from distjob.libvirt import domain_xml, green
-from distjob.libvirt.native import Direct
-from distjob.libvirt.plan import Held
-from distjob.libvirt.polls import quietly
-from distjob.libvirt.proxy import PlannedCall, has_error_code
-from distjob.libvirt.runtime import Runtime
+from distjob.libvirt._calls import domain_xml
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._calls.proxy import PlannedCall, has_error_code
+from distjob.libvirt._process import green
+from distjob.libvirt._process.native import Direct
+from distjob.libvirt._process.polls import quietly
+from distjob.libvirt._process.runtime import Runtime
 from distjob.rules.jobs import AsyncJob
 
 if TYPE_CHECKING:

@@ -27,8 +27,8 @@ import libvirt
 from distjob._clients.base import BaseLease
 from distjob._virt.keepalive import KeepAlive
 from distjob.errors import BadRequest
-from distjob.libvirt import green, native, periodic
-from distjob.libvirt.plan import Held
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._process import green, native, periodic
 
 log = logging.getLogger("distjob")
 

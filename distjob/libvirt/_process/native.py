@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeAlias, Union
 
 import libvirt
 
-from distjob.libvirt import green
+from distjob.libvirt._process import green
 
 ORIGINALS = "_distjob_originals"
 """The attribute of a patched class or module that has libvirt's functions, by name."""

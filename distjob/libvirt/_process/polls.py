@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 import libvirt
 
 from distjob.backend.interrupts import ThreadEvent, start_thread
-from distjob.libvirt.native import Direct, raw_of
+from distjob.libvirt._process.native import Direct, raw_of
 
 SLOTS = 5
 """The default of ``max_client_requests``. A client cannot read the daemon's value."""

@@ -12,10 +12,10 @@ from xml.etree import ElementTree
 import libvirt
 
 from distjob._util import clock
-from distjob.libvirt.evidence import State
-from distjob.libvirt.native import Direct, raw_of
-from distjob.libvirt.polls import quietly
-from distjob.libvirt.proxy import has_error_code
+from distjob.libvirt._calls.proxy import has_error_code
+from distjob.libvirt._long.evidence import State
+from distjob.libvirt._process.native import Direct, raw_of
+from distjob.libvirt._process.polls import quietly
 from distjob.rules.labels import as_label
 
 LEFT_BY_MIGRATION = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_MIGRATED]

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from math import inf
 
 from distjob._util import clock
-from distjob.libvirt.asyncio_events import allow_threads
+from distjob.libvirt._process.asyncio_events import allow_threads
 
 DELAY = 0.2
 """Seconds before the first run, and between the timer's checks."""

@@ -31,15 +31,16 @@ from distjob.errors import (
     OutcomeUnknown,
     WrongHost,
 )
-from distjob.libvirt import effects, proxy, tracking
-from distjob.libvirt.evidence import State
-from distjob.libvirt.hosts import operation_of, postcopy_has_failed, state_of
-from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of, operation_for
-from distjob.libvirt.job_state import Background
-from distjob.libvirt.native import Direct
-from distjob.libvirt.plan import Held, LongHeld, LongLease, abort_of
-from distjob.libvirt.proxy import DomainSettings, PlannedCall
-from distjob.libvirt.runtime import Condition, Worker, result_of
+from distjob.libvirt._calls import proxy
+from distjob.libvirt._calls.plan import Held, LongHeld, LongLease, abort_of
+from distjob.libvirt._calls.proxy import DomainSettings, PlannedCall
+from distjob.libvirt._long import effects, tracking
+from distjob.libvirt._long.evidence import State
+from distjob.libvirt._long.hosts import operation_of, postcopy_has_failed, state_of
+from distjob.libvirt._long.job_monitor import JobMonitor, Progress, monitor_of, operation_for
+from distjob.libvirt._long.job_state import Background
+from distjob.libvirt._process.native import Direct
+from distjob.libvirt._process.runtime import Condition, Worker, result_of
 from distjob.protocol.state.held import OnError
 from distjob.rules.optional_formats.work_labels import (
     CALL,

@@ -18,14 +18,15 @@ import libvirt
 
 from distjob._clients.owner import Owner
 from distjob.errors import DistjobError, JobCancelled
-from distjob.libvirt import effects, polls
-from distjob.libvirt.evidence import State
-from distjob.libvirt.hosts import completed_job, has_backup, is_active, state_of
-from distjob.libvirt.job_state import JobState
-from distjob.libvirt.native import Direct
-from distjob.libvirt.plan import LongHeld, abort_of
-from distjob.libvirt.proxy import PlannedCall, has_error_code, runs_in_background
-from distjob.libvirt.runtime import Event, Step, result_of
+from distjob.libvirt._calls.plan import LongHeld, abort_of
+from distjob.libvirt._calls.proxy import PlannedCall, has_error_code, runs_in_background
+from distjob.libvirt._long import effects
+from distjob.libvirt._long.evidence import State
+from distjob.libvirt._long.hosts import completed_job, has_backup, is_active, state_of
+from distjob.libvirt._long.job_state import JobState
+from distjob.libvirt._process import polls
+from distjob.libvirt._process.native import Direct
+from distjob.libvirt._process.runtime import Event, Step, result_of
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.optional_formats.work_labels import CALL, evidence_in, own_labels
 

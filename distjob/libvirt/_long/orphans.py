@@ -31,14 +31,15 @@ from distjob.errors import (
     RecordError,
     WrongJob,
 )
-from distjob.libvirt import native, polls, proxy
-from distjob.libvirt.evidence import State, is_migration, unfinished
-from distjob.libvirt.hosts import find_domain, host_of, is_active, operation_of, state_of
-from distjob.libvirt.job_monitor import JobMonitor, operation_for
-from distjob.libvirt.orphan_index import statuses_for
-from distjob.libvirt.plan import Held
-from distjob.libvirt.runtime import result_of
-from distjob.libvirt.tracking import placed_hosts, record
+from distjob.libvirt._calls import proxy
+from distjob.libvirt._calls.plan import Held
+from distjob.libvirt._long.evidence import State, is_migration, unfinished
+from distjob.libvirt._long.hosts import find_domain, host_of, is_active, operation_of, state_of
+from distjob.libvirt._long.job_monitor import JobMonitor, operation_for
+from distjob.libvirt._long.orphan_index import statuses_for
+from distjob.libvirt._long.tracking import placed_hosts, record
+from distjob.libvirt._process import native, polls
+from distjob.libvirt._process.runtime import result_of
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import as_label
 from distjob.rules.optional_formats.work_labels import (

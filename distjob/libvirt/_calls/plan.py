@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar, 
 from distjob._util.text import suggestion
 from distjob.drivers.arguments import parse_mask
 from distjob.errors import BadRequest
-from distjob.libvirt.calls import MASK_BY_KIND, RequiredJobs
-from distjob.libvirt.outer import OuterJobs
+from distjob.libvirt._calls.calls import MASK_BY_KIND, RequiredJobs
+from distjob.libvirt._calls.outer import OuterJobs
 from distjob.rules.fence import Fence
 from distjob.rules.job_names import explain_deletion, parse_enum, stored_spelling
 from distjob.rules.jobs import PLAIN_JOBS, AgentJob, AsyncJob, Job, Mask, Slot
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import typing_extensions
 
     from distjob import AsyncJobLease, Client, Lease, aio
-    from distjob.libvirt.job_monitor import JobMonitor
+    from distjob.libvirt._long.job_monitor import JobMonitor
 
     # The defaults keep a program's plain ``Held`` annotation valid for both APIs.
     L_co = typing_extensions.TypeVar("L_co", covariant=True, default=Any)

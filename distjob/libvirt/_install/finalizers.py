@@ -20,17 +20,18 @@ from typing import Any
 import libvirt
 
 from distjob.errors import ClientClosed
-from distjob.libvirt import native, periodic
-from distjob.libvirt.calls import RequiredJobs
-from distjob.libvirt.errors import as_libvirt_errors
-from distjob.libvirt.hosts import find_domain
-from distjob.libvirt.keepalive import ping
-from distjob.libvirt.patches import Run
-from distjob.libvirt.proxy import PlannedCall
+from distjob.libvirt._calls.calls import RequiredJobs
+from distjob.libvirt._calls.errors import as_libvirt_errors
+from distjob.libvirt._calls.proxy import PlannedCall
+from distjob.libvirt._install.patches import Run
+from distjob.libvirt._long.hosts import find_domain
+from distjob.libvirt._process import native, periodic
+from distjob.libvirt._process.keepalive import ping
 from distjob.rules.jobs import AgentJob, AsyncJob, Job
 
 _CHILD = (
-    "import sys; sys.path[:] = sys.argv[1:]; from distjob.libvirt import finalizers, installed;"
+    "import sys; sys.path[:] = sys.argv[1:];"
+    " from distjob.libvirt._install import finalizers, installed;"
     " finalizers.serve(installed.install, installed.run)"
 )
 

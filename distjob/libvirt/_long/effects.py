@@ -18,13 +18,13 @@ import libvirt
 
 from distjob._virt.xml import Element, is_at, walk
 from distjob.errors import OutcomeUnknown
-from distjob.libvirt import domain_xml
-from distjob.libvirt.calls import as_integer
-from distjob.libvirt.errors import convert
-from distjob.libvirt.hosts import completed_job, find_domain, is_active
-from distjob.libvirt.native import Direct
-from distjob.libvirt.polls import quietly
-from distjob.libvirt.proxy import PlannedCall, has_error_code
+from distjob.libvirt._calls import domain_xml
+from distjob.libvirt._calls.calls import as_integer
+from distjob.libvirt._calls.errors import convert
+from distjob.libvirt._calls.proxy import PlannedCall, has_error_code
+from distjob.libvirt._long.hosts import completed_job, find_domain, is_active
+from distjob.libvirt._process.native import Direct
+from distjob.libvirt._process.polls import quietly
 from distjob.rules.jobs import AsyncJob
 
 _SAVED = [libvirt.VIR_DOMAIN_SHUTOFF, libvirt.VIR_DOMAIN_SHUTOFF_SAVED]

@@ -20,16 +20,23 @@ import libvirt
 
 from distjob._util import clock
 from distjob.errors import JobTimeout, WrongHost
-from distjob.libvirt import effects, proxy, tracking
-from distjob.libvirt.effects import Verdict
-from distjob.libvirt.evidence import State, has_arrived
-from distjob.libvirt.hosts import find_domain, host_of, operation_of, postcopy_has_failed, state_of
-from distjob.libvirt.job_monitor import POLL_INTERVAL, monitor_of, operation_for
-from distjob.libvirt.job_state import Background
-from distjob.libvirt.left_calls import LeftCall
-from distjob.libvirt.long_jobs import LongJob
-from distjob.libvirt.plan import LongHeld, LongLease, abort_of
-from distjob.libvirt.proxy import PlannedCall
+from distjob.libvirt._calls import proxy
+from distjob.libvirt._calls.plan import LongHeld, LongLease, abort_of
+from distjob.libvirt._calls.proxy import PlannedCall
+from distjob.libvirt._long import effects, tracking
+from distjob.libvirt._long.effects import Verdict
+from distjob.libvirt._long.evidence import State, has_arrived
+from distjob.libvirt._long.hosts import (
+    find_domain,
+    host_of,
+    operation_of,
+    postcopy_has_failed,
+    state_of,
+)
+from distjob.libvirt._long.job_monitor import POLL_INTERVAL, monitor_of, operation_for
+from distjob.libvirt._long.job_state import Background
+from distjob.libvirt._long.left_calls import LeftCall
+from distjob.libvirt._long.long_jobs import LongJob
 from distjob.rules.optional_formats.work_labels import (
     CALL,
     CALL_ID,

@@ -14,14 +14,20 @@ import libvirt
 
 from distjob._clients.base import is_interruption
 from distjob.errors import DistjobError, WrongHost
-from distjob.libvirt import effects
-from distjob.libvirt.evidence import State, is_migration, unfinished
-from distjob.libvirt.hosts import LEFT_BY_MIGRATION, host_in_uri, host_of, operation_of, state_of
-from distjob.libvirt.job_monitor import JobMonitor, Progress, monitor_of
-from distjob.libvirt.native import Direct
-from distjob.libvirt.plan import AnyClient, Held, LongHeld, LongLease
-from distjob.libvirt.proxy import DomainSettings, PlannedCall, is_connection
-from distjob.libvirt.runtime import Runtime, result_of
+from distjob.libvirt._calls.plan import AnyClient, Held, LongHeld, LongLease
+from distjob.libvirt._calls.proxy import DomainSettings, PlannedCall, is_connection
+from distjob.libvirt._long import effects
+from distjob.libvirt._long.evidence import State, is_migration, unfinished
+from distjob.libvirt._long.hosts import (
+    LEFT_BY_MIGRATION,
+    host_in_uri,
+    host_of,
+    operation_of,
+    state_of,
+)
+from distjob.libvirt._long.job_monitor import JobMonitor, Progress, monitor_of
+from distjob.libvirt._process.native import Direct
+from distjob.libvirt._process.runtime import Runtime, result_of
 from distjob.protocol.state.held import OnError
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import as_label

@@ -30,8 +30,8 @@ from typing import Protocol
 import libvirt
 
 from distjob._clients.internal import run_with_vms_of_shard
-from distjob.libvirt.hosts import PAUSED_API_ERROR, RUNNING_POSTCOPY_FAILED
-from distjob.libvirt.stranded import Markers, MarkerSnapshot
+from distjob.libvirt._long.hosts import PAUSED_API_ERROR, RUNNING_POSTCOPY_FAILED
+from distjob.libvirt._sync.stranded import Markers, MarkerSnapshot
 from distjob.placement.conflicts import (
     conflict_of,
     has_token_of_ended_copy,

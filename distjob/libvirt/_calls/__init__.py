@@ -1,0 +1,1 @@
+"""Decide which jobs a libvirt call needs, and check its arguments and errors."""

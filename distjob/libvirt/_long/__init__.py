@@ -1,0 +1,1 @@
+"""Long calls, such as a migration: monitor their work, and resume or reconcile it after a crash."""

@@ -1,0 +1,1 @@
+"""Coexist with the program: its signals, garbage collector, event loops and connections."""

@@ -1,0 +1,1 @@
+"""``distjob libvirt sync``: make a host's claims and markers agree with its libvirt daemon."""
