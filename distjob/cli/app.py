@@ -50,7 +50,7 @@ _GROUPS = {
 }
 """The subcommands and their summaries, under the headings of the help."""
 _COMMANDS = {name: summary for group in _GROUPS.values() for name, summary in group.items()}
-_MODULES = {"run": "run.command", "demo": "demo.command"}
+_MODULES = {"run": "run.command", "demo": "demo.command", "libvirt": "libvirt.command"}
 """The modules in this package that do not have the name of their subcommand."""
 
 COLLECTION_PAUSED = object()

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # for the package `support`
 import libvirt
 
 import distjob
-from distjob.cli.libvirt_exec import STARTUP
+from distjob.cli.libvirt.exec import STARTUP
 from distjob.libvirt import install
 from distjob.libvirt._process.native import unpatched
 from distjob.testing.contract import try_until

@@ -13,7 +13,7 @@ from support.cli import process
 @pytest.mark.second_tier
 @pytest.mark.parametrize("config", ["sqlite", "redis", "etcd", "zookeeper"], indirect=True)
 def test_run_does_not_import_unneeded_modules(config) -> None:
-    unneeded = {"distjob.history.dates", "distjob.cli.libvirt", "distjob.hypervisor"}
+    unneeded = {"distjob.history.dates", "distjob.cli.libvirt.command", "distjob.hypervisor"}
     if load(config).backend != "redis":  # redis-py imports asyncio itself
         unneeded.add("asyncio")
     args = "--config", config, "run", "vm", "--job", "modify", "--", "true"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob.cli.libvirt_reach import unreachable_part
+from distjob.cli.libvirt.reach import unreachable_part
 from support.cli import invoke, process
 
 

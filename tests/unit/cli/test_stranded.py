@@ -74,8 +74,10 @@ def command(source, config, tmp_path, monkeypatch):
     (tmp_path / "qemu-distjob.conf").write_text(f'socket = "{tmp_path}/agent"\n')
     (settings := tmp_path / "distjob.conf").write_text(f"DISTJOB_CONFIG={config}\nDISTJOB_HOST=a\n")
     monkeypatch.setattr(driver_files, "LIBVIRT", tmp_path)
-    monkeypatch.setattr("distjob.cli.libvirt._open_libvirt", lambda _: nullcontext(source.conn))
-    monkeypatch.setattr("distjob.cli.libvirt.living_at", lambda *_: [])
+    monkeypatch.setattr(
+        "distjob.cli.libvirt.command._open_libvirt", lambda _: nullcontext(source.conn)
+    )
+    monkeypatch.setattr("distjob.cli.libvirt.command.living_at", lambda *_: [])
     monkeypatch.setattr("distjob.libvirt._long.orphans.reconcile_host", lambda *_: [])
 
     def run():
@@ -247,8 +249,10 @@ def test_stranded_guest_sets_the_exit_code_and_the_metric(source, command):
 def test_outage_changes_only_the_metric_of_stranded_guests(source, command, monkeypatch, failing):
     _, before = command()
     domain = source.add()
-    monkeypatch.setattr(f"distjob.cli.libvirt.{failing}", Mock(side_effect=BackendUnavailable("x")))
-    monkeypatch.setattr("distjob.cli.libvirt.clock", SimpleNamespace(wall=lambda: 0))
+    monkeypatch.setattr(
+        f"distjob.cli.libvirt.command.{failing}", Mock(side_effect=BackendUnavailable("x"))
+    )
+    monkeypatch.setattr("distjob.cli.libvirt.command.clock", SimpleNamespace(wall=lambda: 0))
     result, metrics = command()
     assert (result.exit_code, domain.resume.called) == (75, False)
     assert f"({VM}) is stranded" in result.stderr

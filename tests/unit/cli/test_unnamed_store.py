@@ -182,7 +182,7 @@ def test_host_refuses_every_default(text, remedy, tmp_path):
 
 @pytest.mark.parametrize("text", ["namespace: prod", "backend: sqlite\netcd:"])
 def test_exec_refuses_a_file_that_names_no_store(text, tmp_path, monkeypatch):
-    monkeypatch.setattr("distjob.cli.libvirt_exec._replace_process", lambda *_: None)
+    monkeypatch.setattr("distjob.cli.libvirt.exec._replace_process", lambda *_: None)
     (file := tmp_path / "distjob.yaml").write_text(text)
     result = invoke("--config", file, "libvirt", "exec", "--", "a")
     assert (result.exit_code, UNNAMED in result.output) == (78, True)

@@ -20,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from distjob import Client
 from distjob._util import clock
 from distjob.aio import AsyncClient
-from distjob.cli.libvirt import METRICS
+from distjob.cli.libvirt.command import METRICS
 from distjob.config import load
 from distjob.hooks import (
     Begun,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import distjob
-from distjob.cli.libvirt_exec import STARTUP
+from distjob.cli.libvirt.exec import STARTUP
 from support.cli import process
 from support.servers import require_libvirt
 from support.wait import until

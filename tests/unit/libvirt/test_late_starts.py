@@ -246,7 +246,7 @@ def test_guest_without_autostart_is_not_reported_once_it_has_moved(
 
 @pytest.mark.usefixtures("start")
 def test_start_that_fails_in_an_outage_stays_in_the_metric(env, settings, monkeypatch, tmp_path):
-    command, file = import_module("distjob.cli.libvirt"), tmp_path / "distjob.prom"
+    command, file = import_module("distjob.cli.libvirt.command"), tmp_path / "distjob.prom"
     settings.allow_without_store = True
     monkeypatch.setattr(type(env.raw), "create", raises(OSError("no such disk")))
     with (

@@ -274,7 +274,7 @@ def test_remote_sync_refuses_a_name_that_two_machines_use(env, sync):
 
 
 def test_sync_without_a_daemon_keeps_the_count_of_kept_off_guests(env, tmp_path):
-    command, file = import_module("distjob.cli.libvirt"), tmp_path / "distjob.prom"
+    command, file = import_module("distjob.cli.libvirt.command"), tmp_path / "distjob.prom"
     file.write_text("distjob_placement_kept_off_guests 2\n")
     with pytest.raises(SystemExit):
         command._sync_stopped(None, None, file)

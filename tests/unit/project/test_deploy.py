@@ -13,7 +13,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from distjob.cli.libvirt import sync
+from distjob.cli.libvirt.command import sync
 from distjob.cli.serve import serve
 from distjob.config import load
 from support.servers.plan import skip_missing

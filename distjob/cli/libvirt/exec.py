@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from distjob._virt.keepalive import KeepAlive, parse_keepalive
-from distjob.cli.libvirt_reach import unreachable_part
+from distjob.cli.libvirt.reach import unreachable_part
 from distjob.cli.options import Source, source_origin, store_options
 from distjob.cli.output import EX_CONFIG, fail, print_message
 from distjob.cli.run.watchdog import restore_locale
@@ -22,7 +22,7 @@ from distjob.config._selection import load_selected
 from distjob.errors import BadRequest
 
 _REFUSED = "no store is named, so changing calls will be refused"
-STARTUP = Path(__file__).resolve().with_name("startup")
+STARTUP = Path(__file__).resolve().parents[1] / "startup"
 _STORE, _KEEPALIVE = "DISTJOB_EXEC_STORE", "DISTJOB_EXEC_KEEPALIVE"
 
 

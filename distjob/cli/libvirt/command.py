@@ -21,9 +21,9 @@ import click
 from distjob._util import clock
 from distjob._util.names import SPELLING_WARNING
 from distjob.cli.advice import AdvisingGroup
-from distjob.cli.libvirt_agent import agent, hook_settings_option, host_option
-from distjob.cli.libvirt_exec import exec_
-from distjob.cli.libvirt_setup import setup
+from distjob.cli.libvirt.agent import agent, hook_settings_option, host_option
+from distjob.cli.libvirt.exec import exec_
+from distjob.cli.libvirt.setup import setup
 from distjob.cli.names import guest_name
 from distjob.cli.options import Line, Source, group_options, store_options
 from distjob.cli.output import (
