@@ -11,7 +11,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from distjob.cli.advice import AdvisingGroup
-from distjob.cli.options import group_options
+from distjob.cli.options.store import group_options
 from distjob.cli.output import exit_code, fail, log_to_stderr
 from distjob.errors import DistjobError
 

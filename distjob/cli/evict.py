@@ -10,7 +10,9 @@ import sys
 import click
 
 from distjob.cli.names import resolve, uuid_hint
-from distjob.cli.options import Line, Source, resource_option, store_options, vm_argument
+from distjob.cli.options.store import Source, store_options
+from distjob.cli.options.targets import resource_option, vm_argument
+from distjob.cli.options.types import Line
 from distjob.cli.output import (
     EX_USAGE,
     closing_client,

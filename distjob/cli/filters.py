@@ -18,7 +18,7 @@ from distjob._clients.internal import overview, read_by_shard, run_with_vms_of_s
 from distjob._util.names import check_vm
 from distjob._util.text import suggestion
 from distjob.cli.names import note_names, resolve_all
-from distjob.cli.options import Line, Seconds
+from distjob.cli.options.types import Line, Seconds
 from distjob.cli.output.rows import (
     COLUMNS,
     EXTRA_COLUMNS,

@@ -13,13 +13,9 @@ import click
 
 from distjob._util import clock
 from distjob.cli.names import resolve
-from distjob.cli.options import (
-    Source,
-    complete_histories,
-    literal_option,
-    location_suffix,
-    store_options,
-)
+from distjob.cli.options.completion import complete_histories
+from distjob.cli.options.store import Source, location_suffix, store_options
+from distjob.cli.options.targets import literal_option
 from distjob.cli.output import fail, mute_controller_warnings, print_note, printable
 from distjob.cli.output.json_format import history_json
 from distjob.cli.output.rows import Row

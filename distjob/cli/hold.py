@@ -20,14 +20,9 @@ import click
 from distjob._util import clock
 from distjob._util.labels import check_label
 from distjob.cli.names import resolve_for_begin
-from distjob.cli.options import (
-    ParamType,
-    Seconds,
-    Source,
-    Wait,
-    store_options,
-    vm_argument,
-)
+from distjob.cli.options.store import Source, store_options
+from distjob.cli.options.targets import vm_argument
+from distjob.cli.options.types import ParamType, Seconds, Wait
 from distjob.cli.output import exit_on_signals, fail, print_message, printable
 from distjob.cli.run.execute import open_client
 from distjob.config._selection import load_selected

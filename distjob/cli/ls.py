@@ -21,15 +21,10 @@ from distjob.cli.filters import (
     read_conflicts,
     read_statuses,
 )
-from distjob.cli.options import (
-    Seconds,
-    Source,
-    complete_vms,
-    literal_option,
-    location_suffix,
-    resource_option,
-    store_options,
-)
+from distjob.cli.options.completion import complete_vms
+from distjob.cli.options.store import Source, location_suffix, store_options
+from distjob.cli.options.targets import literal_option, resource_option
+from distjob.cli.options.types import Seconds
 from distjob.cli.output import (
     exit_on_signals,
     mute_controller_warnings,

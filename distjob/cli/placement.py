@@ -12,7 +12,8 @@ import msgspec
 from distjob._clients.internal import run_with_vms_of_shard
 from distjob.cli.advice import AdvisingGroup
 from distjob.cli.names import resolve
-from distjob.cli.options import Line, Source, group_options, location_suffix, store_options
+from distjob.cli.options.store import Source, group_options, location_suffix, store_options
+from distjob.cli.options.types import Line
 from distjob.cli.output import (
     EX_DATAERR,
     closing_client,

@@ -6,7 +6,8 @@ import click
 
 from distjob._clients.internal import run_on_shard_of
 from distjob.cli.names import advising_uuid, resolve
-from distjob.cli.options import Source, store_options, ticket_option, vm_argument
+from distjob.cli.options.store import Source, store_options
+from distjob.cli.options.targets import ticket_option, vm_argument
 from distjob.cli.output import (
     closing_client,
     exit_on_signals,

@@ -11,15 +11,8 @@ from pathlib import Path
 import click
 
 from distjob._util.extras import missing_extra
-from distjob.cli.options import (
-    InputPath,
-    Line,
-    ListOption,
-    PortOption,
-    Seconds,
-    Source,
-    store_options,
-)
+from distjob.cli.options.store import Source, store_options
+from distjob.cli.options.types import InputPath, Line, ListOption, PortOption, Seconds
 from distjob.cli.output import EX_OSERR, fail, print_message
 from distjob.config._selection import load_selected
 

@@ -9,14 +9,9 @@ import click
 
 from distjob.cli.filters import column_options, read_conflicts, read_statuses
 from distjob.cli.names import uuid_hint
-from distjob.cli.options import (
-    Source,
-    complete_vms,
-    literal_option,
-    location_suffix,
-    resource_option,
-    store_options,
-)
+from distjob.cli.options.completion import complete_vms
+from distjob.cli.options.store import Source, location_suffix, store_options
+from distjob.cli.options.targets import literal_option, resource_option
 from distjob.cli.output import mute_controller_warnings, print_message, print_note
 from distjob.cli.output.jobs import exit_if_unreadable, print_jobs, shows_table
 from distjob.cli.output.rows import describe_subject, name_of, table_key

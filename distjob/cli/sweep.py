@@ -6,7 +6,7 @@ import click
 
 from distjob._clients.internal import connections
 from distjob.cli.names import note_names
-from distjob.cli.options import Source, store_options
+from distjob.cli.options.store import Source, store_options
 from distjob.cli.output import (
     closing_client,
     exit_on_signals,

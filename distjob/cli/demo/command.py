@@ -29,7 +29,7 @@ from distjob.cli.demo.processes import (
     controller_group,
     freeze,
 )
-from distjob.cli.options import Source, store_options
+from distjob.cli.options.store import Source, store_options
 from distjob.cli.output import exit_on_signals, print_message
 from distjob.errors import DistjobError
 from distjob.rules.jobs import Job, Slot

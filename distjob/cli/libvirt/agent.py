@@ -11,7 +11,8 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.options import InputPath, Line, Source, store_options
+from distjob.cli.options.store import Source, store_options
+from distjob.cli.options.types import InputPath, Line
 from distjob.cli.output import mute_controller_warnings, print_note
 from distjob.hypervisor.identity import identify
 from distjob.hypervisor.settings import SETTINGS_FILE

@@ -25,7 +25,8 @@ from distjob.cli.libvirt.agent import agent, hook_settings_option, host_option
 from distjob.cli.libvirt.exec import exec_
 from distjob.cli.libvirt.setup import setup
 from distjob.cli.names import guest_name
-from distjob.cli.options import Line, Source, group_options, store_options
+from distjob.cli.options.store import Source, group_options, store_options
+from distjob.cli.options.types import Line
 from distjob.cli.output import (
     EX_DATAERR,
     EX_IOERR,

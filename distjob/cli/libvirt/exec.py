@@ -15,7 +15,7 @@ import click
 
 from distjob._virt.keepalive import KeepAlive, parse_keepalive
 from distjob.cli.libvirt.reach import unreachable_part
-from distjob.cli.options import Source, source_origin, store_options
+from distjob.cli.options.store import Source, source_origin, store_options
 from distjob.cli.output import EX_CONFIG, fail, print_message
 from distjob.cli.run.watchdog import restore_locale
 from distjob.config._selection import load_selected

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from distjob.cli.options import Source, source_origin, store_options
+from distjob.cli.options.store import Source, source_origin, store_options
 from distjob.cli.output import (
     EX_IOERR,
     EX_TEMPFAIL,

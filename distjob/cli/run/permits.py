@@ -11,7 +11,7 @@ import click
 
 from distjob._util import clock
 from distjob._util.durations import check_wait
-from distjob.cli.options import complete_resources
+from distjob.cli.options.completion import complete_resources
 from distjob.config import Settings
 from distjob.errors import BadRequest, DistjobError
 from distjob.limits.arguments import check_limit, check_resource, warn_about_pattern

@@ -13,7 +13,7 @@ import click
 import pytest
 
 from distjob import Client, ConfigError, WrongHost
-from distjob.cli.options import complete_vms
+from distjob.cli.options.completion import complete_vms
 from distjob.hypervisor.settings import HostSettings
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity

@@ -1,0 +1,1 @@
+"""Options, arguments and parameter types that several subcommands share."""
