@@ -20,9 +20,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from distjob._util.redact import parsing_secrets
-from distjob.config import Settings, _section
-from distjob.config.backends import _explain_missing_library, _find_and_check
 from distjob.config.hints import BACKEND_BY_LIBRARY, backend_of_client
+from distjob.config.loading import section_of
+from distjob.config.opening import _explain_missing_library, _find_and_check
+from distjob.config.settings import Settings
 from distjob.errors import ConfigError
 
 _Address = tuple[str, int]
@@ -77,7 +78,7 @@ def with_client(settings: Settings, client: object, *, asyncio: bool) -> Setting
 
 
 def _section_for(settings: Settings, client: object, *, asyncio: bool) -> Any:
-    name, section = settings.backend, _section(settings)
+    name, section = settings.backend, section_of(settings)
     if name not in BACKEND_BY_LIBRARY.values():
         # The client's address is not enough: the other controllers' namespace would be unknown.
         raise ConfigError(

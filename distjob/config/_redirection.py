@@ -9,7 +9,9 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from distjob.config import Settings, _read, backends, load, load_and_check
+from distjob.config import backends
+from distjob.config.loading import load, load_and_check, read_source
+from distjob.config.settings import Settings
 from distjob.config.tree import Node
 from distjob.errors import ConfigError
 
@@ -42,7 +44,7 @@ class Redirection:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.settings = load(path)
-        self._keys = {*_STORE_FIELDS, *_read(path)[1].value}
+        self._keys = {*_STORE_FIELDS, *read_source(path)[1].value}
 
     def load(self, source: Any) -> Settings:
         """Load a program's settings, even if this machine lacks the secrets of its store."""
@@ -73,7 +75,7 @@ class Redirection:
 def _store_needs_secrets(source: Any) -> bool:
     """Return whether a key of the store gets its value from a variable or a file."""
     try:
-        _, root = _read(os.environ.get("DISTJOB_CONFIG") if source is None else source)
+        _, root = read_source(os.environ.get("DISTJOB_CONFIG") if source is None else source)
     except ConfigError:
         return False
     nodes = root.value if isinstance(root.value, dict) else {}

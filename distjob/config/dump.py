@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from distjob._util.redact import HIDDEN, is_secret, redacted
-from distjob.config import Common, Settings
+from distjob.config.settings import Common, Settings
 from distjob.config.tree import child_path
 
 _UNQUOTED = re.compile(r"[A-Za-z/][A-Za-z0-9_./-]*")

@@ -31,9 +31,10 @@ from distjob._util.durations import Seconds, check_hold, check_wait
 from distjob._util.exhaustion import naming_limits
 from distjob._util.names import check_spelling, check_vm
 from distjob.backend.identity import Identity
-from distjob.config import Settings, identities_of, open_backend
+from distjob.config import Settings, open_backend
 from distjob.config._selection import loader, settings_to_use
 from distjob.config.hints import refuse_keywords
+from distjob.config.opening import identities_of
 from distjob.drivers import arguments
 from distjob.drivers.blocking import Cancellation, Connection, Runner, run_plan
 from distjob.errors import BackendUnavailable, BadRequest, DistjobError

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, quote, unquote, urlencode
 
-from distjob.config.backends import find, url_to_mapping
+from distjob.config.backends import find
+from distjob.config.urls import url_to_mapping
 from distjob.errors import ConfigError
 
 Options = dict[str, list[Any]]

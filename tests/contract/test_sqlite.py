@@ -21,7 +21,7 @@ import pytest
 from compat.data.recordings import read_recording
 from compat.data.stores import restore_file
 from distjob._util import clock
-from distjob.config import backends
+from distjob.config import opening
 from distjob.store import Settled, Store
 from distjob.testing.contract import EVENT_TIMEOUT, Connect, StoreContract, committed, receive_woken
 from distjob.testing.sync_adapter import OnLoop
@@ -41,7 +41,7 @@ class TestSqlite(StoreContract):
         settings = SqliteSettings(path=str(tmp_path / "jobs.db"))
 
         def connect() -> Store:
-            stores.append(backends.connect("sqlite", settings, "default", 30.0))
+            stores.append(opening.connect("sqlite", settings, "default", 30.0))
             return stores[-1]
 
         return connect
@@ -90,7 +90,7 @@ class TestSqlite(StoreContract):
 
     def test_namespaces_in_one_file_are_isolated(self, tmp_path: Path, stores: list[Store]) -> None:
         settings = SqliteSettings(path=str(tmp_path / "jobs.db"))
-        stores += [backends.connect("sqlite", settings, name, 30.0) for name in ("one", "two")]
+        stores += [opening.connect("sqlite", settings, name, 30.0) for name in ("one", "two")]
         sessions = [store.open_session(30.0, "me") for store in stores]
         for store, session, value in zip(stores, sessions, (b"1", b"2"), strict=True):
             # The expected version 0 means that the VM has no record yet.
@@ -174,7 +174,7 @@ class TestSqliteOnAsyncio(TestSqlite):
 
         def connect() -> Store:
             stores.append(
-                OnLoop(partial(backends.connect_async, "sqlite", settings, "default", 30.0))
+                OnLoop(partial(opening.connect_async, "sqlite", settings, "default", 30.0))
             )
             return stores[-1]
 

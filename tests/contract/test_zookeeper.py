@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from kazoo.client import KazooClient
 
-from distjob.config import backends
+from distjob.config import opening
 from distjob.store import Store
 from distjob.testing.contract import Connect, StoreContract
 from distjob.testing.sync_adapter import OnLoop
@@ -27,11 +27,11 @@ TTL = 10.0
 
 
 def open_blocking(settings: ZookeeperSettings, namespace: str) -> Store:
-    return backends.connect("zookeeper", settings, namespace, TTL)
+    return opening.connect("zookeeper", settings, namespace, TTL)
 
 
 def open_on_loop(settings: ZookeeperSettings, namespace: str) -> Store:
-    return OnLoop(partial(backends.connect_async, "zookeeper", settings, namespace, TTL))
+    return OnLoop(partial(opening.connect_async, "zookeeper", settings, namespace, TTL))
 
 
 class TestZookeeper(StoreContract):

@@ -416,7 +416,7 @@ def test_client_of_another_etcd_is_refused_and_writes_nothing_there(
 def test_store_id_replaces_the_visit_to_the_endpoints(api, write, settings, etcd_server, channel):
     write("etcd", endpoints=[etcd_server.address])
     loaded = distjob.config.load("distjob.yaml")
-    [identity] = distjob.config.identities_of(loaded)
+    [identity] = distjob.config.opening.identities_of(loaded)
     distjob.config.open_backend(loaded, 0, identity).close()
     unreachable = settings("etcd", endpoints=[f"127.0.0.1:{free_port()}"])
     api.check_excluded(api.connect(channel, unreachable | {"store_id": identity.value}))

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from distjob import connect
-from distjob.config.backends import url_to_mapping
+from distjob.config.urls import url_to_mapping
 from distjob.testing._pytest.containers import COMPOSE_FILE
 from support import user_project
 from support.servers import free_port

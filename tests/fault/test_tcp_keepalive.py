@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from distjob.config import backends
+from distjob.config import opening
 from distjob.testing.contract import try_until
 from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import ClusterSettings, SentinelSettings
@@ -32,9 +32,9 @@ def idle_times(request, fresh_namespace, monkeypatch):
         monkeypatch.setattr(socket.socket, "connect", record)
         arguments = kind, section, fresh_namespace, TTL, 0
         if request.param == "asyncio":
-            store = OnLoop(partial(backends.connect_async, *arguments))
+            store = OnLoop(partial(opening.connect_async, *arguments))
         else:
-            store = backends.connect(*arguments)
+            store = opening.connect(*arguments)
         with closing(store):
             try_until(lambda: store.open_session(TTL, "me"))  # also opens the subscriptions
             return {idle_time(sock) for sock in sockets if sock.fileno() >= 0}

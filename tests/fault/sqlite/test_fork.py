@@ -23,7 +23,7 @@ import pytest
 from distjob import Client
 from distjob._util import clock
 from distjob._util.sqlitefile.forks import FORKS
-from distjob.config import backends
+from distjob.config import opening
 from distjob.errors import BackendUnavailable, ClientClosed, DistjobError
 from distjob.store import ABSENT, Committed, Store, Woken
 from distjob_sqlite import SqliteSettings
@@ -38,7 +38,7 @@ FORK_TIMEOUT = 20.0
 
 def connect(path: Path, busy_timeout: float = 5.0) -> Store:
     settings = SqliteSettings(path=str(path), busy_timeout=busy_timeout)
-    return backends.connect("sqlite", settings, "default", 10.0)
+    return opening.connect("sqlite", settings, "default", 10.0)
 
 
 def database_of(store: Any) -> Database:

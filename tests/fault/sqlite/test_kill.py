@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from distjob._util import clock
-from distjob.config import backends
+from distjob.config import opening
 from distjob.store import Committed, Stale, Store, Versioned
 from distjob_sqlite import SqliteSettings
 
@@ -48,7 +48,7 @@ def count_up(path: str, log: str) -> None:
 
 
 def connect(path: Path) -> Store:
-    return backends.connect("sqlite", SqliteSettings(path=str(path)), "default", 10.0)
+    return opening.connect("sqlite", SqliteSettings(path=str(path)), "default", 10.0)
 
 
 def start(path: Path, log: Path) -> BaseProcess:

@@ -14,7 +14,7 @@ import distjob
 from compat.releases import RELEASES, environment_for, for_release
 from distjob._util import clock
 from distjob._util.keys import PLACEMENTS
-from distjob.config import backends
+from distjob.config import opening
 from distjob.ranges import Stage
 from distjob.store import ABSENT
 from distjob.testing.contract import committed, try_until
@@ -111,7 +111,7 @@ def test_advance_between_any_two_requests_of_an_older_release_fails_or_locks_it_
         if old("claim", CLAIM, request) != "paused":
             break
         section = ZookeeperSettings(**section)
-        with closing(backends.connect("zookeeper", section, namespace, TTL)) as store:
+        with closing(opening.connect("zookeeper", section, namespace, TTL)) as store:
             owners = list(store.advance_stage(Stage.MOVING))
             claimed = old("resume") == "Committed"
             assert claimed == (store.read(CLAIM).version != ABSENT)

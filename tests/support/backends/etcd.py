@@ -12,7 +12,7 @@ from distjob._util import clock
 from distjob.backend.runtime import run_sync
 from distjob.backend.tasks import Tasks
 from distjob.backend.wrappers import Blocking
-from distjob.config import backends
+from distjob.config import opening
 from distjob.errors import BackendUnavailable
 from distjob.ranges import Stage
 from distjob.store import AsyncStore, Committed, Ended, Event, Store
@@ -29,12 +29,12 @@ TTL = 10.0
 
 def open_etcd(section: EtcdSettings, namespace: str, ttl: float = TTL) -> Blocking:
     """Open a blocking etcd store with the settings in ``section``."""
-    return cast("Blocking", backends.connect("etcd", section, namespace, ttl))
+    return cast("Blocking", opening.connect("etcd", section, namespace, ttl))
 
 
 async def open_async_etcd(section: EtcdSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
     """Open an asyncio etcd store on the running event loop."""
-    return await backends.connect_async("etcd", section, namespace, ttl)
+    return await opening.connect_async("etcd", section, namespace, ttl)
 
 
 def connection_of(store: Any) -> EtcdStoreConnection:

@@ -13,7 +13,7 @@ import redis.asyncio
 from redis.credentials import StreamingCredentialProvider
 
 from distjob.backend.wrappers import Blocking
-from distjob.config import backends
+from distjob.config import opening
 from distjob.store import AsyncStore, Committed, Store
 from distjob.testing.sync_adapter import OnLoop
 from distjob_redis import RedisSettings
@@ -31,12 +31,12 @@ Connect = Callable[..., Store]
 
 def open_blocking_store(section: RedisSettings, namespace: str, ttl: float = TTL) -> Blocking:
     """Open a blocking store."""
-    return cast("Blocking", backends.connect("redis", section, namespace, ttl))
+    return cast("Blocking", opening.connect("redis", section, namespace, ttl))
 
 
 async def open_async_store(section: RedisSettings, namespace: str, ttl: float = TTL) -> AsyncStore:
     """Open an asyncio store on the running event loop."""
-    return await backends.connect_async("redis", section, namespace, ttl)
+    return await opening.connect_async("redis", section, namespace, ttl)
 
 
 def open_store(api: str, section: RedisSettings, namespace: str, ttl: float = TTL) -> Store:
@@ -57,8 +57,8 @@ def open_shard(
 ) -> Store:
     """Open one shard of a cluster, like `open_store`."""
     if api == "asyncio":
-        return OnLoop(partial(backends.connect_async, "redis", section, namespace, ttl, shard))
-    return backends.connect("redis", section, namespace, ttl, shard)
+        return OnLoop(partial(opening.connect_async, "redis", section, namespace, ttl, shard))
+    return opening.connect("redis", section, namespace, ttl, shard)
 
 
 def connection_of(store: Any) -> RedisStoreConnection:

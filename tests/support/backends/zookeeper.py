@@ -13,7 +13,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from distjob.backend.wrappers import Blocking
-from distjob.config import backends
+from distjob.config import opening
 from distjob.testing.tcp_proxy import Proxy
 from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.layout import Layout
@@ -60,7 +60,7 @@ def open_zookeeper(fresh_namespace: str) -> Iterator[Open]:
         section = ZookeeperSettings(hosts=hosts, **settings)
         if client is not None:
             section = section_with_client("zookeeper", section, partial(KazooClient, **client))
-        store = backends.connect("zookeeper", section, fresh_namespace, ttl)
+        store = opening.connect("zookeeper", section, fresh_namespace, ttl)
         assert isinstance(store, Blocking)
         return store
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from distjob.backend.wrappers import OpenStore
-from distjob.config import backends
+from distjob.config import opening
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed
 from distjob_zookeeper import ZookeeperSettings
@@ -27,7 +27,7 @@ def run_scenario(steps: Coroutine[Any, Any, None]) -> None:
 async def connect(hosts: str, namespace: str, ttl: float = TTL, **settings: Any) -> OpenStore:
     """Open an asyncio store, which the caller must close."""
     section = ZookeeperSettings(hosts=hosts, **settings)
-    store = await backends.connect_async("zookeeper", section, namespace, ttl)
+    store = await opening.connect_async("zookeeper", section, namespace, ttl)
     assert isinstance(store, OpenStore)
     return store
 

@@ -20,7 +20,7 @@ from distjob import BackendUnavailable, ClientClosed, Job, LeaseLost, OutcomeUnk
 from distjob.aio.client import connect as connect_async
 from distjob.aio.sharded import AsyncShardRouter, AsyncSingleRouter
 from distjob.backend import Backend
-from distjob.config import backends, load, open_backend, shards_of
+from distjob.config import backends, load, open_backend, opening, shards_of
 from distjob.rules.shards import shard_of
 from distjob.store import AsyncStore, Store
 from distjob.sync.client import connect as connect_blocking
@@ -236,8 +236,8 @@ def test_settings_determine_the_number_of_shards(
         settings=Section, source=_unused_source, shards=lambda section: section.shards
     )
     monkeypatch.setattr(backends, "find", lambda _: backend)
-    monkeypatch.setattr(backends, "connect", fake_connect)
-    monkeypatch.setattr(backends, "connect_async", fake_connect_async)
+    monkeypatch.setattr(opening, "connect", fake_connect)
+    monkeypatch.setattr(opening, "connect_async", fake_connect_async)
     assert shards_of(settings) == 3
     open_backend(settings, shard=2).close()
     assert opened_shards == [2]

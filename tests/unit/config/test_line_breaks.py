@@ -9,8 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from distjob.config import Common, backends, load
+from distjob.config import backends, load
 from distjob.config.field_types import accepts_text, find_struct, is_text_list, union_members
+from distjob.config.settings import Common
 from support.config import error_of
 
 STORES = ("sqlite", "redis", "etcd", "zookeeper")

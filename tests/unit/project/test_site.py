@@ -17,8 +17,9 @@ import pytest
 import distjob
 from distjob import aio, hooks
 from distjob.cli.app import cli
-from distjob.config import Common, backends
+from distjob.config import backends
 from distjob.config.field_types import find_struct, union_members
+from distjob.config.settings import Common
 from support.cli import invoke
 from support.fixtures.serve import set_screen
 from support.recipes.examples import help_texts

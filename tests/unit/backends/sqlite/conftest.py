@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from distjob.config import backends
+from distjob.config import opening
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings
 from support.closing import closing_all
@@ -26,6 +26,6 @@ def connect(path: Path) -> Iterator[Connect]:
 
     def connect(busy_timeout: float = 5.0, ttl: float = 10.0, path: Path = path) -> Store:
         settings = SqliteSettings(path=str(path), busy_timeout=busy_timeout)
-        return backends.connect("sqlite", settings, "default", ttl)
+        return opening.connect("sqlite", settings, "default", ttl)
 
     yield from closing_all(connect)

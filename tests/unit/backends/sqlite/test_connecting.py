@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from distjob._util.sqlitefile.filesystems import filesystems
-from distjob.config import backends, load, open_backend, open_backend_async
+from distjob.config import load, open_backend, open_backend_async, opening
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Store
 from distjob_sqlite import SqliteSettings, backend, database
@@ -66,7 +66,7 @@ def read_only_dir() -> Iterator[Path]:
         with closing(sqlite3.connect(folder / "old.db")) as old:
             old.execute("CREATE TABLE x (y)")
         settings = SqliteSettings(path=str(folder / "ours.db"))
-        backends.connect("sqlite", settings, "default", 10.0).close()
+        opening.connect("sqlite", settings, "default", 10.0).close()
         (folder / "empty.db").touch()
         os.mkfifo(folder / "fifo.db")  # opening it for reading blocks until it has a writer
         for file in folder.iterdir():
@@ -204,11 +204,12 @@ def test_many_processes_can_create_the_file_concurrently(
     program = """if True:
         import sys
         from distjob.config import backends
+        from distjob.config import opening
         from distjob_sqlite import SqliteSettings
         sys.stdin.readline()
         for n in range(5):
             settings = SqliteSettings(path=f"{sys.argv[1]}-{n}")
-            store = backends.connect("sqlite", settings, "default", 10.0)
+            store = opening.connect("sqlite", settings, "default", 10.0)
             session = store.open_session(10.0, "me")
             store.commit(sys.argv[2], 0, b"x", session, ())
             store.close()
@@ -223,7 +224,7 @@ def test_many_processes_can_create_the_file_concurrently(
         process.stdin.close()
     assert [process.wait(60) for process in processes] == [0] * 6
     for n in range(5):
-        store = backends.connect("sqlite", SqliteSettings(path=f"{path}-{n}"), "default", 10.0)
+        store = opening.connect("sqlite", SqliteSettings(path=f"{path}-{n}"), "default", 10.0)
         assert len(list(store.scan())) == 6
         store.close()
 
