@@ -1,1 +1,1 @@
-"""Small internal modules that any layer may import."""
+"""Small internal modules that any layer may import, and that import no other layer."""

@@ -19,7 +19,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import libvirt
@@ -27,8 +27,10 @@ import libvirt
 from distjob._clients.base import BaseLease
 from distjob._virt.keepalive import KeepAlive
 from distjob.errors import BadRequest
-from distjob.libvirt._calls.plan import Held
 from distjob.libvirt._process import green, native, periodic
+
+if TYPE_CHECKING:
+    from distjob.libvirt._calls.plan import Held
 
 log = logging.getLogger("distjob")
 
