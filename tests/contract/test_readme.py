@@ -14,8 +14,25 @@ from support.fixtures.stores import create_namespace
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
 
+def blocks(language):
+    return re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)
+
+
 def first_block(language):
-    return re.search(rf"```{language}\n(.*?)```", README, re.DOTALL)[1]
+    return blocks(language)[0]
+
+
+def interrupt_at(words, error):
+    """Run the example, and raise ``error`` from the step that starts with ``words``."""
+
+    def work(text):
+        if text.startswith(words):
+            raise error
+
+    names = {"print": work}
+    with pytest.raises(error):
+        exec(first_block("python"), names)
+    return names
 
 
 def without_numbers(text):
@@ -51,23 +68,50 @@ def test_each_job_of_the_example_blocks_what_its_output_says(settings):
     with distjob.connect(settings) as other:
         exec(first_block("python"), {"print": try_jobs})
         assert other.status("vm-42").idle
-    assert allowed == [[], [], ["query"], []]
+    assert allowed == [[], [], [], ["query"], []]
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, OSError])
-@pytest.mark.parametrize("interrupted", ["attach", "start", "copy", "switch"])
+@pytest.mark.parametrize("interrupted", ["attach", "check", "start", "copy", "switch"])
 def test_interrupted_example_keeps_only_a_half_migrated_vm(settings, interrupted, error):
-    def work(text, *_):
-        if text.startswith(interrupted):
-            raise error
-
-    with pytest.raises(error):
-        exec(first_block("python"), {"print": work})
+    interrupt_at(interrupted, error)
     with distjob.connect(settings) as jobs:
         left = [(job.job, job.alive) for job in jobs.status("vm-42").holders]
-    is_refused = (interrupted, error) == ("start", OSError)
+    is_refused = (interrupted, error) == ("check", OSError)
     is_free = interrupted == "attach" or is_refused
     assert left == ([] if is_free else [("async migration out", False)])
+
+
+def test_aborted_example_stops_before_the_switch_over_and_keeps_the_vm(settings):
+    steps = []
+
+    def work(text):
+        steps.append(text.split()[0])
+        if text.startswith("copy"):
+            other.abort("vm-42")
+            assert names["migration"].wait_abort(60)
+
+    names = {"print": work}
+    with distjob.connect(settings) as other:
+        with pytest.raises(RuntimeError, match="aborted"):
+            exec(first_block("python"), names)
+        assert [orphan.vm for orphan in other.orphans()] == ["vm-42"]
+    assert steps[-1] == "copy"
+
+
+def test_repair_frees_the_vm_and_the_guard_then_refuses_the_old_owner(settings, monkeypatch):
+    monkeypatch.setattr("distjob.fencing.IN_MEMORY", frozenset())  # the folder may be on tmpfs
+    old_fence = str(interrupt_at("copy", OSError)["migration"].fence)
+    (repair,) = re.findall(r"`(with jobs\.adopt.*?:)`", README)
+    exec(blocks("python")[1], service := {"print": bool})
+    with service["guard"], distjob.connect(settings) as jobs:
+        service["handle_request"]("vm-42", old_fence)
+        (orphan,) = jobs.orphans()
+        names = service | {"jobs": jobs, "orphan": orphan}
+        exec(f"{repair} handle_request('vm-42', str(migration.fence))", names)
+        assert jobs.status("vm-42").idle
+        with pytest.raises(distjob.StaleToken):
+            service["handle_request"]("vm-42", old_fence)
 
 
 def test_blocked_example_raises_the_error_shown(settings):

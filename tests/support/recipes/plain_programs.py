@@ -63,6 +63,7 @@ class ReadmeMigration(PrintedSteps):
     name = "README migration"
     sources = (("README.md", "copy the memory"),)
     vm = "vm-42"
+    sets_phase_first = True
     steps = (
         ("start", 'print("start the migration'),
         ("copy", 'print("copy the memory'),
