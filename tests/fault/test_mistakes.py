@@ -214,3 +214,21 @@ def test_mistake_gives_no_second_holder(
             if interface is hook:
                 host.release(VM)
         assert interface(right, tmp_path) == GRANTED
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_dry_run_of_a_migration_reports_a_missing_namespace(
+    store, request, tmp_path, fresh_namespace
+):
+    def dry_run(settings):
+        return invoke("migrate", "--dry-run", "--config", Request(settings).config(tmp_path))
+
+    right = create_namespace(plain_settings_of(store, request, tmp_path, fresh_namespace))
+    distjob.connect(right).close()
+    mistyped = right | {"namespace": right["namespace"] + "x"}
+
+    assert "has no identity" not in dry_run(right).output
+    for _ in range(2):  # the first run must not create the namespace
+        assert "has no identity" in dry_run(mistyped).stderr
+    with_id = dry_run(mistyped | {"store_id": "0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10"})
+    assert (with_id.exit_code, with_id.stdout) == (78, "")
