@@ -136,7 +136,8 @@ class Scene:
 
     def expire_sessions_of(self, process):
         """End the sessions of a dead process, as the store does after the TTL."""
-        jobs = [job for vm in self.jobs.list() for job in (*vm.holders, *vm.waiters)]
+        busy = (*self.jobs.list(), *self.jobs.resources())
+        jobs = [job for each in busy for job in (*each.holders, *each.waiters)]
         sessions = {job.session for job in jobs if job.alive and job.pid in process.pids}
         with closing(open_backend(load(self.config))) as store:
             for session in sessions:

@@ -10,6 +10,7 @@ from uuid import uuid4
 from support.recipes.backup_script import BackupOfRunningGuest, BackupOfStoppedGuest
 from support.recipes.command import Command
 from support.recipes.examples import SCRIPTS, examples
+from support.recipes.program import replaced
 from support.recipes.recipe import ABORT, FAILURE, SIGKILL, SIGTERM, NoRecipe
 from support.recipes.scene import TIMEOUT
 from support.servers.plan import skip_missing
@@ -85,6 +86,22 @@ class KubeVirt(OnStub):
         scene.write("migrate.sh", self.texts[1])
         scene.write("bin/kubectl", KUBECTL)
         scene.write("bin/sleep", "#!/bin/sh\ncommand -p sleep 0.02\n")
+
+
+class Crontab(OnStub):
+    """The line of the crontab. tests/fault/test_crontab.py runs it on several hosts."""
+
+    name, platform, vm = "crontab", "a stub of the reader's script", "vm-42"
+    sources = ((OTHER_SYSTEMS, "--exclusive nightly"), (OTHER_SYSTEMS, "nightly.day"))
+
+    def __init__(self, scene):
+        super().__init__(scene)
+        self.line = self.line.split(maxsplit=5)[5]  # without the schedule
+        assert "%" not in self.line, "cron ends a command at a percent sign"
+        self.shared = scene.folder / "shared"
+        self.shared.mkdir()
+        scene.write("bin/nightly.sh", replaced(self.texts[1], "/mnt/shared/cron", str(self.shared)))
+        scene.write("bin/copy-disks.sh", TWO_STEPS_WITH_ROLLBACK.format(code=1))
 
 
 class ReadersScript(OnStub):
@@ -173,6 +190,7 @@ RECIPES = [
     OpenStack,
     Proxmox,
     KubeVirt,
+    Crontab,
     Node,
     readers_script(("distjob adopt", "finish-migration.sh")),
     readers_script((RUNBOOKS, "clean-up.sh")),
