@@ -28,7 +28,7 @@ from distjob._util.deadline import left, wait_until
 from distjob_redis.client.attempts import Attempts
 from distjob_redis.client.pipeline import Pipeline, Request
 from distjob_redis.client.server import TOO_LATE, Command, Server
-from distjob_redis.client.wire import PublicApiWire, open_wire, pack_command
+from distjob_redis.client.wire import Wire, open_wire, pack_command
 from distjob_redis.subscription import Channel
 
 MAX_UNREAD_BYTES = 32 << 20
@@ -40,7 +40,7 @@ class AsyncChannel(Channel):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._wire: PublicApiWire | None = None
+        self._wire: Wire | None = None
         self._task: asyncio.Task[None] | None = None
         self._unread: list[Any] = []
         self._unread_bytes = 0
@@ -89,7 +89,7 @@ class AsyncChannel(Channel):
             raise self._server.to_fault(error) from error
         return replies
 
-    async def _read_loop(self, wire: PublicApiWire) -> None:
+    async def _read_loop(self, wire: Wire) -> None:
         try:
             await wire.run(lambda reply: self._on_reply(wire, reply), pushes=True)
         finally:
@@ -100,7 +100,7 @@ class AsyncChannel(Channel):
             task.exception()  # mark it as retrieved, in case the channel is never read again
         self._runtime.wakeup.set()
 
-    def _on_reply(self, wire: PublicApiWire, reply: Any) -> None:
+    def _on_reply(self, wire: Wire, reply: Any) -> None:
         self._unread.append(reply)
         if isinstance(reply, list) and isinstance(reply[-1], bytes):
             self._unread_bytes += len(reply[-1])
@@ -157,7 +157,7 @@ class AsyncServer(Server):
                 return self.convert_errors(request.replies, is_write=is_write)
         return request.replies
 
-    async def open_connection(self) -> PublicApiWire:
+    async def open_connection(self) -> Wire:
         """Open a new connection. Raises `RedisError`, `OSError` or `StoreError`."""
         try:
             return await open_wire(self._pool, self.address, self._check_connection)

@@ -38,8 +38,6 @@ from distjob_redis.subscription import Channel
 FULL_WAIT_FRACTION = 0.9
 """If at least this fraction of the timeout remains, rely on the socket timeout instead of polling.
 """
-POLL_INTERVAL = 0.01
-"""Seconds between polls of a subscription whose socket redis-py does not expose."""
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
@@ -57,14 +55,13 @@ class BlockingChannel(Channel):
         self._send(("PING",))
 
     def when_readable(self) -> int | None:
-        """Return the file descriptor to wait on, or None if it is not available."""
-        return socket_of(self._connection)
+        """Return the file descriptor to wait on, or None if the connection is closed."""
+        connection = self._connection
+        return None if connection is None else socket_of(connection)
 
     def pause(self) -> float:
-        """Return the seconds until the next poll; infinite if the socket can be waited on."""
-        if self._failure is not None:
-            return 0.0
-        return inf if self.when_readable() is not None else POLL_INTERVAL
+        """Return the seconds until the next read: none after a failure, which the read raises."""
+        return inf if self._failure is None else 0.0
 
     async def close(self) -> None:
         connection, self._connection = self._connection, None

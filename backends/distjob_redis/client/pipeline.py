@@ -14,7 +14,7 @@ from redis.exceptions import (
     TimeoutError,  # noqa: A004
 )
 
-from distjob_redis.client.wire import PublicApiWire, pack_command
+from distjob_redis.client.wire import Wire, pack_command
 
 GRACE = 0.01
 """Extra seconds before a timeout, to read a reply that arrived while the event loop was blocked."""
@@ -54,7 +54,7 @@ class Request(msgspec.Struct, eq=False):
 class Pipeline:
     """Matches the replies on ``wire`` to requests, and ends it if one takes ``timeout`` seconds."""
 
-    def __init__(self, wire: PublicApiWire, timeout: float) -> None:
+    def __init__(self, wire: Wire, timeout: float) -> None:
         self.wire = wire
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()

@@ -17,7 +17,6 @@ from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.tcp_proxy import Proxy
 from distjob_redis import ClusterSettings, RedisSettings, SentinelSettings
-from distjob_redis.client import wire
 from distjob_redis.settings import _WithFactory
 from support.backends.redis import TTL, open_async_store
 from support.backends.redis_aio import (
@@ -85,7 +84,7 @@ def test_commits_share_a_connection_and_round_trips(
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("parser", ["hiredis", "public names", "redis-py's parser"])
+@pytest.mark.parametrize("parser", ["hiredis", "Python"])
 def test_store_works_with_each_protocol_and_parser(
     redis_server: RedisServer,
     fresh_namespace: str,
@@ -94,11 +93,7 @@ def test_store_works_with_each_protocol_and_parser(
     parser: str,
 ) -> None:
     extra: dict[str, Any] = {}
-    if parser != "hiredis":
-        # Without redis-py's private streams, the store falls back to its public API.
-        monkeypatch.setattr(wire, "_private_streams", lambda _: None)
-    if parser == "redis-py's parser":
-        monkeypatch.setattr(wire, "hiredis", None)
+    if parser == "Python":
         monkeypatch.setattr("redis.asyncio.connection.HIREDIS_AVAILABLE", False, raising=False)
         extra["parser_class"] = _AsyncRESP2Parser if protocol == 2 else _AsyncRESP3Parser
 
@@ -123,11 +118,7 @@ def test_store_works_with_each_protocol_and_parser(
     run_on_loop(test)
 
 
-def test_public_api_fallback_reports_a_lost_connection(
-    proxy: Proxy, fresh_namespace: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(wire, "_private_streams", lambda _: None)
-
+def test_lost_connection_is_reported(proxy: Proxy, fresh_namespace: str) -> None:
     async def test() -> None:
         async with async_store(proxy.port, fresh_namespace, timeout=0.5) as store:
             session = await store.open_session(TTL, "me")

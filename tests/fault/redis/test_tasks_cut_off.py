@@ -7,6 +7,7 @@ wake-ups (messages about changed records) may be lost.
 from __future__ import annotations
 
 import asyncio
+import errno
 import threading
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 from redis.credentials import CredentialProvider
 
 from distjob._util import clock
+from distjob.backend.connection import StoreError
 from distjob.errors import BackendUnavailable
 from distjob.store import ABSENT, Committed, Missed, Woken
 from distjob.testing.tcp_proxy import Proxy
@@ -64,10 +66,60 @@ def test_unsent_command_is_sent_on_the_next_connection(proxy: Proxy, fresh_names
             )
             await asyncio.sleep(0.05)
             (server,) = await connection_of(store).router.servers()
-            server.pipeline.wire._writer.transport.abort()
+            server.pipeline.wire._transport.abort()
             proxy.flow()
             assert isinstance(await store.commit("not yet", ABSENT, b"x", session, ()), Committed)
             assert (await sent).unanswered
+
+    run_on_loop(test)
+
+
+@pytest.mark.parametrize("code", ["LOADING", "NOAUTH"])
+def test_reply_that_redis_py_counts_as_a_connection_error_rejects_only_its_command(
+    redis_server: RedisServer, fresh_namespace: str, code: str
+) -> None:
+    """Otherwise the write after it would be reported as rejected, although Redis has applied it."""
+
+    async def test() -> None:
+        async with async_store(redis_server.port, fresh_namespace) as store:
+            (server,) = await connection_of(store).router.servers()
+            reject = "EVAL", f"return redis.error_reply('{code} not now')", 0
+            write = "SET", fresh_namespace, "x", "EX", 60
+            [rejected], [written] = await asyncio.gather(
+                *(server.send([command], is_write=True) for command in (reject, write))
+            )
+            assert (rejected.applied, written) == ("no", b"OK")
+
+    run_on_loop(test)
+
+
+def test_tcp_timeout_is_not_taken_for_a_nil_reply(proxy: Proxy, fresh_namespace: str) -> None:
+    async def test() -> None:
+        async with async_store(proxy.port, fresh_namespace) as store:
+            (server,) = await connection_of(store).router.servers()
+            await server.send([("PING",)], is_write=False)
+            proxy.stall()
+            read = asyncio.create_task(server.send([("GET", fresh_namespace)], is_write=False))
+            while not server.pipeline.sent:
+                await asyncio.sleep(0)
+            stream = server.pipeline.wire._connection._reader
+            stream.set_exception(OSError(errno.ETIMEDOUT, "Connection timed out"))
+            with pytest.raises(StoreError):
+                await read
+            proxy.flow()
+
+    run_on_loop(test)
+
+
+def test_connection_stays_open_while_it_is_idle_for_longer_than_the_timeout(
+    redis_server: RedisServer, fresh_namespace: str
+) -> None:
+    async def test() -> None:
+        async with async_store(redis_server.port, fresh_namespace, timeout=1.0) as store:
+            (server,) = await connection_of(store).router.servers()
+            before = await server.send([("CLIENT", "ID")], is_write=False)
+            await asyncio.sleep(1.5)
+            assert await server.send([("CLIENT", "ID")], is_write=False) == before
 
     run_on_loop(test)
 

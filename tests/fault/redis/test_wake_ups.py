@@ -1,4 +1,4 @@
-"""Wake-ups: polling, large values, and forged or malformed messages.
+"""Wake-ups: large values, and forged or malformed messages.
 
 A wake-up is a Pub/Sub message that tells a session about a changed record. It carries a secret that
 is stored in the session's key. The event `Missed` says that wake-ups may have been lost.
@@ -10,27 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from distjob import Client, Job
 from distjob.protocol.state import HOUSEKEEPING
-from distjob.store import Committed, Missed, Store, Woken
-from distjob.testing.tcp_proxy import Proxy
-from distjob_redis.client import blocking
+from distjob.store import Committed, Missed, Woken
 from support.backends.redis import TTL, Connect, commit_and_wake
 from support.wait import until
 
 if TYPE_CHECKING:
-    import pytest
     import redis
-
-
-def test_subscription_is_polled_if_its_socket_is_unavailable(
-    proxied_store: Store, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(blocking, "socket_of", lambda _: None)
-    session = proxied_store.open_session(TTL, "me")
-    version = commit_and_wake(proxied_store, session)
-    assert list(proxied_store.receive(session, 5.0)) == [Woken("vm", version, b"woken")]
-    assert list(proxied_store.receive(session, 0.1)) == []
-    proxy.cut()
-    assert list(proxied_store.receive(session, 5.0)) == [Missed()]
 
 
 def test_a_large_value_is_not_pushed(connect: Connect) -> None:

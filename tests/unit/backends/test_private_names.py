@@ -42,8 +42,6 @@ CANARIES: dict[str, dict[str, tuple[Callable[[], Any], ...]]] = {
     "distjob_redis": {
         "_sock": (connection,),
         "_command_packer": (connection,),
-        "_parser": (asyncio_connection,),
-        "_reader": (asyncio_connection, lambda: asyncio_connection()._parser),
         "_writer": (asyncio_connection,),
         "_re_auth_token": (asyncio_connection,),
     },
@@ -89,6 +87,10 @@ def test_private_methods_that_the_redis_dialers_override_exist() -> None:
     assert hasattr(redis.SSLConnection, "_wrap_socket_with_ssl")
     assert hasattr(asyncio_connection(), "_connect")
     assert hasattr(asyncio_connection(), "_connection_arguments")
+
+
+def test_private_attribute_that_the_zookeeper_handler_sets_exists() -> None:
+    assert hasattr(KazooClient().handler, "_running")
 
 
 @pytest.mark.parametrize("backend", [backend for backend in CANARIES if CANARIES[backend]])

@@ -16,7 +16,5 @@ from distjob_redis.client import wire
         ("EVALSHA", "0" * 40, 3, b"a", b"", -1, 1 << 62, b"x" * 70_000),
     ],
 )
-@pytest.mark.parametrize("installed", [hiredis, None], ids=["with hiredis", "without"])
-def test_encoding_is_the_same_as_that_of_hiredis(command, installed, monkeypatch):
-    monkeypatch.setattr(wire, "hiredis", installed)
+def test_encoding_is_the_same_as_that_of_hiredis(command):
     assert wire.pack_command(command) == hiredis.pack_command(command)
