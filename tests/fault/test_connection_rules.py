@@ -302,6 +302,36 @@ def test_each_address_is_tried(connect, network, kind):
         jobs.begin("vm", "modify").end()
 
 
+@pytest.mark.third_tier
+@pytest.mark.parametrize("kind", ["etcd"])  # one attempt has time for only two silent addresses
+def test_next_attempt_begins_with_the_addresses_that_were_not_tried(connect, network, monkeypatch):
+    resolver, relay = FakeResolver(), network.relays[0]
+    resolver.addresses = [relay.address]
+    monkeypatch.setattr(socket, "getaddrinfo", resolver)
+    jobs = connect(hosts=[f"{NAME}:1"], timeout=1.0)
+    with ExitStack() as stack:
+        silent = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
+        resolver.addresses = [*(server.getsockname() for server in silent), relay.address]
+        relay.cut()
+        try_until(lambda: jobs.status("vm"))
+
+
+@pytest.mark.third_tier
+@pytest.mark.parametrize("kind", ["redis"])
+def test_new_connection_avoids_an_address_that_has_failed(connect, network, monkeypatch):
+    resolver, relay = FakeResolver(), network.relays[0]
+    monkeypatch.setattr(socket, "getaddrinfo", resolver)
+    with Proxy(relay.address) as first:
+        resolver.addresses = [("127.0.0.1", first.port), relay.address]
+        first.drop_next_request()
+        jobs = connect(hosts=[f"{NAME}:1"])
+        first.cut()
+        relay.cut()
+        requests = first.requests
+        try_until(lambda: jobs.status("vm"))
+        assert first.requests == requests
+
+
 # -- TLS ------------------------------------------------------------------------------------------
 
 

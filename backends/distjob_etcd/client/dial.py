@@ -27,7 +27,7 @@ import msgspec
 from distjob._util import clock
 from distjob.backend._net import tls
 from distjob.backend._net.dialing import Dialed, dial
-from distjob.backend._net.names import Address, ClientResolver, explain_lookup
+from distjob.backend._net.names import Address, ClientResolver, as_host, explain_lookup
 from distjob.backend._net.tls_setup import server_name, wrap_socket
 from distjob.backend.transport import proxy_outage, tls_context
 from distjob.errors import ConfigError
@@ -75,8 +75,6 @@ class Dialer:
         self._settings = settings
         self._server_name = server_name(settings.server_name or self._host)
         self._resolver = ClientResolver()
-        self._tried: list[Address] = []
-        """The addresses that accepted a connection, the most recent one last."""
         self.step = "connecting"
         """The step of the latest attempt, for the message after a timeout."""
 
@@ -117,7 +115,8 @@ class Dialer:
                 errors.insert(0, DialError(text, self.advice(faults.UNREACHABLE_ADVICE)))
                 break
             addresses.remove(address)
-            self._tried = [*(old for old in self._tried[-20:] if old != address), address]
+            # Even if this attempt succeeds: the next one is made because this connection failed.
+            self._resolver.try_last(as_host(address))
             try:
                 return self._greet(_Attempt(sock, address, preface, wait, share), context)
             except (DialError, TimeoutError) as error:
@@ -143,8 +142,7 @@ class Dialer:
         [found] = self._resolver.resolve([host], self._settings.timeout)
         if isinstance(found, Exception):
             raise DialError(*explain_lookup(host, found, "etcd.endpoints"))
-        order = {address: index for index, address in enumerate(self._tried)}
-        return sorted(found, key=lambda address: order.get(address, -1))
+        return found
 
     def _greet(
         self, attempt: _Attempt, context: ssl.SSLContext | None

@@ -7,6 +7,9 @@ of an executor, which the program may have filled, and which the interpreter joi
 Every new connection looks its name up, so a name that moves is followed. If the lookup is slow or
 fails, the connection uses the last good addresses, and a late answer serves the next one.
 
+An address that accepts connections and then fails, or stays silent, costs each attempt a timeout.
+So the backends report such addresses, and the resolver returns them last.
+
 The lookups belong to the process, so that the shards of a client wait only once. But a new client
 does not fall back on the addresses of an earlier one: they may lead to another store by now, and
 only a client that has been connected knows the identity of its store.
@@ -49,6 +52,8 @@ MAX_LOOKUPS = 4
 """The most threads that look up one name at the same time."""
 REUSE_PERIOD = 10.0
 """Seconds for which the answer of a slow lookup counts as current."""
+MAX_SUSPECTS = 20
+"""The most addresses that a resolver remembers to try last."""
 
 
 class _Found(NamedTuple):
@@ -112,11 +117,23 @@ class ClientResolver:
         self._created_at = clock.monotonic()
         self.problems: dict[Host, str] = {}
         """A text for error messages, for each host whose last good addresses are in use."""
+        self._suspects: tuple[Host, ...] = ()
+        """The addresses to try last, the most recent one at the end."""
+
+    def try_last(self, address: Host) -> None:
+        """Put ``address``, an IP address and a port, after all others in later answers."""
+        others = [other for other in self._suspects if other != address]
+        self._suspects = (*others, address)[-MAX_SUSPECTS:]
+
+    def rank(self, address: Host) -> int:
+        """Return the key that sorts ``address`` into the order of attempts."""
+        suspects = self._suspects
+        return suspects.index(address) if address in suspects else -1
 
     def resolve(
         self, hosts: Sequence[Host], timeout: float, *, first: bool = False
     ) -> list[Answer]:
-        """Look up ``hosts`` concurrently, and return an answer for each.
+        """Look up ``hosts`` concurrently, and return an answer for each, which the caller owns.
 
         Args:
             hosts: The servers. Once one has addresses, the others get at most `SLOW` seconds more.
@@ -226,12 +243,16 @@ class ClientResolver:
         answer = answer or socket.gaierror(socket.EAI_AGAIN, "the name lookup timed out")
         if isinstance(answer, list) or not (addresses := self._last_good(host)):
             self.problems.pop(host, None)
-            return answer
+            return self._in_order(answer) if isinstance(answer, list) else answer
         problem = f"using the last known addresses of {host[0]} (DNS: {_reason(answer)})"
         if host not in self.problems:
             log.warning("%s", problem)
         self.problems[host] = problem
-        return addresses
+        return self._in_order(addresses)
+
+    def _in_order(self, addresses: list[Address]) -> list[Address]:
+        """Return a new list, in the order in which to try ``addresses``."""
+        return sorted(addresses, key=lambda address: self.rank(as_host(address)))
 
 
 def prefetch(host: Host) -> None:

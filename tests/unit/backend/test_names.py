@@ -1,4 +1,4 @@
-"""How many lookups a resolver starts, and when it reuses an answer."""
+"""How many lookups a resolver starts, when it reuses an answer, and the order of its addresses."""
 
 from __future__ import annotations
 
@@ -40,6 +40,15 @@ def test_prompt_answer_is_not_reused(dns, monkeypatch):
     resolve(resolver)
     dns.addresses = [("127.0.0.2", 1)]
     assert resolve(resolver) == NEW
+
+
+def test_suspect_addresses_come_last_and_the_latest_one_at_the_end(dns):
+    resolver = names.ClientResolver()
+    first, second, third = dns.addresses = [(f"127.0.0.{number}", 1) for number in (1, 2, 3)]
+    for address in (first, second, first):
+        resolver.try_last(address)
+    assert [*map(names.as_host, resolve(resolver))] == [third, second, first]
+    assert [*map(names.as_host, resolve(names.ClientResolver()))] == [first, second, third]
 
 
 def test_answer_that_came_too_late_serves_the_retry(dns):
