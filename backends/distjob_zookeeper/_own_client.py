@@ -45,7 +45,7 @@ def section_for(section: ZookeeperSettings, own: OwnClient) -> _WithFactory:
     if section.tls:  # distjob makes the handshake, and kazoo's options would be ignored
         keys |= _tls_keys(client)
     else:
-        arguments |= {key: _hidden(getattr(client, key)) for key in _TLS if hasattr(client, key)}
+        arguments |= {key: _hidden(getattr(client, key)) for key in _TLS}
     logins = [(scheme, _hidden(credential)) for scheme, credential in client.auth_data.copy()]
 
     def make(**from_settings: Any) -> KazooClient:

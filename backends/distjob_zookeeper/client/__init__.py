@@ -8,6 +8,6 @@
 - `factory`: creates kazoo clients from the settings or with the user's factory.
 
 Besides kazoo's public client, handler, results and transactions, `factory` and `requests` use
-private names, for which there is no fallback. tests/unit/backends/test_private_names.py checks each
-of them. This package knows nothing about distjob's nodes.
+private names. tests/unit/backends/test_private_names.py checks each of them. This package knows
+nothing about distjob's nodes.
 """

@@ -9,10 +9,6 @@ kazoo lets its handler open connections and wait for them. `SocketHandler` uses 
 - A way to abort the socket from another thread. Without it, kazoo cannot be stopped while a server
   is silent, and cannot be stopped without ending its ZooKeeper session.
 - The time of the last read, and the session timeout that the server granted. kazoo exposes neither.
-
-It also saves system calls. kazoo reads each response in two pieces, and creates, fills and closes
-an epoll object before each read and write: 24 system calls per request. Buffering the reads and
-using poll reduces that to 7.
 """
 
 from __future__ import annotations
@@ -22,12 +18,12 @@ import errno
 import logging
 import os
 import random
-import select
 import selectors
 import socket
 import ssl
 import struct
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
@@ -55,8 +51,13 @@ _NO_TOKEN = b"\xff" * 4
 """The body of a SASL reply without a token."""
 _MAX_EMPTY_TOKENS = 2
 """A server without SASL answers every step without a token, and kazoo would ask forever."""
-_READ_SIZE = 65536
-"""Bytes to read from the socket at once."""
+_POLL = SimpleNamespace(
+    DefaultSelector=lambda: selectors.PollSelector(),  # noqa: PLW0108  eventlet deletes the class
+    EVENT_READ=selectors.EVENT_READ,
+    EVENT_WRITE=selectors.EVENT_WRITE,
+)
+"""kazoo's ``selectors_module``. Its default, epoll, needs a new descriptor for each wait, so a
+process at its limit of open files would lose its connection, and then its leases."""
 
 
 class _LoginInterrupted(KazooTimeoutError):  # type: ignore[misc]
@@ -64,7 +65,7 @@ class _LoginInterrupted(KazooTimeoutError):  # type: ignore[misc]
 
 
 class Transport:
-    """The socket of one connection, with a read buffer and the time of the last read."""
+    """The socket of one connection, with the time of the last read."""
 
     def __init__(self, sock: socket.socket, started_at: float, handler: SocketHandler) -> None:
         self.started_at = started_at
@@ -76,33 +77,21 @@ class Transport:
         self.logged_in = False
         """Whether the handshake and the login, if any, are complete."""
         self._sock = sock
-        # Bind these two directly: every request uses them, and `__getattr__` is slow.
-        self.fileno, self.send = sock.fileno, sock.send
         self._handler = handler
         self._logging_in = False
         self._unparsed = b""
         """The incomplete reply that has arrived so far, until the login is complete."""
         self._empty_tokens = 0
-        self._buffer = b""
-        self._consumed = 0
-        """Bytes of the buffer that kazoo has already consumed."""
 
     def recv(self, size: int) -> bytes:
         """Return at most ``size`` bytes; empty if the server has closed the connection."""
-        if self._consumed == len(self._buffer):
-            read = self._sock.recv if self.logged_in else self._read_before_login
-            self._buffer, self._consumed = read(max(size, _READ_SIZE)), 0
-            self.last_read_at = monotonic()
-        start, self._consumed = self._consumed, min(self._consumed + size, len(self._buffer))
-        return self._buffer[start : self._consumed]
+        data = self._sock.recv(size) if self.logged_in else self._read_before_login(size)
+        self.last_read_at = monotonic()
+        return data
 
     def pending(self) -> int:
-        """Return the number of buffered bytes, which a selector would not report.
-
-        kazoo calls this before it waits for the socket.
-        """
-        decrypted = self._sock.pending() if isinstance(self._sock, ssl.SSLSocket) else 0
-        return len(self._buffer) - self._consumed + decrypted
+        """Return the number of decrypted and unread bytes, which no selector reports."""
+        return self._sock.pending() if isinstance(self._sock, ssl.SSLSocket) else 0
 
     def _read_before_login(self, size: int) -> bytes:
         """Read from the socket, and check the replies to the handshake and the login.
@@ -196,8 +185,6 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         self.resolver = resolver
         self._attempt: tuple[tuple[str, int], float] | None = None
         """The address and the start of the current attempt or connection."""
-        self._slow: set[tuple[str, int]] = set()
-        """The addresses whose last attempt did not fail at once. A round tries them last."""
         self._pid = os.getpid()
         self._aborted = False
 
@@ -221,7 +208,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         if client.randomize_hosts:
             random.shuffle(found)
         # An attempt on a silent server costs a whole timeout. Two in a row can cost all leases.
-        return sorted(found, key=lambda server: server[1:] in self._slow)
+        return sorted(found, key=lambda server: self.resolver.rank(server[1:]))
 
     def sleep_func(self, seconds: float) -> None:
         """Sleep between two rounds of connection attempts."""
@@ -252,15 +239,14 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         return transport
 
     def _end_attempt(self) -> None:
-        """Note how long kazoo has spent on the address that it is leaving."""
+        """Try the address that kazoo is leaving last, unless it has failed at once."""
         if self._attempt is not None:
             (address, started_at), self._attempt = self._attempt, None
-            self._slow.discard(address)
             if monotonic() - started_at >= self._connect_timeout / 2:
-                self._slow.add(address)
+                self.resolver.try_last(address)
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:
-        """Wait like `select.select`, and count a socket with buffered data as readable."""
+        """Wait like `select.select`, and count a socket with decrypted data as readable."""
         halt_if_forked(self._pid)
         transports = [sock for sock in rlist if isinstance(sock, Transport)]
         for transport in transports:
@@ -274,26 +260,12 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
             timeout = (
                 self._connect_timeout if timeout is None else min(timeout, self._connect_timeout)
             )
-        buffered = [transport for transport in transports if transport.pending()]
-        if not buffered:
-            return self._poll(rlist, wlist, xlist, timeout)
-        readable, writable, broken = self._poll(rlist, wlist, xlist, 0)
-        return [*buffered, *(sock for sock in readable if sock not in buffered)], writable, broken
-
-    def _poll(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None) -> Any:
-        """Wait with poll, or with kazoo's own method if gevent or similar has patched selectors."""
-        if selectors.DefaultSelector is not getattr(selectors, "EpollSelector", None) or (
-            rlist and wlist  # kazoo normally waits for only one of the two
-        ):
-            ready = super().select(rlist, wlist, xlist, timeout)
-            halt_if_forked(self._pid)  # a child would read its parent's reply
-            return ready
-        files = {sock.fileno(): sock for sock in rlist or wlist}
-        poll = select.poll()
-        for fd in files:
-            poll.register(fd, select.POLLIN if rlist else select.POLLOUT)
-        ready = [files[fd] for fd, _ in poll.poll(timeout and max(0.0, 1000 * timeout))]
-        return (ready, [], []) if rlist else ([], ready, [])
+        # kazoo's main loop does not look for a second reply in one TLS record.
+        if decrypted := [transport for transport in transports if transport.pending()]:
+            return decrypted, [], []
+        ready = super().select(rlist, wlist, xlist, timeout, selectors_module=_POLL)
+        halt_if_forked(self._pid)  # a child would read its parent's reply
+        return ready
 
     def start(self) -> None:
         """Start kazoo's two worker threads, or none."""
