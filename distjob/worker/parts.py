@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import msgspec
 
 from distjob.errors import JobFailed, RecordError
-from distjob.worker.rules import DETAILS
+from distjob.worker.rules import DETAILS, delegated_failure
 
 MAX_NAMED_PARTS = 5
 """The error of a call names this many parts."""
@@ -130,7 +130,7 @@ class Call(msgspec.Struct, omit_defaults=True, eq=False):
         text = f"{len(failed)} of {self.done + len(self.jobs())} jobs are not done: "
         text += ", ".join(names) + (", ..." if len(failed) > MAX_NAMED_PARTS else "")
         texts = "; ".join(f"{', '.join(guests)}: {each}" for each, guests in details.items())
-        return JobFailed(f"{text}{DETAILS}{texts}" if texts else text)
+        return delegated_failure(f"{text}{DETAILS}{texts}" if texts else text)
 
 
 class _Extension(msgspec.Struct):

@@ -446,7 +446,9 @@ class Replay:
         last = next(reversed(self._reached.values()), None)
         if last and last.is_marked and self.is_stored(error):
             return ""
-        return next(reversed(self.stored.ended), "")
+        # The `JobFailed` of a step is stored as its result, but that step has not done its work.
+        failed = self._failed_steps(error) if rules.is_failure(error) else []
+        return next((name for name in reversed(self.stored.ended) if name not in failed), "")
 
     def failed_last_step(self, error: BaseException | None) -> list[str]:
         """Return the handler's last step if ``error`` comes from it, as after an invalid result."""

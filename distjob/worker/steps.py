@@ -22,7 +22,7 @@ up, and says why. A worker cannot know whether a rollback undoes enough. These a
    again. An abort does not apply to a marked cleanup's delegated jobs, and hides no step's error.
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.
 7. A maintenance job that would end through an error after a step has ended is given up, unless a
-   cleanup has followed that error, or the error is a `JobFailed`. Other jobs fail.
+   cleanup has followed that error, or the error is the handler's own `JobFailed`. Other jobs fail.
 
 replay.py makes these decisions. This module calls the steps, and writes to the store.
 

@@ -41,8 +41,6 @@ async def check_target(jobs: AsyncClient, host: str) -> None:
 
 
 async def must_move(jobs: AsyncClient, job: AsyncJobLease) -> bool:
-    if "call" in job.labels:  # a handler without steps has begun the migration
-        return True
     if is_there := job.vm in await asyncio.to_thread(guests_of, job.labels["source"]):
         await check_target(jobs, job.labels["target"])
     return is_there
@@ -55,11 +53,18 @@ async def list_guests(jobs: AsyncClient, job: AsyncJobLease) -> dict[str, str]:
     return await asyncio.to_thread(guests_of, job.vm)
 
 
+async def delegate(job: AsyncJobLease, kind: str, labels: dict, name: str | None = None) -> None:
+    try:
+        await worker.delegate(job, kind, labels, name=name)
+    except JobFailed as error:  # the host is unchanged, so a failure may free it
+        raise JobFailed(str(error)) from error
+
+
 async def drain(jobs: AsyncClient, job: AsyncJobLease) -> None:
     guests = await worker.step(job, "list", list_guests, jobs, job)
     route = {"source": job.vm, "target": job.labels["target"]}
     labels = {vm: {"name": name, **route} for vm, name in guests.items()}
-    await worker.step(job, "move", worker.delegate, job, "migration out", labels)
+    await worker.step(job, "move", delegate, job, "migration out", labels)
     if await worker.step(job, "list again", list_guests, jobs, job):
         raise JobFailed("the host has new guests; drain it again")
 
@@ -74,5 +79,4 @@ async def migrate(jobs: AsyncClient, job: AsyncJobLease) -> None:
             await worker.step(job, "migrate", dom.migrateToURI3, uri, params, FLAGS)
 
 
-# A drain that was accepted without a name has that of its type, "maintenance".
-HANDLERS = {"drain": drain, "maintenance": drain, "migration out": migrate}
+HANDLERS = {"drain": drain, "migration out": migrate}

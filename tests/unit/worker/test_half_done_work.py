@@ -45,8 +45,8 @@ class Case:
             self._is_parked.set()
             await do(job.wait_abort())
 
-    def run_until_parked(self, handler, attempts=2):
-        with self.start({self.kind: handler}, attempts=attempts):
+    def run_until_parked(self, handler, attempts=2, **others):
+        with self.start({self.kind: handler, **others}, attempts=attempts):
             assert self._is_parked.wait(TIMEOUT)
 
     def run(self, handler, **others):
@@ -531,6 +531,72 @@ def test_finished_rollback_frees_the_vm(case, is_marked, end):
 
     case.errors = {"change": [OSError, OSError]}
     assert (case.run(handler), case.jobs.list()) == (("failed", "change"), [])
+
+
+def delegate_a_backup(job):
+    return module_for(job).delegate(job, "backup", {"disk": None})
+
+
+def failing_backup(job):
+    raise JobFailed("no space")
+
+
+@on_maintenance
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("is_replayed", [False, True])
+def test_failed_delegation_after_a_finished_step_keeps_the_vm(case, is_in_step, is_replayed):
+    async def handler(job):
+        await case.step(job, "stop")
+        try:
+            if is_in_step:
+                await step(job, "copy", delegate_a_backup, job)
+            else:
+                await do(delegate_a_backup(job))
+        finally:
+            if is_replayed:
+                await case.park(job)
+        await case.step(job, "start")
+
+    if is_replayed:
+        case.run_until_parked(handler, backup=failing_backup)
+    state, reason = case.run(handler, backup=failing_backup)
+    assert (state, case.calls) == ("given up", ["stop"])
+    assert "disk (failed: no space)" in reason
+    assert reason.endswith("the work up to the step 'stop' was not rolled back")
+
+
+@on_maintenance
+def test_parent_goes_on_when_its_given_up_child_and_then_the_parent_are_retried(case):
+    async def handler(job):
+        await case.step(job, "stop")
+        await step(job, "copy", delegate_a_backup, job)
+        await case.step(job, "start")
+
+    def backup(job):
+        return case.cleanup(job, "thaw")
+
+    case.errors = {"thaw": [JobFailed]}
+    assert case.run(handler, backup=backup)[0] == "given up"
+    retry(case.jobs, "disk")
+    assert (case.retry(handler, backup=backup)[0], case.calls) == ("done", ["thaw", "start"])
+
+
+@on_maintenance
+@pytest.mark.parametrize("reason", ["first step", "rollback", "own JobFailed"])
+def test_failed_delegation_that_needs_no_repair_frees_the_vm(case, reason):
+    async def handler(job):
+        if reason != "first step":
+            await case.step(job, "stop")
+        try:
+            await step(job, "copy", delegate_a_backup, job)
+        except JobFailed as error:
+            if reason == "rollback":
+                await case.cleanup(job, "start")
+            if reason == "own JobFailed":
+                raise JobFailed(str(error)) from error
+            raise
+
+    assert (case.run(handler, backup=failing_backup)[0], case.jobs.list()) == ("failed", [])
 
 
 @pytest.mark.parametrize("errors", [[JobFailed], [OSError, OSError]])
