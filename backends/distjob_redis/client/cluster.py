@@ -1,8 +1,8 @@
 """Routing of commands to the Redis Cluster node that owns a hash slot.
 
-redis-py's cluster client resends a command after a lost reply, so it is not used. This module reads
-the slot map from the nodes and sends each command once. It resends only after a redirection (MOVED
-or ASK), which guarantees that the command was not executed.
+redis-py's cluster client is not used: even with its retries off, its blocking pipeline can send a
+write twice. This module reads the slot map from the nodes and sends each command once. It resends
+only after a redirection (MOVED or ASK), which guarantees that the command was not executed.
 """
 
 from __future__ import annotations

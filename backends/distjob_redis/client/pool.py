@@ -1,7 +1,7 @@
 """A bounded pool of blocking connections, which a signal handler that raises cannot exhaust.
 
-With redis-py's pool, a begin and end take 10 to 11 % more CPU time (redis-py 8.2; medians of 150
-alternating rounds). That pool would also reconnect without our checks of the server.
+A plain pool fails a call when Redis refuses a new connection, and an exception from a signal
+handler deadlocks its semaphore. redis-py's would also reconnect without our checks of the server.
 """
 
 from __future__ import annotations
