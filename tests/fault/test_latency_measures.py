@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
+import subprocess
+import sys
+from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
@@ -15,6 +19,7 @@ from support.latency.measures import hand_over_metrics
 from support.latency.run import main
 from support.latency.servers import Delay
 from support.overload.measures import NAMES
+from support.overload.servers import settings_for
 from support.servers.plan import skip_missing
 
 
@@ -45,6 +50,24 @@ def test_evacuation_is_compared_with_the_central_scheduler(capsys):
     require("strace", "strace")
     main(["evacuation", "--store", "redis", "--plan", "large", "--quick"])
     assert re.search(r"% of central.*\| distjob \| \d", capsys.readouterr().out, re.DOTALL)
+
+
+def run_permits_and_guard(*arguments):
+    script = Path(__file__).parents[1] / "scripts" / "permits_and_guard.py"
+    command = [sys.executable, script, *arguments, "--rounds", "1"]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def test_permit_is_compared_with_the_semaphore(zookeeper_server, fresh_namespace, tmp_path):
+    settings = settings_for("zookeeper", [zookeeper_server.hosts], fresh_namespace)
+    (file := tmp_path / "distjob.yaml").write_text(json.dumps(settings))
+    output = run_permits_and_guard("permits", file, "--holders", "2")
+    assert re.search(r"2 holders, permit: .* ms; .* / baseline", output)
+
+
+def test_guard_is_compared_with_a_plain_write():
+    output = run_permits_and_guard("guard", "/var/tmp")  # a guard refuses tmpfs
+    assert re.search(r"admit a new fence: .* / baseline.* blocks per second", output, re.DOTALL)
 
 
 @pytest.mark.parametrize("probe", [link.time_round_trips, disk.time_syncs])
