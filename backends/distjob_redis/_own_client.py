@@ -32,13 +32,14 @@ CONTROLLED = (
     "single_connection_client",
 )
 _COPIED = (
-    *("username", "password", "credential_provider", "redis_connect_func", "protocol"),
+    *("username", "password", "credential_provider", "redis_connect_func"),
     *("client_name", "lib_name", "lib_version", "driver_info"),
 )
 """With ``ssl_*``: the arguments that describe the way to the server.
 
 ``health_check_interval`` must not be among them: after a failed health check, redis-py would
-reconnect without distjob's checks of the server.
+reconnect without distjob's checks of the server. Neither must ``protocol``: with RESP3, redis-py
+logs each wake-up, which contains the session's secret.
 """
 _RARE_TLS = frozenset({"ssl_ca_data", "ssl_ciphers", "ssl_min_version"})
 """A client's constructor fills in all of these. ``from_url``, ``master_for`` and pools do not."""

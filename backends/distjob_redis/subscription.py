@@ -143,5 +143,5 @@ class Channel(Subscription):
 
 
 def _reply_type(reply: Any) -> Any:
-    """Return the type of a pub/sub reply. In RESP3 the reply to PING is not a list."""
+    """Return the type of a pub/sub reply. An error, or the reply to AUTH, is not a list."""
     return reply[0] if isinstance(reply, list) else reply

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import logging
 import re
 import socket
 import ssl
@@ -131,12 +132,32 @@ def test_redis_examples_use_the_arguments_and_share_jobs(api, admin, redis_serve
     api.check_excluded(jobs)
 
 
+@pytest.mark.second_tier
+def test_client_with_resp3_does_not_log_the_secret_of_wake_ups(api, admin, fresh_namespace, caplog):
+    caplog.set_level(logging.DEBUG)
+    admin.select(3)
+    with distjob.connect("distjob.yaml") as other:
+        jobs = api.connect(api.redis.Redis(protocol=3))
+        try:
+            backup = api.call(jobs.begin_async, "vm", "backup")
+            other.abort("vm")
+            assert api.call(backup.wait_abort, 60)
+            secrets = [
+                admin.get(key).split(b":")[1].decode()
+                for key in admin.scan_iter(f"*{fresh_namespace}*:session:*")
+            ]
+            api.call(backup.end)
+        finally:
+            api.close(jobs)
+    assert secrets
+    assert not [secret for secret in secrets if secret in caplog.text]
+
+
 APPLIED = [
     {"username": "app", "password": SECRET},
     {"credential_provider": UsernamePasswordCredentialProvider("app", SECRET)},
     {"socket_keepalive": True},
     {"client_name": "api"},
-    {"protocol": 3},
     {"db": 3},
 ]
 ONLY_IN_A_PARTIAL = [
@@ -146,6 +167,7 @@ ONLY_IN_A_PARTIAL = [
     {"socket_keepalive_options": {socket.TCP_KEEPIDLE: 77}},
 ]
 ACCEPTED = [
+    {"protocol": 3},
     {"db": 1},
     {"db": 0},
     {"password": None},
@@ -168,7 +190,7 @@ def test_ordinary_redis_argument_works(api, redis_server, arguments, form):
     connections = []
 
     def record(connection):
-        connections.append(connection)
+        connections.append({name: getattr(connection, name, None) for name in arguments})
         return connection.on_connect()
 
     async def record_async(connection):
@@ -181,10 +203,9 @@ def test_ordinary_redis_argument_works(api, redis_server, arguments, form):
     )
     api.check_excluded(api.connect(client))
     if arguments in APPLIED:
-        assert {name: getattr(connections[0], name) for name in arguments} == arguments
+        assert connections[0] == arguments
     if arguments in ONLY_IN_A_PARTIAL:
-        [(name, value)] = arguments.items()
-        assert (getattr(connections[0], name) == value) == (form == "factory")
+        assert (connections[0] == arguments) == (form == "factory")
 
 
 @pytest.mark.second_tier

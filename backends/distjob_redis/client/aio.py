@@ -91,7 +91,7 @@ class AsyncChannel(Channel):
 
     async def _read_loop(self, wire: Wire) -> None:
         try:
-            await wire.run(lambda reply: self._on_reply(wire, reply), pushes=True)
+            await wire.run(lambda reply: self._on_reply(wire, reply))
         finally:
             await wire.close()
 

@@ -79,7 +79,7 @@ class BlockingChannel(Channel):
             return replies
         try:
             while self._failure is None and connection.can_read(timeout=0):
-                replies.append(connection.read_response(disable_decoding=True, push_request=True))
+                replies.append(connection.read_response(disable_decoding=True))
         except (RedisError, OSError) as error:
             self._failure = error
         if self._failure is not None and not replies:  # otherwise the next call raises

@@ -296,8 +296,8 @@ def primary_lost(replies: Iterable[Any]) -> bool:
 
 
 def pairs(reply: Any) -> Iterable[tuple[Any, Any]]:
-    """Return the key-value pairs of a map reply in RESP2 or RESP3."""
-    return reply.items() if isinstance(reply, dict) else zip(*[iter(reply)] * 2, strict=True)
+    """Return the key-value pairs of a map reply."""
+    return zip(*[iter(reply)] * 2, strict=True)
 
 
 def parse_info(reply: bytes, prefix: str = "") -> dict[str, Any]:

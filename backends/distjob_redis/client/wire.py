@@ -160,11 +160,10 @@ class Wire:
         self._failure = self._failure or error
         self._transport.abort()
 
-    async def run(self, on_reply: Callable[[Any], None], *, pushes: bool = False) -> None:
+    async def run(self, on_reply: Callable[[Any], None]) -> None:
         """Pass each reply to ``on_reply``; an error reply is passed as an exception instance.
 
-        With ``pushes``, RESP3 push messages are passed too. Ends by raising `RedisError` or
-        `OSError`.
+        Ends by raising `RedisError` or `OSError`.
         """
         connection = self._connection
         while True:
@@ -173,7 +172,7 @@ class Wire:
             connection.socket_timeout = None  # a notice of maintenance sets it again
             try:
                 reply = await connection.read_response(
-                    disable_decoding=True, disconnect_on_error=False, push_request=pushes
+                    disable_decoding=True, disconnect_on_error=False
                 )
             except _ERROR_REPLIES as error:
                 reply = error.with_traceback(None)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import redis.asyncio
-from redis._parsers import _AsyncRESP2Parser, _AsyncRESP3Parser
+from redis._parsers import _AsyncRESP2Parser
 
 from distjob._util import clock
 from distjob.errors import BackendUnavailable
@@ -83,22 +83,20 @@ def test_commits_share_a_connection_and_round_trips(
     run_on_loop(test)
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("parser", ["hiredis", "Python"])
-def test_store_works_with_each_protocol_and_parser(
+def test_store_works_with_each_parser(
     redis_server: RedisServer,
     fresh_namespace: str,
     monkeypatch: pytest.MonkeyPatch,
-    protocol: int,
     parser: str,
 ) -> None:
     extra: dict[str, Any] = {}
     if parser == "Python":
         monkeypatch.setattr("redis.asyncio.connection.HIREDIS_AVAILABLE", False, raising=False)
-        extra["parser_class"] = _AsyncRESP2Parser if protocol == 2 else _AsyncRESP3Parser
+        extra["parser_class"] = _AsyncRESP2Parser
 
     def make(module: Any, options: dict[str, Any]) -> Any:
-        pool = module.ConnectionPool(**options | {"protocol": protocol} | extra)
+        pool = module.ConnectionPool(**options | extra)
         return module.Redis.from_pool(pool)
 
     async def test() -> None:
