@@ -53,18 +53,14 @@ async def list_guests(jobs: AsyncClient, job: AsyncJobLease) -> dict[str, str]:
     return await asyncio.to_thread(guests_of, job.vm)
 
 
-async def delegate(job: AsyncJobLease, kind: str, labels: dict, name: str | None = None) -> None:
-    try:
-        await worker.delegate(job, kind, labels, name=name)
-    except JobFailed as error:  # the host is unchanged, so a failure may free it
-        raise JobFailed(str(error)) from error
-
-
 async def drain(jobs: AsyncClient, job: AsyncJobLease) -> None:
     guests = await worker.step(job, "list", list_guests, jobs, job)
     route = {"source": job.vm, "target": job.labels["target"]}
     labels = {vm: {"name": name, **route} for vm, name in guests.items()}
-    await worker.step(job, "move", delegate, job, "migration out", labels)
+    try:
+        await worker.step(job, "move", worker.delegate, job, "migration out", labels)
+    except JobFailed as error:  # only an error of our own frees the host, which is unchanged
+        raise JobFailed(str(error)) from error
     if await worker.step(job, "list again", list_guests, jobs, job):
         raise JobFailed("the host has new guests; drain it again")
 

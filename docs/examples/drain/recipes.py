@@ -7,12 +7,13 @@ The restart needs hosts with distjob's hook, and each guest's XML in $GUEST_DEFI
 import asyncio
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 from xml.sax.saxutils import quoteattr
 
 import libvirt
-from handlers import HOSTS, check_target, delegate, drain, find, guests_of
+from handlers import HOSTS, check_target, drain, find, guests_of
 
 from distjob import AsyncJob, JobFailed
 from distjob.aio import AsyncClient, AsyncJobLease
@@ -145,7 +146,11 @@ async def recover(jobs: AsyncClient, job: AsyncJobLease) -> None:
     guests = await worker.step(job, "list", free_guests, jobs, job.vm)
     route = {"source": job.vm, "target": job.labels["target"]}
     labels = {vm: {"name": name, **route} for vm, name in guests.items()}
-    await worker.step(job, "start", delegate, job, "start", labels, "restart")
+    start_all = partial(worker.delegate, job, "start", labels, name="restart")
+    try:
+        await worker.step(job, "start", start_all)
+    except JobFailed as error:  # as in `drain`
+        raise JobFailed(str(error)) from error
 
 
 async def release(jobs: AsyncClient, vm: str, source: str) -> bool:
