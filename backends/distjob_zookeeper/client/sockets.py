@@ -208,7 +208,8 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         if client.randomize_hosts:
             random.shuffle(found)
         # An attempt on a silent server costs a whole timeout. Two in a row can cost all leases.
-        return sorted(found, key=lambda server: self.resolver.rank(server[1:]))
+        # The suspects keep their random order, because the latest ones may only have restarted.
+        return sorted(found, key=lambda server: self.resolver.rank(server[1:]) >= 0)
 
     def sleep_func(self, seconds: float) -> None:
         """Sleep between two rounds of connection attempts."""
@@ -239,10 +240,11 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         return transport
 
     def _end_attempt(self) -> None:
-        """Try the address that kazoo is leaving last, unless it has failed at once."""
+        """Try the address that kazoo is leaving last, if that server has been silent."""
         if self._attempt is not None:
             (address, started_at), self._attempt = self._attempt, None
-            if monotonic() - started_at >= self._connect_timeout / 2:
+            last_read_at = self.transport.last_read_at if self.transport else 0.0
+            if monotonic() - max(started_at, last_read_at) >= self._connect_timeout / 2:
                 self.resolver.try_last(address)
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:

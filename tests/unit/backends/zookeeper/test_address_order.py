@@ -2,6 +2,7 @@
 
 import socket
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 from distjob_zookeeper import ZookeeperSettings
 from distjob_zookeeper.client.factory import client_factory
@@ -30,3 +31,29 @@ def test_silent_server_is_tried_last_after_the_first_round(monkeypatch):
         closing.callback(client.handler.abort)
         until(lambda: len(tried) >= 6)
     assert tried[:6] == [*ports, *ports[1:], silent]
+
+
+def orders_after(connections, monkeypatch):
+    """Return the orders of ports that can follow attempts of (port, seconds, silent seconds)."""
+    now = 1000.0
+    monkeypatch.setattr("distjob_zookeeper.client.sockets.monotonic", lambda: now)
+    settings = ZookeeperSettings(hosts="127.0.0.1:1,127.0.0.1:2,127.0.0.1:3", timeout=2.0)
+    client = client_factory(settings, 10.0)[0]()
+    monkeypatch.setattr(client.handler, "connect", lambda *_, **__: Mock())
+    for port, seconds, silence in connections:
+        transport = client.handler.create_connection(("127.0.0.1", port))
+        now += seconds
+        transport.last_read_at = now - silence
+    client.handler.create_connection(("127.0.0.1", 2))
+    rounds = (client.handler.list_addresses(client) for _ in range(200))
+    return {tuple(port for *_, port in addresses) for addresses in rounds}
+
+
+def test_silent_server_stays_last_after_a_rolling_restart(monkeypatch):
+    orders = orders_after([(1, 2, 2), (2, 3600, 0), (3, 3600, 0)], monkeypatch)
+    assert orders == {(2, 3, 1), (3, 2, 1)}
+
+
+def test_oldest_silent_server_is_not_always_first(monkeypatch):
+    orders = orders_after([(1, 2, 2), (2, 3600, 2), (3, 3600, 2)], monkeypatch)
+    assert {order[0] for order in orders} == {1, 2, 3}
