@@ -38,8 +38,8 @@ _COPIED = (
 """With ``ssl_*``: the arguments that describe the way to the server.
 
 ``health_check_interval`` must not be among them: after a failed health check, redis-py would
-reconnect without distjob's checks of the server. Neither must ``protocol``: with RESP3, redis-py
-logs each wake-up, which contains the session's secret.
+reconnect without distjob's checks of the server. ``protocol`` must not be copied either: with
+RESP3, redis-py logs each wake-up, which contains the session's secret.
 """
 _RARE_TLS = frozenset({"ssl_ca_data", "ssl_ciphers", "ssl_min_version"})
 """A client's constructor fills in all of these. ``from_url``, ``master_for`` and pools do not."""

@@ -150,10 +150,8 @@ class Wire:
         return True
 
     def is_outdated(self) -> bool:
-        """Return whether redis-py wants to reconnect, for new credentials or a moving server."""
-        # redis-py 5.3 lacks this method. `bool` returns False.
-        should_reconnect: Callable[[], bool] = getattr(self._connection, "should_reconnect", bool)
-        return should_reconnect() or self._connection._re_auth_token is not None  # noqa: SLF001
+        """Return whether redis-py has new credentials, which need a new connection."""
+        return self._connection._re_auth_token is not None  # noqa: SLF001
 
     def fail(self, error: Exception) -> None:
         """Make `run` raise ``error``, unless the connection has already failed."""
@@ -166,10 +164,10 @@ class Wire:
         Ends by raising `RedisError` or `OSError`.
         """
         connection = self._connection
+        # The callers time their requests, and an idle connection must stay open. The argument
+        # `timeout` is unsafe: redis-py 5.3 then returns a TCP timeout as a nil reply.
+        connection.socket_timeout = None
         while True:
-            # The callers time their requests, and an idle connection must stay open. The argument
-            # `timeout` is unsafe: redis-py 5.3 then returns a TCP timeout as a nil reply.
-            connection.socket_timeout = None  # a notice of maintenance sets it again
             try:
                 reply = await connection.read_response(
                     disable_decoding=True, disconnect_on_error=False
