@@ -566,6 +566,19 @@ def test_failed_delegation_after_a_finished_step_keeps_the_vm(case, is_in_step, 
 
 
 @on_maintenance
+@pytest.mark.parametrize(("phase", "state"), [("stopped", "given up"), ("", "failed")])
+def test_failed_delegation_after_a_phase_keeps_the_vm(case, phase, state):
+    async def handler(job):
+        if phase:
+            await do(job.set_phase(phase))
+        await do(delegate_a_backup(job))
+
+    outcome, reason = case.run(handler, backup=failing_backup)
+    assert outcome == state
+    assert reason.endswith("up to the phase 'stopped' was not rolled back") == bool(phase)
+
+
+@on_maintenance
 def test_parent_goes_on_when_its_given_up_child_and_then_the_parent_are_retried(case):
     async def handler(job):
         await case.step(job, "stop")
