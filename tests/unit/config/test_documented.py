@@ -14,6 +14,7 @@ from distjob import config
 from distjob.config import backends, load
 from distjob.config.field_types import describe, item_type, union_members
 from distjob.config.schema import nested_structs
+from distjob.config.settings import Common
 from support.config import SECRET
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
@@ -22,7 +23,7 @@ DEPLOY = Path(__file__).parents[3] / "deploy"
 @pytest.mark.parametrize("name", ["", "sqlite", "redis", "etcd", "zookeeper"])
 def test_key_descriptions_contain_no_regular_expression(name: str) -> None:
     patterns = 0
-    for struct in nested_structs(backends.find(name).settings if name else config.Common):
+    for struct in nested_structs(backends.find(name).settings if name else Common):
         for field in msgspec.structs.fields(struct):
             patterns += "pattern=" in repr(field.type)
             for kind in (field.type, item_type(union_members(field.type), list, 0)):
