@@ -101,6 +101,7 @@ def test_aborted_example_stops_before_the_switch_over_and_keeps_the_vm(settings)
 
 def test_repair_frees_the_vm_and_the_guard_then_refuses_the_old_owner(settings, monkeypatch):
     monkeypatch.setattr("distjob.fencing.IN_MEMORY", frozenset())  # the folder may be on tmpfs
+    monkeypatch.setenv("HOME", str(Path.cwd()))
     old_fence = str(interrupt_at("copy", OSError)["migration"].fence)
     (repair,) = re.findall(r"`(with jobs\.adopt.*?:)`", README)
     exec(blocks("python")[1], service := {"print": bool})
@@ -108,7 +109,7 @@ def test_repair_frees_the_vm_and_the_guard_then_refuses_the_old_owner(settings, 
         service["handle_request"]("vm-42", old_fence)
         (orphan,) = jobs.orphans()
         names = service | {"jobs": jobs, "orphan": orphan}
-        exec(f"{repair} handle_request('vm-42', str(migration.fence))", names)
+        exec(f"{repair} handle_request('vm-42', str(lease.fence))", names)
         assert jobs.status("vm-42").idle
         with pytest.raises(distjob.StaleToken):
             service["handle_request"]("vm-42", old_fence)

@@ -230,6 +230,7 @@ def test_every_code_block_has_a_known_language(block: Block) -> None:
 )
 def test_python_blocks_run_and_print_the_output_shown(page, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(fencing, "IN_MEMORY", frozenset())  # tmp_path may be on tmpfs
     settings = "{namespace: docs, job: {wait: 5}, sqlite: {path: %s}}"
     Path("distjob.yaml").write_text(settings % (tmp_path / "jobs.db"))
