@@ -25,13 +25,14 @@ class PlainRun:
     def __init__(self, job, checks_before_abort):
         self._job, self.checks_left = job, checks_before_abort
         self.steps, self.failed_cleanups, self.is_done = [], [], True
-        self.lacks_rollback = False
+        self.lacks_rollback, self._delegating = False, set()
         try:
             run_sync(run_block(job.statements, self))
         except (JobFailed, OSError) as error:
             self.is_done = False
             self._note_causes(error)
-            if job.kind == "maintenance" and not isinstance(error, JobFailed):
+            is_own_failure = isinstance(error, JobFailed) and str(error) not in self._delegating
+            if job.kind == "maintenance" and not is_own_failure:
                 has_earlier_step = len(self.steps) > 1 or "new" in job.started
                 self.lacks_rollback = has_earlier_step and self.steps[-1] == str(error)
 
@@ -54,6 +55,8 @@ class PlainRun:
         if error is InterruptedError or (was_aborted and one.is_cleanup):
             self.steps.append("a step that has not finished")
         self.steps.append(one.name)
+        if was_aborted:
+            self._delegating.add(one.name)
         if error is not None:
             raise error(one.name)
 
@@ -103,7 +106,7 @@ def judge(job, outcome):
         return "failed check" if job.added[0].behaviour == "fails" else "needless"
     if "was not rolled back" in outcome.reason:
         assert any(run.lacks_rollback for run in runs), "the job is given up without a cause"
-        return "no rollback"
+        return "aborted delegation" if "jobs are not done" in outcome.reason else "no rollback"
     assert any(run.failed_cleanups for run in runs), "the job is given up without a cause"
     assert "the cleanup" in outcome.reason
     return "failed cleanup"

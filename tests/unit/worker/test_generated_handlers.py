@@ -55,7 +55,9 @@ def check_handler(new_job, seed):
 def check_job(job, seed):
     try:
         verdict = judge(job, job.finish())
-        if verdict != "ended":
+        if verdict == "aborted delegation":
+            check_discard(job)
+        elif verdict != "ended":
             check_retry(job, verdict)
     except AssertionError as error:
         error.add_note(
@@ -63,6 +65,14 @@ def check_job(job, seed):
         )
         raise
     return verdict
+
+
+def check_discard(job):
+    """The abort stays in effect, so a retry must keep the VM locked until a discard."""
+    job.is_repaired = True
+    retry(job.jobs, job.vm)
+    assert job.finish().state == "given up", "a retry has freed the half-changed VM"
+    job.jobs.discard(job.vm)
 
 
 def check_retry(job, verdict):
@@ -83,8 +93,8 @@ def check_retry(job, verdict):
         assert verdict != "no rollback", "the retry has not finished the work"
         has_cleanup = any(name.startswith("cleanup") for name in job.started)
         was_skipped = has_skipped and re.search("has skipped it|not rolled back", outcome.reason)
-        is_explained = has_cleanup or was_skipped or judge(job, outcome) == "no rollback"
-        assert is_explained, "the retry has failed"
+        causes = ("no rollback", "aborted delegation")
+        assert has_cleanup or was_skipped or judge(job, outcome) in causes, "the retry has failed"
         job.jobs.discard(job.vm)
     else:
         judge(job, outcome)
@@ -99,6 +109,7 @@ def test_disturbed_jobs_end_as_in_plain_python(check):
         "failed check",
         "early return",
         "no rollback",
+        "aborted delegation",
     }
     assert verdicts["needless"] <= MAX_NEEDLESS * verdicts.total()
 

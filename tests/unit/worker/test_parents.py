@@ -130,7 +130,9 @@ def test_stop_in_the_cleanup_after_a_failed_call_keeps_the_error(jobs, start, ti
     with start({"drain": drain, "start": only_a_fails}):
         until(lambda: running(jobs))
     start({"drain": later})
-    assert ending(jobs, "host", ticket)[0] == "failed"
+    state, _, reason = ending(jobs, "host", ticket)
+    assert state == "given up"  # because `until_aborted` has set a phase
+    assert reason.startswith("1 of 1 jobs are not done: a (failed")
 
 
 def test_stop_during_a_fallback_for_the_failed_vms_does_not_fail_the_job(jobs, start, ticket):
