@@ -67,7 +67,11 @@ def dom(env: LibvirtEnv, me: Controller) -> Any:
 @pytest.fixture
 def guest(env: LibvirtEnv, libvirt: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Guest]:
     """Give the domain long jobs, which are polled without a delay."""
-    for name in ("job_monitor.POLL_INTERVAL", "job_monitor.ABORT_INTERVAL", "resume.POLL_INTERVAL"):
+    for name in (
+        "_long.job_monitor.POLL_INTERVAL",
+        "_long.job_monitor.ABORT_INTERVAL",
+        "_long.resume.POLL_INTERVAL",
+    ):
         monkeypatch.setattr(f"distjob.libvirt.{name}", 0.0005)
     guest = Guest(libvirt, env.raw)
     yield guest
