@@ -23,6 +23,7 @@ up, and says why. A worker cannot know whether a rollback undoes enough. These a
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.
 7. A maintenance job that would end through an error after a step has ended is given up, unless a
    cleanup has followed that error, or the error is the handler's own `JobFailed`. Other jobs fail.
+   In a handler without steps, a phase that the handler has set counts as an ended step.
 
 replay.py makes these decisions. This module calls the steps, and writes to the store.
 

@@ -126,7 +126,7 @@ class ClientResolver:
         self._suspects = (*others, address)[-MAX_SUSPECTS:]
 
     def rank(self, address: Host) -> int:
-        """Return the key that sorts ``address`` into the order of attempts; -1 is no suspect."""
+        """Return the position of ``address`` among those to try last, or -1 for any other."""
         suspects = self._suspects
         return suspects.index(address) if address in suspects else -1
 
