@@ -126,8 +126,8 @@ def test_outage_logs_one_start_and_one_end(
         ThreadPoolExecutor(30) as pool,
     ):
         lease = jobs.begin("vm-0", "modify", wait=60)
+        records.clear()  # a renewal can already fail while the server is being stopped
         with real.outage(restart=restart):
-            records.clear()
             events.clear()
             results = pool.map(begin, [f"vm-{number}" for number in range(calls)])  # one waits
             renew_now(jobs)
