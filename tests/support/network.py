@@ -16,6 +16,15 @@ from contextlib import suppress
 from distjob.testing.sync_adapter import LoopThread
 
 
+async def close_listener(listener: asyncio.Server) -> None:
+    """Close ``listener``. asyncio leaks a connection that it has accepted just before `close`."""
+    for sock in listener.sockets:
+        listener.get_loop().remove_reader(sock.fileno())
+    for _ in range(3):  # such a connection gets its transport, its task, and its task's first step
+        await asyncio.sleep(0)
+    listener.close()
+
+
 class Relay:
     """Forwards connections to one server."""
 
@@ -37,7 +46,7 @@ class Relay:
     def refuse(self) -> None:
         """Refuse new connections. Open ones stay."""
         if self._listener is not None:
-            self._call(self._listener.close)
+            self._network.thread.run(close_listener(self._listener))
 
     def cut(self) -> None:
         """Close the open connections."""

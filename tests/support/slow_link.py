@@ -13,6 +13,7 @@ from typing import Self
 
 from distjob._util import clock
 from distjob.testing.sync_adapter import LoopThread
+from support.network import close_listener
 
 PACKET = 1400
 """The bytes that a connection may send in its turn."""
@@ -42,7 +43,7 @@ class SlowLink:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._thread.call_soon(self._listener.close)
+        self._thread.run(close_listener(self._listener))
         self._thread.close()
 
     async def _serve(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
