@@ -327,6 +327,7 @@ def test_a_label_neither_hides_nor_replaces_the_guest_of_that_name(client, host)
     assert busy(client) == [OTHER]
 
 
+@pytest.mark.second_tier
 def test_libvirt_takes_precedence_over_a_label(client: Client) -> None:
     require_libvirt()
     client.begin_async(TEST_DOMAIN, "backup").detach()
