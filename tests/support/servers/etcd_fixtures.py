@@ -18,10 +18,18 @@ from support.servers.machine import Process, free_port
 from support.servers.node import running
 from support.servers.plan import Plan, prepared, prepared_newer_etcd, required
 
+NO_FSYNC = "--unsafe-no-fsync"
+"""An fsync on a shared disk can outlast a client's timeout. Killing a server loses no write."""
+
 
 def etcd_plan() -> Plan:
     """Return the origin of the etcd servers; skip the test if there is none."""
     return required(prepared("etcd"))
+
+
+def _settings(plan: Plan) -> dict[str, str]:
+    """Return the environment variables for the compose files."""
+    return {"DISTJOB_ETCD_IMAGE": plan.target, "DISTJOB_ETCD_UNSAFE_NO_FSYNC": "true"}
 
 
 def _flags(folder: str, client: str, advertised: str, *extra: str) -> list[str]:
@@ -58,11 +66,11 @@ def etcd_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdNode]:
     with ExitStack() as stack:
         if plan.origin == "docker":
             port = free_port()
-            settings = {"DISTJOB_ETCD_IMAGE": plan.target, "DISTJOB_ETCD_PORT": str(port)}
+            settings = {**_settings(plan), "DISTJOB_ETCD_PORT": str(port)}
             services = stack.enter_context(composed("etcd/compose.yaml", settings))
             node = EtcdNode(services["etcd"], "127.0.0.1", port)
         else:
-            node = _process(plan, tmp_path_factory.mktemp("etcd"), "http", ())
+            node = _process(plan, tmp_path_factory.mktemp("etcd"), "http", (), NO_FSYNC)
             stack.callback(node.kill)
             node.machine.start()
         node.wait_until_ready()
@@ -103,13 +111,14 @@ def _spawning(plan: Plan, folders: pytest.TempPathFactory) -> Iterator[Spawn]:
                     "etcd",
                     *_flags("/var/lib/etcd", client, f"{scheme}://localhost:2379"),
                     "--listen-metrics-urls=http://0.0.0.0:2381",
+                    NO_FSYNC,
                     *(flag.replace("{dir}", "/given") for flag in flags),
                 ]
                 ports = {port: 2379, health: 2381}
                 machine = contained(plan.target, argv, ports, files, data="/var/lib/etcd")
                 node = EtcdNode(stack.enter_context(machine), "127.0.0.1", port, health, scheme)
             else:
-                node = _process(plan, folders.mktemp("etcd"), scheme, files, *flags)
+                node = _process(plan, folders.mktemp("etcd"), scheme, files, NO_FSYNC, *flags)
                 stack.callback(node.kill)
             node.start()
             return node
@@ -140,14 +149,14 @@ def etcd_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdClust
     plan = etcd_plan()
     with ExitStack() as stack:
         if plan.origin == "docker":
-            settings = {"DISTJOB_ETCD_IMAGE": plan.target}
+            settings = _settings(plan)
             compose = composed("etcd/cluster.compose.yaml", settings, net="DISTJOB_ETCD_NET")
             nodes = [
                 EtcdNode(machine, machine.address, 2379)
                 for _, machine in sorted(stack.enter_context(compose).items())
             ]
         else:
-            nodes = _three_processes(plan, tmp_path_factory)
+            nodes = _three_processes(plan, tmp_path_factory, NO_FSYNC)
             for node in nodes:
                 stack.callback(node.kill)
                 node.machine.start()
@@ -156,7 +165,7 @@ def etcd_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdClust
         yield stack.enter_context(running("etcd_cluster", cluster))
 
 
-def _three_processes(plan: Plan, folders: pytest.TempPathFactory) -> list[EtcdNode]:
+def _three_processes(plan: Plan, folders: pytest.TempPathFactory, *flags: str) -> list[EtcdNode]:
     peers = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
     members = ",".join(f"etcd{i}={peer}" for i, peer in enumerate(peers))
     nodes = []
@@ -170,6 +179,7 @@ def _three_processes(plan: Plan, folders: pytest.TempPathFactory) -> list[EtcdNo
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
             f"--initial-cluster={members}",
+            *flags,
         ]
         nodes.append(EtcdNode(Process(plan, argv, folder), "127.0.0.1", port))
     return nodes
