@@ -18,12 +18,14 @@ from distjob.rules.codec import decode, encode
 from distjob.rules.record import JobRecord
 from distjob.rules.tail import log_entry_for
 from distjob.rules.ticket import Owner, Ticket
-from distjob.store import ABSENT
+from distjob.store import ABSENT, Versioned
 from support.state import KEY
 from support.wait import until
 
 # Seconds: a TTL or timeout that no test reaches.
 LONG = 60.0
+# Seconds: the TTL of a session that nothing renews. It is longer than the time limit of a test.
+UNRENEWED_TTL = 600.0
 
 
 def on_stores(*kinds):
@@ -111,9 +113,8 @@ def overfill(store, session, size=5_000):
     # Each ticket is much larger than a real one, so that few appends are needed.
     for number in range(store.guarantees.largest_value // size + 3):
         waiter_ticket = ticket(session, number, api=str(number).ljust(size, "x"))
-        store.append(
-            "vm", log_entry_for(JobRecord(), JobRecord(queue=(waiter_ticket,)), session), session
-        )
+        entry = log_entry_for(JobRecord(), JobRecord(queue=(waiter_ticket,)), session)
+        assert isinstance(store.append("vm", entry, session), Versioned)
     assert len(encode(stored(store))) > store.guarantees.largest_value
 
 
@@ -121,7 +122,7 @@ def overfill(store, session, size=5_000):
 @on_stores("etcd", "zookeeper")
 def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
     lease = clients("holder", ttl=15.0).begin("vm", "modify")
-    session = store.open_session(LONG, "crowd")
+    session = store.open_session(UNRENEWED_TTL, "crowd")
     overfill(store, session)
     before = stored(store).queue
     lease.end()
@@ -137,7 +138,7 @@ def test_end_succeeds_after_appends_have_passed_the_size_limit(store, clients):
 def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool):
     holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
     lease = holder.begin("vm", "modify")
-    session = store.open_session(LONG, "crowd")
+    session = store.open_session(UNRENEWED_TTL, "crowd")
     overfill(store, session)
     with pytest.raises(QueueFull, match=r"no larger record \(at most \d+ bytes\)"):
         other.begin("vm", "modify", wait=LONG)
@@ -154,7 +155,7 @@ def test_a_full_record_refuses_new_waiters_but_not_destroy(store, clients, pool)
 def test_expired_sessions_do_not_keep_a_record_full(store, clients, pool):
     holder, other = clients("holder", ttl=15.0), clients("other", ttl=15.0)
     with holder.begin("vm", "modify"):
-        session = store.open_session(LONG, "crowd")
+        session = store.open_session(UNRENEWED_TTL, "crowd")
         overfill(store, session)
         store.close_session(session)
         waiting = pool.submit(other.begin, "vm", "modify", wait=LONG)
@@ -165,7 +166,7 @@ def test_expired_sessions_do_not_keep_a_record_full(store, clients, pool):
 @on_stores("zookeeper")
 def test_end_succeeds_when_one_request_cannot_delete_all_appended_entries(store, clients):
     lease = clients("holder", ttl=15.0).begin("vm", "modify")
-    session = store.open_session(LONG, "crowd")
+    session = store.open_session(UNRENEWED_TTL, "crowd")
     # 40 entries of 50 kB are about twice ZooKeeper's default limit for one request.
     for number in range(40):
         waiter_ticket = ticket(session, number, api="x" * 50_000)

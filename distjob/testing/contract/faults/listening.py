@@ -88,7 +88,7 @@ class Listening(FaultFixtures):
     ) -> None:
         harness.need("restart")
         store = connect()
-        session = store.open_session(3 * TTL, "me")
+        session = store.open_session(12 * TTL, "me")  # the restart of a container can be slow
         receiving = Receiving(store, session, EVENT_TIMEOUT)
         harness.stop()
         try:
