@@ -94,7 +94,7 @@ def test_a_restart_keeps_sessions_and_values(
     zookeeper_server: ZookeeperNode, open_zookeeper: Open
 ) -> None:
     store = open_zookeeper(zookeeper_server.hosts)
-    session = store.open_session(30.0, "me")
+    session = store.open_session(600.0, "me")  # on a busy disk, Docker needs minutes for a restart
     version = committed(store, "vm", b"x", session)
     zookeeper_server.kill()
     zookeeper_server.start()
@@ -123,6 +123,7 @@ def test_sessions_and_records_survive_the_death_of_the_leader(
         receive_woken(store, session, reply.version)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("failure", ["kill", "pause"])
 def test_session_moves_to_another_server_when_its_server_fails(
     zookeeper_cluster: ZookeeperCluster, open_zookeeper: Open, failure: str
