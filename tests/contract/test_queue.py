@@ -170,9 +170,8 @@ def test_end_succeeds_when_one_request_cannot_delete_all_appended_entries(store,
     # 40 entries of 50 kB are about twice ZooKeeper's default limit for one request.
     for number in range(40):
         waiter_ticket = ticket(session, number, api="x" * 50_000)
-        store.append(
-            "vm", log_entry_for(JobRecord(), JobRecord(queue=(waiter_ticket,)), session), session
-        )
+        entry = log_entry_for(JobRecord(), JobRecord(queue=(waiter_ticket,)), session)
+        assert isinstance(store.append("vm", entry, session), Versioned)
     before = stored(store).queue
     lease.end()
     after = stored(store)

@@ -120,7 +120,7 @@ class Servers(FaultFixtures):
     ) -> None:
         harness.need("small")
         store = connect(harness.small())
-        session = store.open_session(3 * TTL, "me")
+        session = store.open_session(12 * TTL, "me")  # filling a server can be slow
         held = store.commit("vm", ABSENT, b"x", session, (session,))
         assert isinstance(held, Committed)
         error = failed(lambda: fill(store, session))
