@@ -17,7 +17,7 @@ services:
       - --election-timeout=${DISTJOB_ETCD_ELECTION_MS:-1000}
       - --auto-compaction-mode=periodic
       - --auto-compaction-retention=1h
-      - --unsafe-no-fsync=${DISTJOB_ETCD_UNSAFE_NO_FSYNC:-false}  # only for tests
+      - --unsafe-no-fsync=${DISTJOB_ETCD_UNSAFE_NO_FSYNC:-false}  # for tests: a power cut loses writes
     ports:
       - "127.0.0.1:${DISTJOB_ETCD_PORT:-2379}:2379"
     volumes:

@@ -94,7 +94,7 @@ def test_a_restart_keeps_sessions_and_values(
     zookeeper_server: ZookeeperNode, open_zookeeper: Open
 ) -> None:
     store = open_zookeeper(zookeeper_server.hosts)
-    session = store.open_session(600.0, "me")  # on a busy disk, Docker needs minutes for a restart
+    session = store.open_session(600.0, "me")  # a restart can be slow on a busy disk
     version = committed(store, "vm", b"x", session)
     zookeeper_server.kill()
     zookeeper_server.start()
