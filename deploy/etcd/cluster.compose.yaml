@@ -23,7 +23,8 @@ x-node: &node
     ETCD_ELECTION_TIMEOUT: "${DISTJOB_ETCD_ELECTION_MS:-1000}"
     ETCD_AUTO_COMPACTION_MODE: periodic
     ETCD_AUTO_COMPACTION_RETENTION: 1h
-    ETCD_UNSAFE_NO_FSYNC: "${DISTJOB_ETCD_UNSAFE_NO_FSYNC:-false}"  # for tests: a power cut loses writes
+    # Only the tests set this to true, because a power cut would then lose writes.
+    ETCD_UNSAFE_NO_FSYNC: "${DISTJOB_ETCD_UNSAFE_NO_FSYNC:-false}"
   command: ["etcd"]
 
 services:

@@ -17,7 +17,8 @@ services:
       - --election-timeout=${DISTJOB_ETCD_ELECTION_MS:-1000}
       - --auto-compaction-mode=periodic
       - --auto-compaction-retention=1h
-      - --unsafe-no-fsync=${DISTJOB_ETCD_UNSAFE_NO_FSYNC:-false}  # for tests: a power cut loses writes
+      # Only the tests set this to true, because a power cut would then lose writes.
+      - --unsafe-no-fsync=${DISTJOB_ETCD_UNSAFE_NO_FSYNC:-false}
     ports:
       - "127.0.0.1:${DISTJOB_ETCD_PORT:-2379}:2379"
     volumes:
