@@ -54,7 +54,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: serve
-          image: distjob-serve:0.11.0
+          image: distjob-serve:0.12.0
           args: [serve, --tokens, /etc/distjob-tokens/tokens]
           ports:
             - {name: http, containerPort: 8642}

@@ -40,6 +40,7 @@ _RELEASED = frozenset(
         "59b5284d2c240848",
         "77ed8afbdbc8812b",
         "97d834392b5fdd6a",
+        "12da3c230e518753",
         # the service of sync
         "f4add4ac11ab2ed9",
         "64addc0e64dc4aea",

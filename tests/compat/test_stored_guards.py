@@ -6,13 +6,12 @@ import json
 import pickle
 import subprocess
 import sys
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from compat.releases import RELEASES, environment_for
+from compat.releases import LAST_RELEASE, RELEASES, environment_for
 from distjob import Fence, StaleToken
 from support.guards import Guard, granted
 
@@ -57,21 +56,15 @@ print(json.dumps([pickle.dumps(Fence.parse(text)).hex() for text in json.loads(s
 """
 
 
-@pytest.fixture(scope="module")
-def tree_of(tmp_path_factory):
-    @cache
-    def tree_of(version: str) -> Path:
-        [release] = [release for release in RELEASES if release.version == version]
-        if not release.is_in_clone():
-            pytest.skip(f"this clone lacks the commit of {version}")
-        release.check_out(root := tmp_path_factory.mktemp("release"))
-        return root
-
-    return tree_of
+def tree_of(version: str) -> Path:
+    [release] = [release for release in RELEASES if release.version == version]
+    if not release.is_in_clone():
+        pytest.skip(f"this clone lacks the commit of {version}")
+    return release.tree()
 
 
 @pytest.fixture
-def run(tree_of, tmp_path):
+def run(tmp_path):
     """Return a function that runs a program on a release. Its input and output are JSON."""
 
     def run(version: str, program: str, argument: object) -> Any:
@@ -99,17 +92,17 @@ def test_marks_of_either_setting_refuse_stale_holders(run, tmp_path, separate, a
         guard.admit("name", fences[kinds[-1]][1])
 
 
-def test_guard_of_0_10_0_shares_the_file_but_refuses_a_fence_with_a_name(run, tmp_path):
+def test_guard_of_the_last_release_shares_the_file(run, tmp_path):
     with Guard(tmp_path / "marks.db") as guard:
         guard.admit("name", granted(5, "vm", "name"))
-        fences = granted(4, None, ""), granted(9, "vm", "name"), granted(7, None, "")
-        assert run("0.10.0", ADMIT, [*map(str, fences)]) == ["StaleToken", "BadRequest", None]
+        fences = granted(4, "vm", "name"), granted(7, "vm", "name")
+        assert run(LAST_RELEASE.version, ADMIT, [*map(str, fences)]) == ["StaleToken", None]
         with pytest.raises(StaleToken):
             guard.admit("name", granted(6, "vm", "name"))
         guard.admit("name", granted(7, "vm", "name"))
 
 
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0", "0.10.0"])
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0", "0.10.0", "0.11.0"])
 def test_pickled_fences_are_checked(run, tmp_path, version):
     texts = ["sync:sync=4,agent=4,async=04", "sync:sync=5,agent=5,async=5"]
     stale, newest = (pickle.loads(bytes.fromhex(data)) for data in run(version, PICKLE, texts))

@@ -6,17 +6,13 @@ The first line on stderr is the path of the distjob that was imported.
 """
 
 import importlib.util
-import json
 import runpy
 import sys
 
 if __name__ == "__main__":
     tree, module = sys.argv.pop(1), sys.argv.pop(1)
-    sys.path[:0] = [tree, f"{tree}/backends"]
+    sys.path[:0] = [tree, f"{tree}/backends", f"{tree}/tests"]
     for name in ("distjob", "distjob_sqlite", "distjob_redis", "distjob_etcd", "distjob_zookeeper"):
         assert importlib.util.find_spec(name).origin.startswith(tree), name
     print(importlib.import_module("distjob").__file__, file=sys.stderr, flush=True)
-    config = json.loads(sys.argv[1])
-    del config["settings"]["disposable"]  # no release knows this key
-    sys.argv[1] = json.dumps(config)
     runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from compat.releases import LAST_RELEASE, environment_for
+from compat.releases import LAST_RELEASE, WITH_INIT, environment_for
 from support.fixtures.stores import create_namespace, plain_settings_of
 
 
@@ -18,11 +18,10 @@ def release(request):
 
 
 @pytest.fixture(scope="module")
-def old_tree(tmp_path_factory, release):
+def old_tree(release):
     if not release.is_in_clone():
         pytest.skip(f"this checkout lacks commit {release.commit}")
-    release.check_out(root := tmp_path_factory.mktemp("release"))
-    return root
+    return release.tree()
 
 
 @pytest.fixture
@@ -33,7 +32,7 @@ def store():
 @pytest.fixture
 def settings(store, request, quick_folder, fresh_namespace, release):
     settings = plain_settings_of(store, request, quick_folder, fresh_namespace)
-    if release == LAST_RELEASE:  # an earlier one goes first, and creates its own layout
+    if release in WITH_INIT:  # an earlier one goes first, and creates its own layout
         create_namespace(settings)
     return settings | {"history": True}
 

@@ -601,6 +601,40 @@ class Controller:
             }
         )
 
+    def write_failures(self):
+        """Leave jobs of `Service.evacuate` after the failure of their second step."""
+        sys.path.insert(0, str(Path(distjob.__file__).parents[1] / "tests"))
+        from distjob import worker
+        from distjob.rules import codec
+        from distjob.worker import results
+        from support import workers
+
+        client, blocked = self.client, set()
+
+        def work(job, name):
+            if name == "log":
+                blocked.add(job.vm)
+                threading.Event().wait()
+            if (job.vm, name) == ("delegated", "move"):
+                worker.delegate(job, "save", {"guest": None}, name="purge")
+            elif name != "stop":
+                raise worker.JobFailed("the pool is full")
+
+        tickets = {
+            vm: worker.accept(client, vm, "maintenance", name="evacuate")
+            for vm in ("delegated", "decided")
+        }
+        workers.Worker("blocking", self.settings, Service(workers, work).handlers())
+        wait_until(lambda: blocked == tickets.keys())
+
+        self.open_store()
+        stored = {vm: self.store.read(vm) for vm in tickets}
+        steps = {
+            vm: results.decode(codec.decode(vm, one.version, one.value).async_.more)
+            for vm, one in stored.items()
+        }
+        return msgspec.to_builtins({"tickets": tickets, "steps": steps})
+
 
 class Service:
     """Handlers that one release begins, and a later one continues.
@@ -612,7 +646,8 @@ class Service:
         self.workers, self.work = workers, work
 
     def handlers(self):
-        return {name: getattr(self, name) for name in ("nightly", "resize", "reboot", "purge")}
+        names = "nightly", "resize", "reboot", "purge", "evacuate"
+        return {name: getattr(self, name) for name in names}
 
     def step(self, job, name, **options):
         return self.workers.step(job, name, self.work, job, name, **options)
@@ -644,6 +679,13 @@ class Service:
 
     async def purge(self, job):
         await self.workers.do(self.work(job, "purge"))
+
+    async def evacuate(self, job):
+        await self.step(job, "stop")
+        try:
+            await self.step(job, "move")
+        finally:
+            await self.workers.do(self.work(job, "log"))
 
 
 class Machine:

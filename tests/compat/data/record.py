@@ -18,6 +18,7 @@ parts for each store:
     notes          a host's notes of failed starts, and the claims of their guests
     reservations   reservations before, between, in and after their steps
     operations     reservations without the history, in replaced nodes on ZooKeeper
+    failures       the errors of steps: that of delegate, and a handler's own
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from compat.data.support import HISTORY, OldController, identity_of
 from compat.releases import (
     RELEASES,
     WITH_CLEANUPS,
+    WITH_FAILURES,
     WITH_FEATURES,
+    WITH_INIT,
     WITH_MARKERS,
     WITH_OPERATIONS,
     WITH_RESERVATIONS,
@@ -53,6 +56,7 @@ PARTS = {
     "notes": WITH_CLEANUPS,
     "reservations": WITH_RESERVATIONS,
     "operations": WITH_OPERATIONS,
+    "failures": WITH_FAILURES,
 }
 
 
@@ -66,18 +70,19 @@ PARTS = {
     ],
 )
 def test_record(release, part, store, request, tmp_path, fresh_namespace, start):
-    root, guard = tmp_path / "release", tmp_path / "guard.db"
-    root.mkdir()
-    release.check_out(root)
+    root, guard = release.tree(), tmp_path / "guard.db"
     settings = plain_settings_of(store, request, tmp_path, fresh_namespace)
-    if part in ("features", "workers", "named", "steps", "cleanups", "reservations"):
+    if part in ("features", "workers", "named", "steps", "cleanups", "reservations", "failures"):
         settings["history"] = HISTORY
+    options = ["--no-aof"] if release in WITH_INIT else []  # the test server has no such file
+    if release in WITH_INIT:  # the command waits for one TTL
+        identity_of(settings | {"session": {"ttl": 2}}, root, tmp_path, *options)
     controller = OldController(start, root, settings, guard)
     assert controller.call("connect") is None
     written = controller.call(f"write_{part}")
     assert "error" not in written
     controller.kill()
     if part == "features":
-        written["identity"] = identity_of(settings, root, tmp_path)
+        written["identity"] = identity_of(settings, root, tmp_path, *options)
     recording = {**written, "store": dump(settings), "guard": dump_file(guard)}
     write_recording(release.version, store, part, recording)

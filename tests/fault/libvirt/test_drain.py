@@ -248,26 +248,16 @@ def test_drain_of_the_last_release_continues_on_this_library_and_in_this_example
     assert [fleet.starts_on_target(guest) for guest in fleet.guests] == [1] * GUESTS
 
 
-def with_own_failure(text):
-    """Take the changelog's step for a handler whose failed `delegate` may free its host."""
-    step = 'await worker.step(job, "move", worker.delegate, job, "migration out", labels)'
-    converted = f"""try:
-        {step}
-    except JobFailed as error:
-        raise JobFailed(str(error)) from error"""
-    return text.replace(step, converted)
-
-
 @pytest.fixture(
     params=[None, pytest.param(LAST_RELEASE, marks=pytest.mark.third_tier)],
     ids=lambda r: r.version if r else "current",
 )
 def example_folder(request, tmp_path):
-    """Provide the example of the docs, and that of the last release after its upgrade."""
+    """Provide the example of the docs, and that of the last release."""
     if request.param is None:
         return EXAMPLE
     for name, text in request.param.examples()["drain"].items():
-        (tmp_path / name).write_text(with_own_failure(text))
+        (tmp_path / name).write_text(text)
     return tmp_path
 
 
