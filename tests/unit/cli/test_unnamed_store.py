@@ -22,7 +22,6 @@ from distjob.hypervisor import doctor
 from distjob.hypervisor.settings import HostSettings
 from support.cli import invoke
 
-pytestmark = pytest.mark.usefixtures("old_default_files")
 UNNAMED, REFUSAL = "no store is named", "no store is configured"
 ISOLATED = """
 import pathlib, distjob.cli, distjob.hypervisor.settings as host
@@ -113,9 +112,8 @@ def test_connect_refuses_settings_without_a_store(source, remedy, tmp_path):
         await aio.connect(source)
 
     for connect in (lambda: distjob.connect(source), lambda: asyncio.run(on_asyncio())):
-        with pytest.raises(ConfigError, match=f"{UNNAMED}: .*{remedy}") as caught:
+        with pytest.raises(ConfigError, match=f"{UNNAMED}: .*{remedy}"):
             connect()
-        assert "0.10.0" not in str(caught.value)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -132,29 +130,9 @@ def test_error_says_that_the_variable_is_empty(monkeypatch):
         distjob.connect()
 
 
-def hold_in(file):
-    file.parent.mkdir(parents=True)
-    result = invoke("--store", f"sqlite://{file}", "hold", "vm", "--literal", "--reason", "repair")
-    assert result.exit_code == 0
-
-
-@pytest.mark.parametrize("index", range(3))
-def test_error_leads_to_the_jobs_in_an_old_default_file(index, old_default_files):
-    hold_in(old_default_files[index])
-    with pytest.raises(ConfigError, match=UNNAMED) as caught:
-        distjob.connect()
-    path = str(caught.value).partition("set sqlite.path to ")[2]
-    assert path == str(old_default_files[index])
-    with distjob.connect({"sqlite": {"path": path}}) as jobs:
-        assert jobs.try_begin("vm", "modify") is None
-
-
 @pytest.mark.second_tier
 @pytest.mark.parametrize("command", ["doctor --host", "libvirt setup --dry-run --root {root}"])
-def test_host_that_relied_on_the_default_file_is_told(
-    command, old_default_files, tmp_path, monkeypatch
-):
-    hold_in(old := old_default_files[-1])
+def test_host_whose_settings_lack_the_sqlite_file_is_told(command, tmp_path, monkeypatch):
     (config := tmp_path / "distjob.yaml").write_text("backend: sqlite")
     (hooks := tmp_path / "image/etc/libvirt/hooks").mkdir(parents=True)
     (conf := hooks / "distjob.conf").write_text(f"DISTJOB_CONFIG={config}\n")
@@ -162,7 +140,7 @@ def test_host_that_relied_on_the_default_file_is_told(
     monkeypatch.setattr(doctor, "LAUNCHER", conf)
     result = invoke(*command.format(root=tmp_path / "image").split())
     assert result.exit_code == 78, result.output
-    assert f"set sqlite.path to {old}" in result.output
+    assert "add sqlite.path" in result.output
 
 
 @pytest.mark.parametrize(

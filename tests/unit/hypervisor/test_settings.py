@@ -26,7 +26,6 @@ def test_defaults_make_every_check():
         ({"DISTJOB_HOOK_PATIENCE": "ten"}, "must be a number of seconds"),
     ],
 )
-@pytest.mark.usefixtures("old_default_files")
 def test_wrong_variable_is_an_error(variables, error):
     with pytest.raises(ConfigError, match=error):
         HostSettings(variables).store()

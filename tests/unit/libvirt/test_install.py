@@ -197,7 +197,6 @@ def test_call_that_has_succeeded_returns_although_the_end_of_its_job_is_unknown(
         ("sqlit: {}", "sqlit"),
     ],
 )
-@pytest.mark.usefixtures("old_default_files")
 def test_without_a_store_changes_are_refused_and_queries_work(
     env, libvirt, tmp_path, monkeypatch, text, cause
 ):

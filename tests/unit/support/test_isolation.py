@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-import distjob
 from support.plugins import isolation
 from support.plugins.tiers import TESTS
 
@@ -43,12 +42,6 @@ def test_search_for_libvirt_is_refused(used_host_paths):
     with pytest.raises(pytest.fail.Exception, match="must not use this machine's"):
         list(Path("/").glob("usr/lib*/libvirt/connection-driver"))
     assert "/libvirt" in used_host_paths.pop()
-
-
-def test_look_at_the_old_default_files_is_refused(used_host_paths):
-    with pytest.raises(pytest.fail.Exception, match="must not use this machine's"):
-        distjob.connect()
-    assert Path(used_host_paths.pop()).name == "jobs.db"
 
 
 @pytest.mark.third_tier
