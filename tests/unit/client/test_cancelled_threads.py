@@ -167,9 +167,12 @@ def test_deadline_that_ends_the_wait_for_the_first_nested_job_frees_the_vm(phase
     run(scenario)
 
 
-def test_close_orphans_a_job_whose_lease_has_entered_a_second_block():
+@pytest.mark.parametrize("many", [False, True])
+def test_close_orphans_a_job_whose_lease_has_entered_a_second_block(many):
     async def scenario(jobs, other, change):
-        job = await jobs.begin_async("vm", "backup")
+        job = await (
+            jobs.begin_many({"vm": "backup"}) if many else jobs.begin_async("vm", "backup")
+        )
         await cancelled_in_a_child_task(job, change)
         with suppress(LeaseLost):
             async with job:
