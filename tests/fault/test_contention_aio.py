@@ -210,7 +210,7 @@ def test_cancellation_at_any_step_leaves_nothing_behind(
 ) -> None:
     """No record or session remains. ``after`` cancels after each awaited call, not before it."""
 
-    async def work(jobs: AsyncClient) -> None:
+    async def work(jobs: AsyncClient, _locked: list[str]) -> None:
         async with jobs.begin("vm", Job.MODIFY):
             await asyncio.sleep(0)
 

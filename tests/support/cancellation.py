@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from distjob import Left, VMStatus
 from distjob.aio import AsyncClient
 from distjob.store import AsyncStore
 
@@ -49,7 +50,7 @@ class Cancelling:
 
 
 async def cancel_at_each_step(
-    work: Callable[[AsyncClient], Any],
+    work: Callable[[AsyncClient, list[str]], Any],
     other: AsyncClient,
     connect: Callable[[], Awaitable[AsyncStore]],
     *,
@@ -58,11 +59,12 @@ async def cancel_at_each_step(
 ) -> int:
     """Run ``work`` repeatedly, cancelling it at its first await, its second, and so on.
 
-    Stop when a run completes. After each run, check that no job or request remains and that the
-    client still works.
+    Stop when a run completes. After each run, check that only the expected jobs remain, that they
+    are detached, and that the client still works.
 
     Args:
-        work: The coroutine function to cancel. It receives a new client in each run.
+        work: The coroutine function to cancel. In each run it receives a new client, and a list in
+            which it keeps the VMs that a cancellation must leave locked at that point.
         other: A second client, which observes the store.
         connect: Opens the store for each new client.
         after: Whether to cancel after each awaited call instead of before it.
@@ -79,7 +81,8 @@ async def cancel_at_each_step(
             unblock = await blocker() if blocker else None
             store.k, store.after = k, after
             store.count_waits_of(jobs)
-            store.victim = victim = asyncio.create_task(work(jobs))
+            locked: list[str] = []
+            store.victim = victim = asyncio.create_task(work(jobs, locked))
             if unblock:
                 while not victim.done() and not (await other.status("vm")).waiters:
                     await asyncio.sleep(0.001)
@@ -88,18 +91,25 @@ async def cancel_at_each_step(
                 await victim
             except asyncio.CancelledError:
                 cancelled += 1
-            await _wait_until_idle(other)
+            await _wait_until_only_detached(other, locked)
             assert not jobs._state.waiting.by_key
             assert not jobs._state.holdings.by_key
             while jobs._state.locks.locked_keys():  # Housekeeping is still cleaning up.
                 await asyncio.sleep(0.001)
+            for vm in locked:
+                await other.discard(vm)
             lease = await jobs.begin("vm", "modify")
             await lease.end()
     return cancelled
 
 
-async def _wait_until_idle(client: AsyncClient) -> None:
-    """Poll until all VMs are idle. Background cleanup has no event to wait for."""
+async def _wait_until_only_detached(client: AsyncClient, vms: list[str]) -> None:
+    """Poll until ``vms`` have a detached job, and nothing else. The cleanup has no event."""
+
+    def jobs_of(status: VMStatus) -> list[Left | None]:
+        return [job.left for job in (*status.holders, *status.waiters)]
+
+    expected = {vm: [Left.DETACHED] for vm in vms}
     async with asyncio.timeout(20):
-        while await client.list():
+        while {status.vm: jobs_of(status) for status in await client.list()} != expected:
             await asyncio.sleep(0.001)

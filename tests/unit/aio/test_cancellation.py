@@ -186,32 +186,38 @@ def test_callback_that_raises_cancelled_error_does_not_stop_the_client() -> None
     run(steps())
 
 
-async def begin_and_end(jobs: AsyncClient) -> None:
+async def begin_and_end(jobs: AsyncClient, _locked: list[str]) -> None:
     lease = await jobs.begin("vm", Job.MODIFY)
     await lease.end()
 
 
-async def enter_block(jobs: AsyncClient) -> None:
+async def enter_block(jobs: AsyncClient, _locked: list[str]) -> None:
     async with jobs.begin("vm", Job.MODIFY, agent="query"):
         await asyncio.sleep(0)
 
 
-async def run_async_job(jobs: AsyncClient) -> None:
-    async with jobs.begin_async("vm", AsyncJob.SAVE, on_owner_loss="release") as job:
+async def run_async_job(jobs: AsyncClient, locked: list[str]) -> None:
+    async with jobs.begin_async("vm", AsyncJob.SAVE) as job:
+        locked.append("vm")
         await job.set_phase("one")
         async with job.nested():
             pass
         await job.allow(Job.MODIFY)
+        locked.clear()
 
 
-async def request_abort(jobs: AsyncClient) -> None:
-    async with jobs.begin_async("vm", AsyncJob.SAVE, on_owner_loss="release"):
+async def request_abort(jobs: AsyncClient, locked: list[str]) -> None:
+    async with jobs.begin_async("vm", AsyncJob.SAVE):
+        locked.append("vm")
         await jobs.abort("vm")
+        locked.clear()
 
 
-async def enter_begin_many(jobs: AsyncClient) -> None:
+async def enter_begin_many(jobs: AsyncClient, locked: list[str]) -> None:
     async with jobs.begin_many({"z": Job.MODIFY, "vm": Job.MODIFY, "a": AsyncJob.SAVE}):
-        pass
+        locked.append("a")
+        await jobs.status("a")
+        locked.clear()
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
@@ -219,10 +225,10 @@ async def enter_begin_many(jobs: AsyncClient) -> None:
 @pytest.mark.parametrize(
     "work", [begin_and_end, enter_block, run_async_job, request_abort, enter_begin_many]
 )
-def test_cancellation_at_any_await_leaks_nothing(
-    work: Callable[[AsyncClient], Coroutine[Any, Any, None]], blocked: bool, after: bool
+def test_cancellation_at_any_await_keeps_only_the_async_job_of_an_unfinished_block(
+    work: Callable[[AsyncClient, list[str]], Coroutine[Any, Any, None]], blocked: bool, after: bool
 ) -> None:
-    """No ticket, job, session or task remains, and the client still works."""
+    """No other job remains, and no ticket, session or task. The client still works."""
 
     async def steps() -> None:
         server = MemoryServer()
@@ -231,8 +237,6 @@ def test_cancellation_at_any_await_leaks_nothing(
             async def begin_blocker() -> Callable[[], Awaitable[None]]:
                 return (await other.begin("vm", Job.MODIFY)).end
 
-            # This cancels `work` at its first await, its second, and so on. After each run it
-            # asserts that no job or request remains and that the client can begin a job.
             count = await cancel_at_each_step(
                 work,
                 other,
