@@ -23,6 +23,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import product
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -156,6 +157,11 @@ def wait_for_calls(count):
     wait_for(lambda: len(namelocks._this_process().calls) == count, f"{count} calls")
 
 
+def count_descriptors(path):
+    """Return the number of this process's descriptors in the folder of ``path``."""
+    return sum(link.resolve().parent == path.parent for link in Path("/proc/self/fd").iterdir())
+
+
 def link_to(path, kind):
     link = path.with_name("link")
     link.symlink_to(path if kind == "file" else path.parent)
@@ -246,11 +252,22 @@ def test_killed_process_frees_the_vm_although_its_child_lives(path, guard, probe
     check_free(path, guard, probe)
 
 
-def test_ended_block_frees_its_vm_while_another_block_runs(path, guard, probe):
-    with block_in_thread(guard, "third"):
-        with block_in_thread(guard):
-            check_invariant(path, guard, probe)
-        check_free(path, guard, probe)
+def test_each_of_many_blocks_frees_only_its_own_vm(path, guard, probe):
+    """The locks share one descriptor, and are ordered by a hash of the name."""
+    idle = count_descriptors(path)
+    with ExitStack() as stack:
+        blocks = {f"vm-{number}": stack.enter_context(ExitStack()) for number in range(6)}
+        for vm, block in blocks.items():
+            block.enter_context(block_in_thread(guard, vm))
+        assert count_descriptors(path) == idle + 1
+        for ended in list(blocks):
+            blocks.pop(ended).close()
+            assert probe("call", path, "exclusively", ended, 8) == "done"
+            assert call(guard, "exclusively", ended, 7) == "StaleToken"
+            for vm in blocks:
+                assert probe("call", path, "admit", vm, 8) == "BackendUnavailable"
+                assert call(guard, "admit", vm, 8) == "BackendUnavailable"
+    assert count_descriptors(path) == idle
 
 
 def test_block_excludes_other_processes_without_the_locks_of_linux(path, guard, probe, monkeypatch):
@@ -270,6 +287,14 @@ def test_ten_thousand_vms_have_different_locks(guard):
 @pytest.mark.parametrize("place", ["thread", "process"])
 @pytest.mark.parametrize("method", METHODS)
 def test_waiting_call_runs_after_the_block(path, guard, probe, holder, method, place):
+    """The call waits behind another one, which then times out."""
+
+    def start_waiter(*_):
+        waiters.append(pool.submit(call, patient, method, "vm", 8))
+        wait_for_calls(2 if place == "process" else 3)
+        return BackendUnavailable("the wait is over")
+
+    waiters = []
     with Guard(path, wait=LONG) as patient, ThreadPoolExecutor(1) as pool:
         with ExitStack() as block:
             if place == "process":
@@ -277,8 +302,9 @@ def test_waiting_call_runs_after_the_block(path, guard, probe, holder, method, p
                 block.callback(holder, "leave")
             else:
                 block.enter_context(block_in_thread(patient))
-            waiter = pool.submit(call, patient, method, "vm", 8)
-            wait_for_calls(1 if place == "process" else 2)
+            with patch.object(guard._file, "make_error", start_waiter):
+                assert call(guard, "admit", "vm", 8) == "BackendUnavailable"
+            [waiter] = waiters
             check_invariant(path, guard, probe)
             assert not waiter.done()
         assert waiter.result() == "done"
@@ -417,20 +443,6 @@ def test_side_file_gets_the_mode_and_the_owner_of_the_file(path):
 
 
 # -- resources ------------------------------------------------------------------------------------
-
-
-def count_descriptors(path):
-    """Return the number of this process's descriptors in the folder of ``path``."""
-    return sum(link.resolve().parent == path.parent for link in Path("/proc/self/fd").iterdir())
-
-
-def test_blocks_of_many_vms_share_one_descriptor(path, guard):
-    idle = count_descriptors(path)
-    with ExitStack() as blocks:
-        for number in range(20):
-            blocks.enter_context(block_in_thread(guard, f"vm-{number}"))
-        assert count_descriptors(path) == idle + 1
-    assert count_descriptors(path) == idle
 
 
 def test_guard_keeps_no_memory_for_a_vm(guard):
