@@ -40,6 +40,9 @@ from support.wait import until
 BOTH_APIS = pytest.mark.parametrize("open_store", ["memory", "memory+asyncio"], indirect=True)
 TIMEOUT = 60.0
 THREE_JOBS = {"c": Job.MODIFY, "a": Job.MODIFY, "b": Job.MODIFY}
+FORTY_JOBS = THREE_JOBS | {f"b-{number}": Job.MODIFY for number in range(37)}
+"""A call of this size does not look for lost jobs after each begin. The last VM is still "c"."""
+BOTH_SIZES = pytest.mark.parametrize("wanted", [THREE_JOBS, FORTY_JOBS], ids=["3", "40"])
 
 
 def waiting_controllers(client: Any, vm: str) -> list[str]:
@@ -53,11 +56,11 @@ def only_holder(vm: str, client: Any) -> Any:
 
 
 def submit_begin_many(
-    pool: ThreadPoolExecutor, client: Any, other: Any, vm: str, **options: Any
+    pool: ThreadPoolExecutor, client: Any, other: Any, wanted: Any = THREE_JOBS
 ) -> Future[Any]:
-    """Begin ``THREE_JOBS`` in ``pool``, and return when the call waits for ``vm`` or is done."""
-    future = pool.submit(client.begin_many, THREE_JOBS, **options)
-    until(lambda: waiting_controllers(other, vm) or future.done())
+    """Begin the ``wanted`` jobs in ``pool``, and return when the call waits for "c" or is done."""
+    future = pool.submit(client.begin_many, wanted, wait=TIMEOUT)
+    until(lambda: waiting_controllers(other, "c") or future.done())
     return future
 
 
@@ -193,12 +196,12 @@ def test_queued_call_ends_with_a_grant_or_when_the_client_closes(
 ) -> None:
     client, other = clients("me"), clients("other")
     blocker = other.begin("c", Job.MODIFY)
-    future = submit_begin_many(pool, client, other, "c", wait=TIMEOUT)
+    future = submit_begin_many(pool, client, other)
     blocker.end()
     leases = future.result(TIMEOUT)
     leases.end()
     blocker = other.begin("c", Job.MODIFY)
-    future = submit_begin_many(pool, client, other, "c", wait=TIMEOUT)
+    future = submit_begin_many(pool, client, other)
     client.close()
     with pytest.raises(ClientClosed):
         future.result(TIMEOUT)
@@ -210,21 +213,22 @@ def test_queued_call_ends_with_a_grant_or_when_the_client_closes(
 
 
 @BOTH_APIS
+@BOTH_SIZES
 def test_job_evicted_during_the_call_is_acquired_again(
-    clients: Any, pool: ThreadPoolExecutor
+    clients: Any, pool: ThreadPoolExecutor, wanted: Any
 ) -> None:
     events: list[Event] = []
     client, other = clients("me", hooks=[events.append]), clients("other")
     blocker = other.begin("c", Job.MODIFY)
-    future = submit_begin_many(pool, client, other, "c", wait=TIMEOUT)
+    future = submit_begin_many(pool, client, other, wanted)
     first = {vm: only_holder(vm, other) for vm in "ab"}
     other.evict("a", [first["a"].ticket])
     until(lambda: any(isinstance(event, Lost) and event.vm == "a" for event in events))
     blocker.end()
     with future.result(TIMEOUT) as leases:
         leases.check()
-        assert {vm: only_holder(vm, other).token for vm in "abc"} == {
-            vm: leases[vm].token for vm in "abc"
+        assert {vm: only_holder(vm, other).token for vm in wanted} == {
+            vm: leases[vm].token for vm in wanted
         }
         assert leases["a"].token > first["a"].token
         assert leases["b"].token > first["b"].token  # VMs later in the order were released too.
@@ -253,12 +257,13 @@ def test_session_loss_before_the_deadline_acquires_all_jobs_again() -> None:
     assert hook.times == 0
 
 
-def test_session_loss_after_the_deadline_raises_lease_lost() -> None:
+@BOTH_SIZES
+def test_session_loss_after_the_deadline_raises_lease_lost(wanted: Any) -> None:
     server = MemoryServer()
     with Client(MemoryStore(server), hooks=[hook := _SessionLossHook(1)]) as jobs:
         hook.client = jobs
         with pytest.raises(LeaseLost, match=r"VM 'a'.*by the test") as caught:
-            jobs.begin_many(THREE_JOBS, wait=0)
+            jobs.begin_many(wanted, wait=0)
         assert (caught.value.vm, caught.value.job) == ("a", "modify")
 
 
