@@ -9,10 +9,11 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from distjob import LeaseLost
+from distjob import BackendUnavailable, LeaseLost
 from distjob.aio import AsyncClient, connect
 from distjob.backend.tasks import Tasks
 from distjob.testing.memory import AsyncMemoryStore, MemoryServer
+from support.store_requests import fail_once
 from support.wait import until_async
 from tools.replay import EVENT_TIMEOUT
 
@@ -119,13 +120,39 @@ def test_job_stays_until_the_thread_of_a_cancelled_wait_returns(block, cancel, c
     run(scenario)
 
 
+@pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
+def test_all_enclosing_jobs_stay_until_the_last_of_several_threads_has_failed(block):
+    def fail(change):
+        change()
+        raise OSError
+
+    async def scenario(jobs, other, change):
+        changes = [Change(), Change(), Change(), change]
+        async with jobs.begin("outer", "modify") as outer, block(jobs):
+            held = await holders(other)
+            async with other.begin("neighbor", "modify"):  # its exit ends only its own tracking
+                pass
+            calls = [asyncio.create_task(asyncio.to_thread(fail, each)) for each in changes]
+            await until_async(lambda: all(each.started.is_set() for each in changes))
+            for call in calls:
+                call.cancel()
+        while changes:
+            assert await holders(other) == held
+            changes.pop(0).finish.set()
+            await until_async(lambda: len(outer._threads.running) == len(changes))
+        await until_holders(other, [])
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("cancel", [cancelled_from_outside, timed_out_inside])
-def test_async_job_is_detached_after_the_thread_of_its_first_change(cancel):
+def test_async_job_is_detached_after_the_thread_of_its_first_change(cancel, monkeypatch):
     """That change was not refused, and its commit has not run."""
 
     async def scenario(jobs, other, change):
         await cancel(nested(jobs), change)
         assert await other.orphans() == []
+        fail_once(monkeypatch, jobs._store, "commit", BackendUnavailable("down", unanswered=True))
         change.finish.set()
         await until_holders(other, [("async backup", "detached")])
 
