@@ -171,6 +171,14 @@ def test_damaged_records_do_not_delay_the_report_of_an_eviction(store, a, b):
     assert not a.state.holdings.needs_read
 
 
+def test_eviction_is_noticed_while_another_job_of_the_vm_is_being_ended(a, b):
+    backup, query = a.begin(BACKUP), a.begin(replace(MODIFY, job=Job.QUERY))
+    a.start(lease.end, backup).before(Commit)
+    b.evict()
+    a.catch_up()
+    assert not a.holds(query)
+
+
 def test_read_from_before_a_grant_does_not_lose_the_job(a):
     a.begin(BACKUP)
     dispatch(a.state, Missed())

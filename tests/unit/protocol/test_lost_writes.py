@@ -18,6 +18,7 @@ from distjob.protocol.effects import (
     Read,
     Spawn,
 )
+from distjob.protocol.fanout import WORKERS
 from distjob.protocol.idle import wait_idle
 from distjob.protocol.update import no_edit, read_record
 from distjob.rules.jobs import Job
@@ -77,14 +78,15 @@ def test_confirmation_notices_a_lost_grant_before_the_next_renewal(store, a, b):
 
 @pytest.mark.parametrize("cached", [True, False])
 def test_renewal_reports_only_the_jobs_that_a_failover_has_lost(store, a, cached):
-    kept = a.begin(vm="other")
+    vms = [f"vm-{number}" for number in range(2 * WORKERS)]
+    kept = [a.begin(BACKUP, vm) for vm in vms]
     store.replicate()
-    lost = a.begin()
+    lost = [a.begin(replace(MODIFY, job=Job.QUERY), vm) for vm in (*vms, "idle")]
     store.fail_over()
     if not cached:
         a.state.cache.clear()
     a.renew()
-    assert (a.holds(kept), a.holds(lost)) == (True, False)
+    assert list(filter(a.holds, kept + lost)) == kept
 
 
 def test_deadline_is_extended_only_after_all_jobs_were_read(store, a):
