@@ -163,6 +163,7 @@ def test_each_member_gets_its_own_reply(
 
 
 @pytest.mark.parametrize("value", [b"new", None])
+@pytest.mark.second_tier
 def test_only_one_of_two_commits_of_a_vm_succeeds(batch: Batch, value: bytes | None) -> None:
     """In one group, etcd would compare the version of both before it applies either."""
     [version] = versions([batch.store.commit("vm", ABSENT, b"old", batch.author, ())])
@@ -183,6 +184,7 @@ def test_large_commits_and_those_that_write_a_session_key_go_alone(batch: Batch)
     assert len(set(others)) == len(others)
 
 
+@pytest.mark.second_tier
 def test_lost_reply_leaves_the_outcome_of_every_member_unknown(
     batch: Batch, connect: Connect
 ) -> None:
@@ -215,6 +217,7 @@ def test_late_group_is_applied_only_without_settle(
     assert [vm for vm, _ in batch.store.scan()] == ([] if settled else VMS)
 
 
+@pytest.mark.second_tier
 def test_settle_covers_commits_that_wait_for_their_group(batch: Batch, connect: Connect) -> None:
     """The store learns the new settle number while the commits wait, as from its own `settle`."""
     for vm in VMS:

@@ -17,7 +17,9 @@ import pytest
 from distjob._util import clock, deadline
 from distjob.backend.connection import StoreError
 from distjob.backend.runtime import run_sync
+from distjob.store import ABSENT, Woken
 from distjob_redis.client import batching, blocking
+from support.aio import settle
 from support.backends.redis import connection_of
 from support.wait import until
 
@@ -29,7 +31,7 @@ class Link:
     """Sends commands on the connections of a store, and decides when the slow one is answered."""
 
     def __init__(self, store, proxy, admin, key):
-        self.server = connection_of(store).router
+        self.store, self.server = store, connection_of(store).router
         self._proxy, self._admin, self._key = proxy, admin, key
         self.run = store._thread.run if hasattr(store, "_thread") else run_sync
         self.slow_commands = [("BLPOP", key, 0), ("ECHO", "also late")]
@@ -48,6 +50,16 @@ class Link:
     def miss_deadline(self):
         with pytest.raises(StoreError, match="no reply"):
             self.send(self.slow_commands, 0.0)
+
+    def pass_timeout(self):
+        """Advance the clock of the store's event loop, and let the timers that are due run."""
+
+        async def advance():
+            loop = asyncio.get_running_loop()
+            loop.time = lambda time=loop.time: time() + 2 * self.server.timeout
+            await settle()
+
+        self.run(advance())
 
     def answer_late(self):
         until(lambda: self.has_sent(b"BLPOP"))
@@ -100,6 +112,23 @@ def test_connection_is_used_again_once_all_its_late_replies_are_read(link):
 def test_reply_after_the_stores_timeout_answers_no_other_command(link):
     with patch.object(link.server, "timeout", 0.001), joining_workers():
         link.miss_deadline()
+    link.check_next_command()
+
+
+@on_asyncio
+def test_timeout_ends_a_connection_only_while_a_reply_is_due(link, connect, pool):
+    other, session = connect(), link.store.open_session(60, "me")
+    before = link.send([("CLIENT", "ID")])
+    link.store.receive(session, 0)
+    link.pass_timeout()
+    assert link.send([("CLIENT", "ID")]) == before
+    other.commit("vm", ABSENT, b"value", other.open_session(60, "other"), [session])
+    assert [type(event) for event in link.store.receive(session, 60)] == [Woken]
+
+    late = pool.submit(link.send, link.slow_commands)
+    until(lambda: link.has_sent(b"BLPOP"))
+    link.pass_timeout()
+    assert "no reply" in str(late.exception())
     link.check_next_command()
 
 

@@ -292,11 +292,14 @@ def test_a_restart_from_a_snapshot_older_than_all_sessions_pauses_grants(client,
     assert client(server.url).try_begin("vm", Job.MODIFY) is None
 
 
-def test_an_earlier_client_starts_the_pause_after_a_wipe(store, server):
+@pytest.mark.parametrize("ttl", [LONG_TTL, LONG_TTL / 5], ids=["own TTL", "another's TTL"])
+def test_an_earlier_client_starts_the_pause_after_a_wipe(store, server, ttl):
     """A new client cannot detect the wipe, even if it connects first."""
     section = RedisSettings(url=server.url)
+    if ttl < LONG_TTL:
+        store(section).open_session(LONG_TTL, "silent")
     earlier = store(section)
-    old = earlier.open_session(LONG_TTL, "earlier")
+    old = earlier.open_session(ttl, "earlier")
     server.ask("FLUSHALL")
     newcomer = store(section)
     new = newcomer.open_session(LONG_TTL / 10, "newcomer")

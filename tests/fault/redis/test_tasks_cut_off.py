@@ -111,19 +111,6 @@ def test_tcp_timeout_is_not_taken_for_a_nil_reply(proxy: Proxy, fresh_namespace:
     run_on_loop(test)
 
 
-def test_connection_stays_open_while_it_is_idle_for_longer_than_the_timeout(
-    redis_server: RedisServer, fresh_namespace: str
-) -> None:
-    async def test() -> None:
-        async with async_store(redis_server.port, fresh_namespace, timeout=1.0) as store:
-            (server,) = await connection_of(store).router.servers()
-            before = await server.send([("CLIENT", "ID")], is_write=False)
-            await asyncio.sleep(1.5)
-            assert await server.send([("CLIENT", "ID")], is_write=False) == before
-
-    run_on_loop(test)
-
-
 class _FlakyProvider(CredentialProvider):
     """A provider of credentials that may fail, or hang."""
 

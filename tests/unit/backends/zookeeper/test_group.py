@@ -11,8 +11,10 @@ import pytest
 from distjob.backend.connection import StoreError
 from distjob_zookeeper.group import Author, Groups
 
+AUTHOR = Author("session", 1)
 
-def send_two(request):
+
+def send_two(request, second_author=AUTHOR):
     """Send two commits in a group, and return what each member gets.
 
     ``request`` stands for the server. It gets a function that sends the multi.
@@ -23,11 +25,20 @@ def send_two(request):
             return await request(lambda: multi(Mock()))
 
         groups = Groups(SimpleNamespace(request=send, timeout=60.0, where="here:1"))
-        commits = [Mock(path=path, wake=(), size=1) for path in ("a", "b")]
-        members = [groups.send(commit, Author("session", 1)) for commit in commits]
+        authors = {"a": AUTHOR, "b": second_author}
+        members = [groups.send(Mock(path=vm, wake=(), size=1), authors[vm]) for vm in authors]
         return await asyncio.gather(*members, return_exceptions=True)
 
     return [getattr(result, "applied", result) for result in asyncio.run(main())]
+
+
+@pytest.mark.parametrize("second", [AUTHOR, Author("other", 1), Author("session", 2)])
+def test_commits_share_a_group_only_if_one_check_covers_their_authors(second):
+    async def accept(_send):
+        return [[object()]]
+
+    first_reply, second_reply = send_two(accept, second)
+    assert (first_reply is second_reply) == (second == AUTHOR)
 
 
 @pytest.mark.parametrize(("applied", "result"), [("unknown", "unknown"), ("no", None)])
