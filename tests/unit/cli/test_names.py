@@ -270,6 +270,8 @@ def test_an_unreachable_libvirt_refuses_a_hold(client, tmp_path, monkeypatch) ->
     assert "cannot ask libvirt for a guest named 'test'" in invoke("status", "test").stderr
     result = invoke("hold", "test", "--reason", "new disk")
     assert (result.exit_code, "--literal" in result.stderr, busy(client)) == (75, True, [])
+    with client.begin(OTHER, "query", labels={"name": "test"}):  # a label does not replace libvirt
+        assert "--literal" in invoke("hold", "test", "--wait", "0", "--reason", "x").stderr
 
 
 @pytest.mark.parametrize("command", ["retry", "discard", "abort", "evict --all --yes"])

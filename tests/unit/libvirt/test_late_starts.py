@@ -127,6 +127,8 @@ def test_nothing_starts_during_a_shutdown(settings, repeat, monkeypatch):
 def test_start_waits_for_a_change_but_not_for_a_query(env, repeat):
     with env.jobs.begin(env.vm, "modify"):
         assert repeat() == "pending"
+    with env.jobs.begin_async(env.vm, "maintenance"), env.jobs.begin(env.vm, "query"):
+        assert repeat() == "pending"
     with env.jobs.begin(env.vm, "query"):
         assert repeat() == "running"
 

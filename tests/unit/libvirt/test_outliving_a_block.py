@@ -70,6 +70,7 @@ def test_block_keeps_its_job_during_the_call_of_another_thread_or_task(env, api,
             with env.dom.job("modify"):
                 pool.submit(copy_context().run, env.dom.suspend)
                 assert started.wait(30)
+                env.dom.info()  # a second call, which returns first
         finally:
             left.set()
 
@@ -79,6 +80,7 @@ def test_block_keeps_its_job_during_the_call_of_another_thread_or_task(env, api,
                 async with dom.job("modify"):
                     task = asyncio.create_task(dom.suspend())
                     assert await asyncio.to_thread(started.wait, 30)
+                    await dom.info()
             finally:
                 left.set()
                 await task

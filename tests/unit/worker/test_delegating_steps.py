@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from distjob import JobFailed, worker
+from distjob import JobFailed, LeaseLost, worker
 from distjob.worker import parts, protocol, stop
 from support.store_requests import raises
 from support.wait import until
@@ -289,6 +289,20 @@ def test_time_limit_is_suspended_until_the_last_concurrent_call_has_ended(jobs, 
     until(lambda: limits)
     finish(jobs, "b")
     assert (end()[0], limits) == ("done", [False, True])
+
+
+def test_wait_does_not_revive_a_job_that_has_reached_its_time_limit(jobs, start):
+    async def drain(job):
+        job._attempt._deadline = job._held.hold_until = job._runner.state.clock.monotonic()
+        try:
+            await delegate(job, "a")
+        except LeaseLost:
+            is_refused.set()
+
+    is_refused = threading.Event()
+    start({"drain": drain}, hold=3600)
+    until(lambda: is_refused.is_set() or jobs.status("a").long)
+    assert jobs.status("a").idle
 
 
 @pytest.mark.parametrize("wait", ["delegate", "add_limits"])

@@ -567,11 +567,17 @@ def test_failed_delegation_after_a_finished_step_keeps_the_vm(case, is_in_step, 
 
 @on_maintenance
 @pytest.mark.parametrize(("phase", "state"), [("stopped", "given up"), ("", "failed")])
-def test_failed_delegation_after_a_phase_keeps_the_vm(case, phase, state):
+@pytest.mark.parametrize("is_in_group", [False, True])
+def test_failed_delegation_after_a_phase_keeps_the_vm(case, phase, state, is_in_group):
     async def handler(job):
         if phase:
             await do(job.set_phase(phase))
-        await do(delegate_a_backup(job))
+        try:
+            await do(delegate_a_backup(job))
+        except JobFailed as error:
+            if is_in_group:
+                raise ExceptionGroup("tasks", [JobFailed("of another task"), error]) from None
+            raise
 
     outcome, reason = case.run(handler, backup=failing_backup)
     assert outcome == state

@@ -258,8 +258,10 @@ def test_stop_waits_for_a_handler_that_it_cannot_interrupt(jobs, start, monkeypa
 
     tasks = []
     worker.accept(jobs, "vm", "backup")
-    with start({"backup": copy if place == "handler" else leave_a_step}):
+    worker.accept(jobs, "stops at once", "save")
+    with start({"backup": copy if place == "handler" else leave_a_step, "save": until_aborted}):
         assert started.wait(WAIT)
+        until(lambda: "stops at once" in running(jobs))
     events.append("stopped")
     assert events == ["copied", "stopped"]
 
