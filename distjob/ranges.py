@@ -20,7 +20,7 @@ The rules of `distjob.store` apply here too, and also these:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Protocol
 
@@ -35,16 +35,15 @@ class Stage(IntEnum):
     """Where a namespace keeps its placements and histories. Each shard has its own stage.
 
     The stage only rises. It can fall only with a loss of data that also ends all sessions. A client
-    works only at the last stage; `distjob.migrations` leads there. An *older controller* is a
-    client that knows only the first stage.
+    works only at the last stage; `distjob.migrations` leads there.
     """
 
     RESERVED_NAMES = 0
-    """Among the VMs. Older controllers can use the namespace."""
+    """Among the VMs."""
     MOVING = 1
-    """In either place, because ``distjob migrate`` has begun. Older controllers are locked out."""
+    """In either place, because ``distjob migrate`` has begun."""
     RANGES = 2
-    """In ranges. Older controllers are locked out. A new namespace begins at this stage."""
+    """In ranges. A new namespace begins at this stage."""
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -95,23 +94,11 @@ class Ranges(Protocol):
     def read_stage(self) -> Stage:
         """Read the stage from the server, in constant time. The result is never cached."""
 
-    def older_controllers(self) -> Collection[str]:
-        """Return the owners of the live sessions that older controllers have opened."""
-
-    def advance_stage(self, stage: Stage) -> Collection[str]:
+    def advance_stage(self, stage: Stage) -> None:
         """Raise the stage by one step to ``stage``. Do nothing if it is there or higher already.
 
         The change is as durable as a `Marked.replicated` commit, and the call is safe to repeat
-        after any error. Clients that know ranges keep their sessions, jobs and connections.
-
-        From the moment at which `read_stage` can return a stage above `Stage.RESERVED_NAMES`, older
-        controllers are *locked out*: they are refused when they connect, and one that is
-        already connected can never again commit under a reserved name, whenever it has opened its
-        session or tries to open one.
-
-        Returns:
-            An empty collection on success. If the stage is `Stage.RESERVED_NAMES` and there are
-            `older_controllers`, their names; the stage is then unchanged.
+        after any error. Clients keep their sessions, jobs and connections.
 
         Raises:
             BackendUnavailable: The call would skip a stage. A store that can lose writes also
@@ -123,7 +110,7 @@ class Ranges(Protocol):
 class AsyncRanges(Protocol):
     """The asyncio form of `Ranges`, for an `AsyncStore` and for a backend's connection.
 
-    A subclass inherits the three methods for stages. Override them if a release of the backend has
+    A subclass inherits the two methods for stages. Override them if a release of the backend has
     ever run without `Guarantees.ranges`, because its placements and histories must be migrated.
     """
 
@@ -138,8 +125,5 @@ class AsyncRanges(Protocol):
     async def read_stage(self) -> Stage:
         return Stage.RANGES
 
-    async def older_controllers(self) -> Collection[str]:
-        return ()
-
-    async def advance_stage(self, stage: Stage) -> Collection[str]:  # noqa: ARG002
-        return ()
+    async def advance_stage(self, stage: Stage) -> None:
+        """Do nothing, because every namespace is at the last stage."""

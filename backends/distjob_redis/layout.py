@@ -21,7 +21,7 @@ The fields of a session:
 
 - *number* is the settle number. Settling increases it, and commits with an older one are rejected.
 - *secret* authenticates the session's wake-ups, because publishing needs no access to any key.
-  It is hexadecimal. It starts with a capital "F", which shows that its client knows ranges.
+  It is hexadecimal. It starts with a capital "F", without which distjob 0.11.0 raises no stage.
 - *ttl*, in milliseconds, lets others detect a session that the server's clock keeps alive too long.
 
 A VM's key and a member of the sorted set are deleted with their value. The epoch drops a TTL that

@@ -1,4 +1,4 @@
--- Write a shard's format and lock out the clients of layout 2, atomically; see migration.py.
+-- Write a shard's format and mark its version counter with the stage, atomically; see migration.py.
 --
 --   KEYS  the format, the version counter, the ranges
 --   ARGV  1: the format to write if there is none. Existing data decides on its stage.

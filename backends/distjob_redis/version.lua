@@ -4,7 +4,7 @@
 --
 -- The clock (microseconds since 1970) keeps versions increasing after the counter is lost. The
 -- counter keeps them increasing after the clock is set back. Lua numbers are exact only below 2^53,
--- so a larger counter is rejected. A leading "v" locks out layout 2; see migration.py.
+-- so a larger counter is rejected. Each leading "v" is a step of the stage; see migration.py.
 local function next_version(key)
   local now = microseconds()
   local lock, last = '', redis.call('GET', key)

@@ -21,7 +21,6 @@ from distjob.backend.connection import StoreError
 from distjob.errors import ConfigError
 from distjob_sqlite.clocks import ForeignSessions
 from distjob_sqlite.faults import corruption_error, translate_fault
-from distjob_sqlite.migration import REQUIRE_RANGES, migrating
 from distjob_sqlite.ranges import SCHEMA, SHARED_SCHEMA, TABLES
 
 # WITHOUT ROWID: each row is written to only one b-tree. VM names are BLOBs, because they may
@@ -52,7 +51,6 @@ _LAYOUT = (
         version INTEGER NOT NULL CHECK (typeof(version) = 'integer'),
         PRIMARY KEY (session, vm)) WITHOUT ROWID""",
     f"INSERT INTO meta VALUES (1, {SCHEMA}, 0)",  # noqa: S608  a constant
-    REQUIRE_RANGES,
 )
 
 
@@ -113,10 +111,9 @@ class Database(SqliteFile):
                 "all controllers of a host must run versions of distjob with the same layout"
             )
             raise StoreError(detail, permanent=True)
-        with migrating(self.path, conn):
-            for table in (ForeignSessions.table, *TABLES):  # an existing file can lack them
-                conn.execute(table)
-            self.check_identity(conn)
+        for table in (ForeignSessions.table, *TABLES):  # an existing file can lack them
+            conn.execute(table)
+        self.check_identity(conn)
 
     def make_error(self, fault: FileFault, detail: str, *, unanswered: bool = False) -> Exception:
         connecting = not self.open_count

@@ -11,7 +11,7 @@ from distjob.ranges import Stage
 SHARED_SCHEMA, SCHEMA = 1, 2
 """The layout version of a file in which no namespace has ranges, and of any other."""
 SESSION_SUFFIX = "-r"
-"""Ends the id of every session of a client that knows ranges."""
+"""Ends the id of every session. An existing file can have a trigger that requires it."""
 
 # With a rowid, because a history is too large for a row of a WITHOUT ROWID table.
 TABLES = (

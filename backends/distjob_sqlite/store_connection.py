@@ -365,25 +365,11 @@ class SqliteStoreConnection:
             raise corruption_error(self.database.path, "the table meta is empty")
         return Stage(rows[0][0])
 
-    async def older_controllers(self) -> Collection[str]:
-        def query() -> Collection[str]:
-            return self._purge_and_write(lambda conn, _: migration.older_controllers(conn))
+    async def advance_stage(self, stage: Stage) -> None:
+        def advance(conn: sqlite3.Connection) -> None:
+            migration.advance(conn, self._namespace, stage)
 
-        return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
-
-    async def _neighbors_need_migration(self) -> bool:
-        def query() -> bool:
-            return self.database.write(migration.file_needs_migration)
-
-        return await self._runtime.run_blocking(query, lane=_VALUES_LANE)
-
-    async def advance_stage(self, stage: Stage) -> Collection[str]:
-        def advance() -> Collection[str]:
-            return self._purge_and_write(
-                lambda conn, _: migration.advance(conn, self._namespace, stage)
-            )
-
-        return await self._runtime.run_blocking(advance, lane=_VALUES_LANE)
+        await self._runtime.run_blocking(lambda: self.database.write(advance), lane=_VALUES_LANE)
 
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of a SELECT whose first parameter is the namespace."""

@@ -145,24 +145,14 @@ def records_to_migrate(name: str, section: Any, namespace: str) -> int | None:
     """Return the number of records that connecting would migrate; None if it would not migrate.
 
     Raises:
-        BackendUnavailable: A session still uses the unconverted layout, or the store is down.
+        BackendUnavailable: The store is down.
         ConfigError: The settings are wrong.
     """
-    backend, runtime = backends.find(name), Threads()
-
-    async def count() -> int | None:
-        find_pending = backend.pending_migration
-        pending = await find_pending(section, namespace, runtime) if find_pending else None
-        if pending is None:
-            return None
-        pending.check()
-        return pending.records
-
-    try:
-        with _explain_missing_library(name, backend):
-            return run_sync(translate_errors(count(), connecting=True))
-    finally:
-        runtime.close()
+    backend = backends.find(name)
+    if not (count := backend.pending_migration):
+        return None
+    with _explain_missing_library(name, backend), closing(Threads()) as runtime:
+        return run_sync(translate_errors(count(section, namespace, runtime), connecting=True))
 
 
 def check_persistence(name: str, section: Any, namespace: str) -> None:

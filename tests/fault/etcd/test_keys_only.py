@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from distjob.errors import BackendUnavailable
 from distjob.store import Store
 from support.servers import EtcdNode
 
@@ -46,18 +45,3 @@ def test_remaining_time_of_a_session_is_its_ttl(open_relayed: Callable[[], Store
     store = open_relayed()
     session = store.open_session(TTL, "me")
     assert store.remaining([session]) == {session: TTL}
-
-
-def test_session_of_0_1_0_is_recognized_if_the_format_key_is_missing(
-    open_relayed: Callable[[], Store], etcd_server: EtcdNode, fresh_namespace: str
-) -> None:
-    """Such a session's id starts with its lease. Overlooking it would allow a double grant."""
-    lease = etcd_server.cli("lease", "grant", "600").split()[1]
-    # A session key as distjob 0.1.0 wrote it.
-    key = f"distjob/{fresh_namespace}/session/{lease:0>16}.0123456789abcdef.600000"
-    etcd_server.cli("put", f"--lease={lease}", key, "")
-    try:
-        with pytest.raises(BackendUnavailable, match=r"0\.1\.0"):
-            open_relayed()
-    finally:
-        etcd_server.cli("lease", "revoke", lease)

@@ -1,4 +1,4 @@
-"""``distjob migrate`` on two real daemons, one of which has the hook and the code of 0.3.0."""
+"""``distjob migrate`` on two real daemons, one of which has a guest that 0.3.0 has claimed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ RELEASE = WITH_FEATURES[0]
 
 
 class Interrupted(Exception):
-    """Stops a migration after it has locked out older releases."""
+    """Stops a migration after its first step."""
 
 
 def interrupt(_done: int, _total: int) -> None:
@@ -55,29 +55,19 @@ def test_no_second_copy_starts_before_during_or_after_the_migration(
 ) -> None:
     new, old = hooked_hosts
     (config := tmp_path / "distjob.yaml").write_text(json.dumps(store))
-    of_new, of_old = guest_xml("web-1"), guest_xml("web-2")
-    on_new, copy_on_old = new.conn.defineXML(of_new), old.conn.defineXML(of_new)
-    on_old, copy_on_new = old.conn.defineXML(of_old), new.conn.defineXML(of_old)
-
+    xml = guest_xml("web-1")
+    guest, copy = old.conn.defineXML(xml), new.conn.defineXML(xml)
     with old.running(RELEASE):
-        on_old.create()  # first, so that 0.3.0 creates the namespace
-        for guest in (on_new, copy_on_new):
-            assert "run 'distjob migrate'" in refusal(guest)
+        guest.create()  # first, so that 0.3.0 creates the namespace
+    assert "run 'distjob migrate'" in refusal(copy)
 
-        with open_shards(load(store)) as shards, pytest.raises(Interrupted):
-            migrate(shards, interrupt)
-        assert "a migration is unfinished" in invoke("doctor", "--config", config).stdout
-        assert "run 'distjob migrate'" in refusal(copy_on_new)
-        assert "has format" in refusal(copy_on_old)
+    with open_shards(load(store)) as shards, pytest.raises(Interrupted):
+        migrate(shards, interrupt)
+    assert "a migration is unfinished" in invoke("doctor", "--config", config).stdout
+    assert "run 'distjob migrate'" in refusal(copy)
 
-        result = invoke("migrate", "--config", config)
-        assert (result.exit_code, "migrated 1 placements" in result.stdout) == (0, True)
-        on_new.create()
-        assert f"is on host {old.name!r}" in refusal(copy_on_new)
-        assert "has format" in refusal(copy_on_old)
-        assert (on_new.isActive(), on_old.isActive()) == (1, 1)
-        on_old.destroy()  # the old hook can no longer release its claim
-
-    assert f"is on host {new.name!r}" in refusal(copy_on_old)
-    assert old.sync().stdout == f"released 'web-2' ({on_old.UUIDString()})\n"
-    copy_on_new.create()
+    result = invoke("migrate", "--config", config)
+    assert (result.exit_code, "migrated 1 placements" in result.stdout) == (0, True)
+    assert f"is on host {old.name!r}" in refusal(copy)
+    guest.destroy()
+    copy.create()

@@ -75,9 +75,8 @@ def check_ranges_and_stages(store: Store) -> None:
     stored = {name: put(ranged, "r", name, b"x" * 30_000, session) for name in "abcdefgh"}
     assert dict(list_all(ranged, "r", limit=5)) == stored
     assert ranged.read_stage() is Stage.RESERVED_NAMES
-    assert not ranged.older_controllers()
     for stage in (Stage.MOVING, Stage.RANGES):
-        assert not ranged.advance_stage(stage)
+        ranged.advance_stage(stage)
         assert ranged.read_stage() is stage
 
 

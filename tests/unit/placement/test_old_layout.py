@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -88,20 +88,33 @@ def test_claim_just_before_the_first_step_prevents_the_second(server, monkeypatc
     assert server.stage is Stage.MOVING
 
 
-@pytest.mark.parametrize(
-    ("method", "replacement", "cause"),
-    [
-        ("advance_stage", lambda _: ["old host-a 7"], "in use by 'old host-a 7'"),
-        ("scan", raises(BackendUnavailable("timed out")), "timed out"),
-    ],
-)
-def test_failed_conversion_is_no_outage(server, monkeypatch, method, replacement, cause):
+def test_failed_conversion_is_no_outage(server, monkeypatch):
     monkeypatch.setattr(retry, "RETRY_PERIOD", 0.0)
     server.stage, store = Stage.RESERVED_NAMES, MemoryStore(server)
-    monkeypatch.setattr(store, method, replacement)
+    monkeypatch.setattr(store, "scan", raises(BackendUnavailable("timed out")))
     with refused() as caught:
         Client(store)
-    assert cause in str(caught.value)
+    assert "timed out" in str(caught.value)
+
+
+def test_job_with_a_live_owner_prevents_the_conversion(server):
+    server.stage = Stage.RESERVED_NAMES
+    old = Client(WithoutRanges(MemoryStore(server)), controller="old")
+    with old, old.acquire("pool"), refused() as caught:
+        Client(MemoryStore(server))
+    assert ("jobs of 'old'" in str(caught.value), server.stage) == (True, Stage.RESERVED_NAMES)
+
+
+def test_job_of_a_client_that_has_just_converted_the_namespace_is_no_obstacle(server, monkeypatch):
+    def convert_and_scan():
+        monkeypatch.undo()
+        stack.enter_context(stack.enter_context(Client(MemoryStore(server))).begin("vm", "modify"))
+        return store.scan()
+
+    server.stage, store = Stage.RESERVED_NAMES, MemoryStore(server)
+    monkeypatch.setattr(store, "scan", convert_and_scan)
+    with ExitStack() as stack, Client(store) as client:
+        assert client.try_begin("vm", "modify") is None
 
 
 def test_full_store_with_the_old_layout_is_refused(server, monkeypatch):

@@ -23,9 +23,8 @@ def test_guarantee_without_a_test_is_skipped_with_its_reason():
 
 
 def test_default_methods_for_stages_pass_the_contract(monkeypatch):
-    for name in ("read_stage", "older_controllers", "advance_stage"):
+    for name in ("read_stage", "advance_stage"):
         monkeypatch.setattr(MemoryStoreConnection, name, getattr(AsyncRanges, name))
     store = MemoryStore(MemoryServer())
     StoreContract().test_new_namespace_has_ranges_and_its_stage_never_falls(store)
-    assert store.older_controllers() == ()
     store.close()

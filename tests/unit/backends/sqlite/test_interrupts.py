@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from distjob import StaleToken
+from distjob.ranges import Stage
 from distjob.store import ABSENT
 from distjob_sqlite.database import Database
 from support.guards import Guard, sync
@@ -34,7 +35,7 @@ OPERATIONS = {
     ),
     "append": lambda store, session: store.append("vm", b"x", session),
     "commit_range": lambda store, session: store.commit_range("r", "vm", ABSENT, None, session),
-    "older_controllers": lambda store, _: store.older_controllers(),
+    "advance_stage": lambda store, _: store.advance_stage(Stage.RANGES),
 }
 
 
