@@ -14,8 +14,14 @@ import pytest
 import distjob
 from compat.data.controller import REPLICAS, Service
 from compat.data.support import HISTORY, load_recording
-from compat.releases import WITH_RESERVATIONS
-from compat.test_stored_data import CHANGING, assert_same, each_worker_api, with_cleanups
+from compat.releases import WITH_CLEANUPS, WITH_RESERVATIONS
+from compat.test_stored_data import (
+    CHANGING,
+    assert_same,
+    each_release,
+    each_worker_api,
+    with_cleanups,
+)
 from distjob import worker
 from distjob.config import load, open_backend
 from distjob.rules import codec
@@ -25,7 +31,7 @@ from support.fixtures.stores import plain_settings_of
 from support.wait import until
 from support.workers import Worker, do, ending, in_thread, module_for, retry
 
-pytestmark = with_cleanups
+pytestmark = pytest.mark.usefixtures("short_intervals")
 
 
 class RepairedService(Service):
@@ -66,12 +72,12 @@ def tickets(recorded):
 
 
 @pytest.fixture
-def client(settings, recorded, monkeypatch):
-    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
+def client(settings, recorded):
     with distjob.connect(settings) as client:
         yield client
 
 
+@with_cleanups
 def test_recorded_cleanups_are_read_whole(settings, recorded, client):
     assert {field for steps in recorded["steps"].values() for field in steps} >= {
         *("latest", "abort_seen", "most_checks", "aborted"),
@@ -90,6 +96,7 @@ def test_recorded_cleanups_are_read_whole(settings, recorded, client):
                 assert_same(recorded["calls"], parts.decode(more))
 
 
+@each_release(WITH_CLEANUPS)
 def test_recorded_rollback_gets_its_own_attempts_unless_it_has_had_them(
     release, settings, client, tickets
 ):
@@ -106,6 +113,7 @@ def test_recorded_rollback_gets_its_own_attempts_unless_it_has_had_them(
 
 
 @each_worker_api
+@with_cleanups
 def test_worker_ends_each_recorded_job_as_an_uninterrupted_run_would(
     settings, client, tickets, api
 ):
@@ -136,6 +144,7 @@ def test_worker_ends_each_recorded_job_as_an_uninterrupted_run_would(
 
 
 @each_worker_api
+@each_release(WITH_CLEANUPS)
 def test_retry_repeats_only_the_recorded_cleanup_that_has_failed(settings, client, tickets, api):
     service = RepairedService()
     with Worker(api, settings, service.handlers()):
@@ -146,6 +155,7 @@ def test_retry_repeats_only_the_recorded_cleanup_that_has_failed(settings, clien
     assert service.calls["failed replica"] == ["purge"]  # a new job replaces the failed one
 
 
+@each_release(WITH_CLEANUPS)
 def test_job_keeps_its_vm_if_the_handler_skips_its_recorded_failed_cleanup(
     settings, client, tickets
 ):
@@ -163,6 +173,7 @@ def test_job_keeps_its_vm_if_the_handler_skips_its_recorded_failed_cleanup(
     assert reason.endswith("has not reached its step 'thaw'")
 
 
+@each_release(WITH_CLEANUPS)
 def test_job_keeps_its_vm_if_the_handler_misses_its_recorded_latest_step(settings, client, tickets):
     async def with_check(_job):
         raise distjob.JobFailed("the guest is not running")
@@ -173,6 +184,7 @@ def test_job_keeps_its_vm_if_the_handler_misses_its_recorded_latest_step(setting
     assert reason.endswith("has not reached its step 'stop'")
 
 
+@each_release(WITH_CLEANUPS)
 def test_abort_spares_the_jobs_of_a_recorded_cleanup_that_no_longer_lists_them(
     settings, client, tickets
 ):

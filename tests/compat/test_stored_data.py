@@ -13,7 +13,7 @@ import pytest
 
 import distjob
 from compat.data.controller import CHILDREN, EXPORTS, GUESTS, AgentHost
-from compat.data.stores import Settings
+from compat.data.stores import STORES, Settings
 from compat.data.support import HISTORY, check_jobs, each_recording, load_recording
 from compat.releases import (
     RELEASES,
@@ -22,6 +22,7 @@ from compat.releases import (
     WITH_MARKERS,
     WITH_STEPS,
     WITH_WORKERS,
+    Release,
 )
 from distjob import worker
 from distjob._clients.internal import run_on_shard_of
@@ -34,6 +35,7 @@ from distjob.worker.retry import retry
 from support.fixtures.stores import plain_settings_of
 from support.workers import Worker, do, ending, module_for
 
+pytestmark = pytest.mark.usefixtures("short_intervals")
 each_api = pytest.mark.parametrize("api", ["blocking", "asyncio"])
 each_worker_api = pytest.mark.parametrize(
     "api", ["blocking", pytest.param("asyncio", marks=pytest.mark.third_tier)]
@@ -45,6 +47,20 @@ with_steps = each_recording(WITH_STEPS)
 with_cleanups = each_recording(WITH_CLEANUPS)
 CHANGING = frozenset({"version", "seconds", "progress_seconds", "alive", "left", "needs_owner"})
 """The fields of a status that change with the time, or when the recorded session ends."""
+
+
+def each_release(releases: list[Release]) -> pytest.MarkDecorator:
+    """Like `each_recording`, but the second tier has only SQLite.
+
+    Use it if another test of the second tier reads the same part of a recording on the servers.
+    """
+    cases = [
+        pytest.param(release, store, id=f"{release.version}-{store}", marks=marks)
+        for store in STORES
+        for marks in [() if store == "sqlite" else pytest.mark.third_tier]
+        for release in releases
+    ]
+    return pytest.mark.parametrize(("release", "store"), cases)
 
 
 def connect(settings: Settings, api: str) -> Any:
@@ -89,7 +105,7 @@ def features(release, store, request, tmp_path, fresh_namespace) -> tuple[Settin
     return settings, load_recording(release.version, settings, tmp_path / "guard.db", "features")
 
 
-@each_api
+@each_worker_api
 @with_features
 def test_recorded_resources_histories_and_placements_are_read_whole(features, store, api):
     settings, recorded = features
@@ -102,7 +118,7 @@ def test_recorded_resources_histories_and_placements_are_read_whole(features, st
         assert_same(recorded["history"], client.history("past"), frozenset({"enabled", "until"}))
 
 
-@with_features
+@each_release(WITH_FEATURES)
 def test_recorded_permits_are_freed_unless_an_orphan_has_them(features, tmp_path):
     settings, recorded = features
     highest = max(held["token"] for one in recorded["resources"] for held in one["holders"])
@@ -179,7 +195,7 @@ def test_recorded_outcomes_and_keys_are_kept(accepted):
 
 
 @each_worker_api
-@with_workers
+@each_release(WITH_WORKERS)
 def test_worker_continues_the_recorded_jobs_and_repeats_no_finished_one(accepted, api):
     settings, outcomes = accepted
     handled = []
@@ -229,9 +245,8 @@ def test_recorded_named_jobs_are_read_whole_and_keep_their_keys(named):
 
 
 @each_worker_api
-@with_markers
-def test_worker_continues_the_recorded_named_jobs_and_their_delegation(named, api, monkeypatch):
-    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
+@each_release(WITH_MARKERS)
+def test_worker_continues_the_recorded_named_jobs_and_their_delegation(named, api):
     settings, outcomes = named
     handled = []
 

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import distjob
 from compat.data.controller import Service
 from compat.data.support import HISTORY, each_recording, load_recording
@@ -14,11 +16,11 @@ from support.fixtures.stores import plain_settings_of
 from support.workers import Worker, ending
 
 
+@pytest.mark.usefixtures("short_intervals")
 @each_recording(WITH_FAILURES)
 def test_recorded_error_frees_the_vm_only_if_the_handler_has_decided_so(
-    release, store, request, tmp_path, fresh_namespace, monkeypatch
+    release, store, request, tmp_path, fresh_namespace
 ):
-    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
     settings = plain_settings_of(store, request, tmp_path, fresh_namespace) | {"history": HISTORY}
     recorded = load_recording(release.version, settings, tmp_path / "guard.db", "failures")
     calls = set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import pickle
 import subprocess
@@ -22,17 +23,19 @@ import json, sys
 import distjob
 from distjob.fencing import Fence, Guard
 
-separate, as_text, kinds = json.loads(sys.argv[1])
-fences = {}
-with distjob.connect({"sqlite": {"path": "jobs.db"}}) as jobs:
-    with Guard("marks.db", volatile=True, separate_resources=separate) as guard:
+def write(path, separate, as_text, kinds):
+    fences = {}
+    with Guard(path, volatile=True, separate_resources=separate) as guard:
         for kind in kinds:
             for _ in "stale", "newest":
                 lease = jobs.begin("name", "modify") if kind == "vm" else jobs.acquire("name")
                 with lease:
                     guard.admit("name", Fence.parse(str(lease.fence)) if as_text else lease.fence)
                     fences.setdefault(kind, []).append(str(lease.fence))
-print(json.dumps(fences))
+    return fences
+
+with distjob.connect({"sqlite": {"path": "jobs.db"}}) as jobs:
+    print(json.dumps([write(*case) for case in json.loads(sys.argv[1])]))
 """
 ADMIT = """
 import json, sys
@@ -75,14 +78,18 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.parametrize("kinds", [("vm", "resource"), ("resource", "vm")], ids="-".join)
-@pytest.mark.parametrize("as_text", [False, True], ids=["objects", "text"])
-@pytest.mark.parametrize("separate", [False, True], ids=["default", "separate_resources"])
-def test_marks_of_either_setting_refuse_stale_holders(run, tmp_path, separate, as_text, kinds):
-    fences = run("0.10.0", WRITE_MARKS, [separate, as_text, kinds])
+def test_marks_of_either_setting_refuse_stale_holders(run, tmp_path):
+    orders = [("vm", "resource"), ("resource", "vm")]
+    options = itertools.product([False, True], [False, True], orders)
+    cases = [(str(tmp_path / f"{number}.db"), *one) for number, one in enumerate(options)]
+    for case, fences in zip(cases, run("0.10.0", WRITE_MARKS, cases), strict=True):
+        check_marks(fences, *case)
+
+
+def check_marks(fences, path, separate, as_text, kinds):
     # With the default setting, the text of a VM's fence has raised the resource's marks too.
     valid = ["vm"] if as_text and not separate and kinds[-1] == "vm" else kinds
-    with Guard(tmp_path / "marks.db") as guard:
+    with Guard(Path(path)) as guard:
         for kind, (stale, _) in fences.items():
             for fence in stale, granted(Fence.parse(stale).token, kind, "name"):
                 with pytest.raises(StaleToken):

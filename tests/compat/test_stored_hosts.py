@@ -12,12 +12,11 @@ import pytest
 import distjob
 from compat.data.controller import GUESTS, DriverHost, Machine
 from compat.data.support import load_recording
-from compat.test_stored_data import CHANGING, assert_same, with_markers
+from compat.releases import WITH_MARKERS
+from compat.test_stored_data import CHANGING, assert_same, each_release, with_markers
 from distjob.hypervisor.copies import Copies
 from support.driver_calls import Caller
 from support.fixtures.stores import plain_settings_of
-
-pytestmark = with_markers
 
 
 @pytest.fixture
@@ -36,6 +35,7 @@ def machines(release, settings, tmp_path):
         yield client, machine, recorded
 
 
+@with_markers
 def test_recorded_claims_refuse_a_namesake_and_follow_a_rename(machines, tmp_path):
     client, machine, recorded = machines
     namesake = Machine(tmp_path, "c").host(client, "host-a")
@@ -51,6 +51,7 @@ def test_recorded_claims_refuse_a_namesake_and_follow_a_rename(machines, tmp_pat
     assert client.placements(host="host-a") == []
 
 
+@with_markers
 def test_recorded_save_is_restored_unless_the_guest_may_have_run_since(machines):
     client, machine, recorded = machines
     host = machine.host(client, "host-a")
@@ -63,6 +64,7 @@ def test_recorded_save_is_restored_unless_the_guest_may_have_run_since(machines)
     assert (client.placement("saved").hosts, host.update_saves("saved", dict)) == (("host-a",), {})
 
 
+@each_release(WITH_MARKERS)
 def test_start_on_another_host_outdates_a_recorded_save(machines, tmp_path):
     client, machine, _ = machines
     other = Machine(tmp_path, "c")
@@ -87,13 +89,20 @@ def check_files(host, recorded):
             assert_same(json.loads(file.read_text()), copies.get(file.stem))
 
 
+@with_markers
+def test_placements_of_the_recorded_markers_are_read_whole(release, settings, tmp_path):
+    recorded = load_recording(release.version, settings, tmp_path / "guard.db", "markers")
+    with distjob.connect(settings) as client:
+        assert_same(recorded["placements"], client.placements(), CHANGING)
+
+
+@each_release(WITH_MARKERS)
 def test_recorded_markers_let_only_one_copy_run(release, settings, callers, tmp_path):
     recorded = load_recording(release.version, settings, tmp_path / "guard.db", "markers")
     texts = [text for host in recorded["markers"].values() for text in host.values() if text]
     kinds = {text.partition(".")[0] for text in texts}
     assert kinds >= {"new", "offer", "run", "pause", "source", "ask"}
-    with distjob.connect(settings) as client, ExitStack() as stack:
-        assert_same(recorded["placements"], client.placements(), CHANGING)
+    with ExitStack() as stack:
         source, target = hosts = [DriverHost(stack, *item) for item in callers.items()]
         for host in hosts:
             host.restore_state(recorded["agents"][host.name])

@@ -11,11 +11,11 @@ import distjob
 from compat.data.controller import OPERATION
 from compat.data.support import HISTORY, each_recording, load_recording
 from compat.releases import WITH_RESERVATIONS
-from compat.test_stored_data import CHANGING, assert_same, connect, each_worker_api
+from compat.test_stored_data import CHANGING, assert_same, connect, each_release, each_worker_api
 from distjob.fencing import Fence, Guard
 from support.fixtures.stores import plain_settings_of
 
-pytestmark = [each_recording(WITH_RESERVATIONS), each_worker_api]
+pytestmark = each_worker_api
 
 
 @pytest.fixture
@@ -41,6 +41,7 @@ def refusal(call, *args, **options):
     return refused.value.reason
 
 
+@each_recording(WITH_RESERVATIONS)
 def test_recorded_reservations_are_read_whole(recorded, client, store):
     steps = {vm["vm"]: vm["holders"][0]["reservation"].get("step") for vm in recorded["vms"]}
     assert steps == {"before": None, "between": 2, "in a step": 2, "aborted": 1}
@@ -55,6 +56,7 @@ def test_recorded_reservations_are_read_whole(recorded, client, store):
         assert_same(history, client.history(vm), frozenset({"enabled", "until"}))
 
 
+@each_release(WITH_RESERVATIONS)
 def test_recorded_reservations_keep_their_vms_and_permits_through_a_sweep(recorded, client):
     client.sweep()
     for vm in ("before", "between", "in a step", "aborted"):
@@ -67,6 +69,7 @@ def test_recorded_reservations_keep_their_vms_and_permits_through_a_sweep(record
 
 
 @pytest.mark.parametrize("vm", ["between", "in a step"])
+@each_release(WITH_RESERVATIONS)
 def test_recorded_step_is_repeated_and_followed_but_not_preceded(recorded, client, tmp_path, vm):
     old_fence = Fence.parse(recorded["fences"][vm])
     assert refusal(client.begin_step, vm, step=1) == "late"
@@ -83,6 +86,7 @@ def test_recorded_step_is_repeated_and_followed_but_not_preceded(recorded, clien
     assert refusal(client.reserve, vm, "maintenance") == "finished"
 
 
+@each_recording(WITH_RESERVATIONS)
 def test_next_step_gets_the_recorded_state_and_the_end_frees_the_permit(client):
     with client.begin_step("between", **OPERATION, step=3) as lease:
         assert (lease.labels, lease.phase, lease.progress.done) == ({"memory": "8"}, "phase 2", 2)
@@ -95,6 +99,7 @@ def test_next_step_gets_the_recorded_state_and_the_end_frees_the_permit(client):
     assert (client.list(), client.resources()) == ([], [])
 
 
+@each_release(WITH_RESERVATIONS)
 def test_late_calls_of_a_recorded_operation_that_is_over_are_refused(client):
     reasons = {"finished": "finished", "never reserved": "finished", "removed": "removed"}
     for vm, reason in reasons.items():

@@ -18,7 +18,7 @@ from distjob.worker import parts, results
 from support.fixtures.stores import plain_settings_of
 from support.workers import Worker, ending, module_for, step
 
-pytestmark = with_steps
+pytestmark = [with_steps, pytest.mark.usefixtures("short_intervals")]
 
 
 class PoolFull(distjob.JobFailed):
@@ -66,9 +66,8 @@ def test_recorded_job_names_stay_in_a_history_that_is_rewritten(settings, record
 
 @each_worker_api
 def test_worker_repeats_no_recorded_step_and_starts_none_before_a_recorded_cleanup(
-    settings, recorded, api, monkeypatch
+    settings, recorded, api
 ):
-    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
     calls, snapshots, errors = defaultdict(list), {}, {}
 
     def copy(job):
