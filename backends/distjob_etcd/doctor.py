@@ -116,7 +116,7 @@ class _KnownBug(NamedTuple):
     """The affected releases, as half-open ranges (first affected, first fixed)."""
     description: str
     """The text that follows "etcd at <address> is version <version>" in the finding."""
-    advice: str = "upgrade to the latest 3.4 or 3.5"
+    advice: str = "upgrade etcd"
     danger: bool = False
 
 
@@ -124,7 +124,6 @@ _KNOWN_BUGS = (
     _KnownBug(
         (((3, 5), (3, 5, 3)),),
         ", which can lose writes when a member is killed (etcd issue 13766)",
-        "upgrade to the latest 3.5",
         danger=True,
     ),
     _KnownBug(  # a single member acknowledged writes before they were on disk
@@ -145,9 +144,14 @@ _KNOWN_BUGS = (
         (((), (3, 4, 42)), ((3, 5), (3, 5, 28)), ((3, 6), (3, 6, 9))),
         ": even with authentication on, any client can keep another client's lease alive and "
         "compact the history (CVE-2026-33413), and any user can access all keys (CVE-2026-33343)",
-        "upgrade to the latest 3.5 or later, and allow only controllers to connect",
+        "upgrade etcd, and allow only controllers to connect",
     ),
-    _KnownBug((((), (3, 5)),), ": 3.4 no longer receives fixes", "upgrade to 3.5 or later"),
+    _KnownBug(
+        (((3, 6), (3, 6, 18)), ((3, 7), (3, 7, 5))),
+        ": a user can reach keys beyond its permission, such as those of another namespace (etcd "
+        "pull request 22867)",
+        "upgrade to 3.6.18, or to 3.7.5 or later",
+    ),
 )
 
 

@@ -20,11 +20,8 @@ from distjob_redis._doctor_logins import check_sentinel_logins, check_server_log
 from distjob_redis.client.cluster import ClusterRouter
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Router, Server
-from distjob_redis.connecting import parse_version
 from distjob_redis.safety import APPEND_ONLY_ADVICE
 
-OLDEST_MAINTAINED = (7, 0)
-"""Older versions no longer receive upstream fixes."""
 MAX_CLOCK_SKEW = 1.0
 """The tolerated clock difference in seconds: about the duration of the fastest failover.
 
@@ -60,7 +57,7 @@ def examine(store: Any) -> Iterator[Finding]:
         except StoreError as error:
             yield danger(str(error), "start the server, or remove it from the deployment")
             continue
-        yield from _check_version(name, info)
+        yield _describe_version(name, info)
         yield from _check_memory(name, info)
         yield from _check_persistence(name, info)
         yield from _check_replicas(name, info, required=router.kind != "single")
@@ -77,13 +74,10 @@ def examine(store: Any) -> Iterator[Finding]:
         yield from _check_cluster(router)
 
 
-def _check_version(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
+def _describe_version(name: str, info: Mapping[str, Any]) -> Finding:
     kind = "Valkey" if "valkey_version" in info else "Redis"
-    version = str(info.get("valkey_version") or info.get("redis_version"))
-    if parse_version(version) < OLDEST_MAINTAINED:
-        yield warning(f"{name} is {kind} {version}, which is no longer maintained", "upgrade it")
-    else:
-        yield ok(f"{name} is {kind} {version}")
+    version = info.get("valkey_version") or info.get("redis_version")
+    return ok(f"{name} is {kind} {version}")
 
 
 def _check_memory(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:

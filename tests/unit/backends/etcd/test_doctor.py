@@ -48,6 +48,15 @@ def test_releases_that_cannot_end_jobs_when_full_are_reported(member, version, a
     assert any("jobs cannot end" in finding.what for finding in findings) == affected
 
 
+@pytest.mark.parametrize(
+    ("version", "affected"),
+    [("3.6.9", True), ("3.6.17", True), ("3.6.18", False), ("3.7.4", True), ("3.7.5", False)],
+)
+def test_only_finding_of_a_recent_release_is_its_permission_fault(member, version, affected):
+    findings = _check_version(member, rpc.StatusResponse(version=version))
+    assert ["beyond its permission" in finding.what for finding in findings] == [True] * affected
+
+
 def test_election_timeout_is_derived_from_the_shortest_ttl():
     """With --election-timeout=5000, etcd grants no TTL below 8 s."""
     finding = _check_election(8.0, timeout=2.0, ttl=10.0)
