@@ -10,7 +10,7 @@
 # In production, run each node on its own host, with TLS. The addresses are in a range reserved for
 # tests. To use another range, set DISTJOB_ETCD_NET to its first three octets.
 x-node: &node
-  image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
+  image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.18}
   environment: &cluster
     ETCD_DATA_DIR: /var/lib/etcd
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379

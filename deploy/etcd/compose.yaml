@@ -7,7 +7,7 @@
 # are compacted after an hour; distjob does not need older ones.
 services:
   etcd:
-    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
+    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.18}
     command:
       - etcd
       - --data-dir=/var/lib/etcd

@@ -8,8 +8,14 @@
 # port 6379. That range is reserved for tests; set DISTJOB_REDIS_NET to three octets to use another.
 # In production, run each node on its own host. cluster-require-full-coverage is off, so the other
 # shards keep working while one is down.
+#
+# The nodes have no password and no TLS, so the command switches off two protections of Redis. Any
+# host that reaches a node can take over the cluster. In production, remove both protected-mode
+# options, and set passwords and tls-cluster instead.
+# For a server without the option cluster-bus-port-protected-mode, such as Redis 7.0 or Valkey, set
+# DISTJOB_REDIS_BUS_OPTION=protected-mode.
 x-node: &node
-  image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+  image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
   working_dir: /data
   command:
     - redis-server
@@ -28,6 +34,8 @@ x-node: &node
     - --maxmemory-policy
     - noeviction
     - --protected-mode
+    - "no"
+    - --${DISTJOB_REDIS_BUS_OPTION:-cluster-bus-port-protected-mode}
     - "no"
     - --repl-diskless-sync-delay
     - "0"
@@ -64,7 +72,7 @@ services:
       default: {ipv4_address: "${DISTJOB_REDIS_NET:-198.18.237}.16"}
     volumes: ["data6:/data"]
   create:  # joins the nodes into a cluster if necessary, then exits
-    image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+    image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
     depends_on: [node1, node2, node3, node4, node5, node6]
     environment:
       NET: ${DISTJOB_REDIS_NET:-198.18.237}

@@ -9,7 +9,7 @@
 # Redis must never evict the keys of held jobs.
 services:
   redis:
-    image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+    image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
     working_dir: /data
     command:
       - redis-server

@@ -10,7 +10,7 @@
 # Sentinel records the current primary in the configuration files, so they are created once and
 # kept on the volumes.
 x-redis: &redis
-  image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+  image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
   command:
     - sh
     - -c
@@ -28,7 +28,7 @@ x-redis: &redis
       exec redis-server /data/redis.conf
 
 x-sentinel: &sentinel
-  image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+  image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
   depends_on: [primary, replica]
   command:
     - sh

@@ -4,7 +4,7 @@
 #
 # Without access to a registry, run "deploy/build-images.sh python" and build with
 # --build-arg BASE=distjob-python:debian.
-ARG BASE=docker.io/library/python:3.13-slim-bookworm
+ARG BASE=docker.io/library/python:3.15-slim-trixie
 
 FROM ${BASE} AS build
 WORKDIR /src

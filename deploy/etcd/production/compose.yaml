@@ -1,6 +1,6 @@
 # One of three etcd members. deploy/prepare.sh creates .env and the secrets.
 x-etcd: &etcd
-  image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
+  image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.18}
   network_mode: host
 
 services:

@@ -1,7 +1,7 @@
 # One of three machines, each with a Redis server and a sentinel.
 # deploy/prepare.sh creates .env and the secrets.
 x-common: &common
-  image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+  image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
   network_mode: host
   restart: unless-stopped
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}

@@ -4,13 +4,13 @@
 # about 30 others, and each xdist worker starts its own servers.
 services:
   redis:
-    image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+    image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
     command: [redis-server, --appendonly, "yes", --save, "", --protected-mode, "no"]
     network_mode: bridge
     ports: ["127.0.0.1::6379"]
 
   etcd:
-    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
+    image: ${DISTJOB_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.18}
     command:
       - etcd
       - --data-dir=/var/lib/etcd

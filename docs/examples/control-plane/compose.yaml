@@ -21,7 +21,7 @@ x-controller: &controller
 
 services:
   redis:
-    image: ${DISTJOB_REDIS_IMAGE:-redis:7}
+    image: ${DISTJOB_REDIS_IMAGE:-redis:8.12}
     command: [redis-server, --appendonly, "yes", --appendfsync, always, --maxmemory-policy, noeviction, --protected-mode, "no"]
     healthcheck: {test: [CMD, redis-cli, ping], interval: 1s, retries: 60}
 

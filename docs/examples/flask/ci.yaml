@@ -3,12 +3,12 @@ on: push
 jobs:
   test:
     runs-on: ubuntu-24.04
-    container: python:3.13-slim
+    container: python:3.15-slim
     services:
       redis:
-        image: redis:7
+        image: redis:8.12
       etcd:
-        image: gcr.io/etcd-development/etcd:v3.6.14
+        image: gcr.io/etcd-development/etcd:v3.6.18
         env:
           ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
           ETCD_ADVERTISE_CLIENT_URLS: http://etcd:2379

@@ -1,16 +1,25 @@
 """The production files keep the data when a disk or the primary is lost, or passwords change."""
 
+import re
 import secrets
+import subprocess
+from functools import partial
 
 import pytest
 import redis
 
-from support.production import blocks_of, deployed
+import distjob
+from support.production import blocks_of, built_image, deployed, image_of
 from support.production_redis import SENTINEL, SERVER, ask, leader, login
+from support.servers.machine import output
+from support.servers.plan import official
+from support.servers.reaper import name_of_this_run
 from support.wait import until
 
 REDISCTL = "docker compose run --rm -T redisctl"
 LOG = "/data/appendonlydir/appendonly.aof.1.incr.aof"
+UPGRADE = {"7": "bookworm", official("redis").partition(":")[2]: "trixie"}
+"""The tags of the upgrade, each with the Debian release that replaces it without a registry."""
 
 pytestmark = [pytest.mark.third_tier, pytest.mark.timeout(900)]
 
@@ -129,3 +138,33 @@ def test_changed_passwords_replace_the_old_ones(site):
     for text in ("", "\n", "short\n"):
         (site.servers[0] / "secrets/peer.password").write_text(text)
         assert "needs 16 or more" in refusal(site, 0, f"{REDISCTL} run-server")
+
+
+def image_for(tag):
+    """Return the official image with ``tag`` if the run uses official ones, else a substitute."""
+    if image_of("redis") != official("redis"):
+        return built_image("redis", UPGRADE[tag])
+    subprocess.run(["docker", "pull", "--quiet", f"redis:{tag}"], check=True, timeout=300)
+    return f"redis:{tag}"
+
+
+def test_jobs_without_an_owner_stay_during_the_upgrade_from_redis_7(tmp_path, request):
+    # The steps change only the tag. A private repository keeps substitutes out of the official one.
+    repository = f"{name_of_this_run()}/redis"
+    for tag in UPGRADE:
+        output(["docker", "tag", image_for(tag), f"{repository}:{tag}"])
+        request.addfinalizer(partial(output, ["docker", "rmi", f"{repository}:{tag}"]))
+
+    with deployed("redis", tmp_path, pinned=f"{repository}:7") as site:
+        site.on_controller("distjob hold held --reason disk --config distjob.yaml")
+        with distjob.connect(site.config) as jobs:
+            backup = jobs.begin_async("vm", "backup")
+            backup.set_phase("copy")
+            backup.detach()
+            site.follow("Back up")
+            printed = site.follow("Upgrade from Redis 7", "../CHANGELOG.md")
+            assert re.findall(r"redis_version:(\d+)", printed) == ["8"] * 3
+            jobs.begin("other", "modify", wait=120).end()  # waits for the end of the pause
+            with jobs.adopt("vm", "backup") as adopted:
+                assert (adopted.phase, adopted.token > backup.token) == ("copy", True)
+        assert_has_hold(site)

@@ -15,7 +15,14 @@ from distjob._util import clock
 from support.servers.containers import composed
 from support.servers.node import Group, running, wait_for_server
 from support.servers.plan import Plan
-from support.servers.redis_one import FSYNC, PERSISTENT, RedisServer, redis_plan, redis_process
+from support.servers.redis_one import (
+    FSYNC,
+    PERSISTENT,
+    RedisServer,
+    has_bus_protection,
+    redis_plan,
+    redis_process,
+)
 
 NODE_TIMEOUT = 2.0
 FAILOVER_RETRY = 7.0
@@ -167,6 +174,8 @@ def redis_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisClu
                 "DISTJOB_REDIS_NODE_TIMEOUT_MS": f"{NODE_TIMEOUT * 1000:.0f}",
                 **FSYNC,
             }
+            if not has_bus_protection(plan):
+                settings["DISTJOB_REDIS_BUS_OPTION"] = "protected-mode"
             compose = composed("redis/cluster.compose.yaml", settings, net="DISTJOB_REDIS_NET")
             services = stack.enter_context(compose)
             machines = [services[f"node{i}"] for i in range(1, 7)]

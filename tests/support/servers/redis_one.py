@@ -15,9 +15,11 @@ from support.servers.containers import composed
 from support.servers.debian import UnavailableError, faketime
 from support.servers.machine import Machine, Process, free_port
 from support.servers.node import Node, running, wait_for
-from support.servers.plan import Plan, prepared, process_plan, required, skip_missing
+from support.servers.plan import Plan, prepared, process_plan, required, run, skip_missing
 
 PERSISTENT = ("--appendonly", "yes", "--appendfsync", "no", "--save", "")
+BUS_PROTECTION = "cluster-bus-port-protected-mode"
+"""From Redis 8.12 on, a cluster node without TLS starts only with this option set to "no"."""
 FSYNC = {"DISTJOB_REDIS_FSYNC": "no"}
 """Overrides the compose files' fsync policy: it is faster, and survives a killed server.
 
@@ -68,6 +70,14 @@ class RedisServer(Node):
         return self.exec("redis-cli", *address, *args)
 
 
+def has_bus_protection(plan: Plan) -> bool:
+    """Return whether the server knows the option `BUS_PROTECTION`."""
+    if plan.origin != "docker":
+        return BUS_PROTECTION.encode() in Path(plan.target).read_bytes()
+    search = f'grep -q {BUS_PROTECTION} "$(command -v redis-server)"'
+    return run("docker", "run", "--rm", "--net=none", plan.target, "sh", "-c", search) is not None
+
+
 def redis_process(
     plan: Plan,
     folder: Path,
@@ -78,6 +88,8 @@ def redis_process(
     """Start a Redis process on loopback. Do not wait until it is ready."""
     port = free_port()
     options = ("--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder))
+    if "--cluster-enabled" in flags and has_bus_protection(plan):
+        options += (f"--{BUS_PROTECTION}", "no")
     argv = (plan.target, *([str(config)] if config else []), *options, *flags)
     server = RedisServer(Process(plan, argv, folder, env), port)
     server.tls = b"SSL_CTX_" in Path(plan.target).read_bytes()

@@ -247,6 +247,11 @@ def test_image_has_an_init_process(name):
     assert re.search(r'(?m)^ENTRYPOINT \["tini", ', last_stage)
 
 
+def test_only_the_development_cluster_switches_off_the_protection_of_its_bus():
+    files = [file for file in FILES if b"cluster-bus-port-protected-mode" in file.read_bytes()]
+    assert files == [ROOT / "deploy/redis/cluster.compose.yaml"]
+
+
 @pytest.mark.parametrize("name", REMOTE_SETTINGS)
 def test_settings_for_a_remote_store_pin_it(name):
     assert SOURCES[name][0].keys() & {"store_id", "store_id_file"}
