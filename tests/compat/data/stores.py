@@ -21,6 +21,7 @@ from kazoo.client import KazooClient
 
 STORES = ("sqlite", "redis", "etcd", "zookeeper")
 Settings = dict[str, Any]
+_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def dump(settings: Settings) -> Any:
@@ -67,7 +68,7 @@ def dump_file(path: Path | str) -> list[str]:
 
 def restore_file(path: Path | str, statements: list[str]) -> None:
     with closing(sqlite3.connect(path)) as sql:
-        sql.executescript("\n".join(statements))
+        sql.executescript("\n".join(["PRAGMA synchronous = OFF;", *statements]))
 
 
 def _dump_sqlite(section: Settings, namespace: str) -> list[str]:
@@ -108,8 +109,7 @@ def etcd_request(section: Settings, method: str, **fields: str) -> Any:
     body = {
         name: base64.b64encode(text.encode("latin-1")).decode() for name, text in fields.items()
     }
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{address}/v3/kv/{method}", json.dumps(body).encode()) as response:
+    with _OPENER.open(f"http://{address}/v3/kv/{method}", json.dumps(body).encode()) as response:
         return json.load(response)
 
 
