@@ -68,22 +68,7 @@ class Controller:
         self.client = distjob.connect(self.settings)
 
     def open_store(self):
-        """Pass the checks at connect, but open no session, like a controller that lost its own."""
         self.store = open_backend(self.settings)
-
-    def open_session(self):
-        ttl = self.settings.session.ttl
-        self.client = distjob.Client(self.store, controller=self.settings.controller, ttl=ttl)
-
-    def try_begin(self, vm):
-        self.leases.append(self.client.try_begin(vm, "modify"))
-        return self.leases[-1] is not None
-
-    def placements(self):
-        return {one.name: one.hosts for one in self.client.placements()}
-
-    def release_claim(self, vm, host):
-        return self.client.release_claim(vm, host, powered_off=True)
 
     def write_jobs(self):
         """Begin the jobs of the recordings. Return their status and the fences of the guard."""
