@@ -7,6 +7,9 @@ from compat.data.stores import STORES
 OLD_WORKER = """
             import threading, time
             from distjob import worker
+            from distjob.worker import loop, protocol
+            loop.SCAN_INTERVAL = loop.MAX_SCAN_INTERVAL = 0.05
+            protocol.MAX_INTERVAL = 0.12
             def when(condition):
                 def watch():
                     while not condition():
@@ -16,7 +19,7 @@ OLD_WORKER = """
                 threading.Thread(target=watch, daemon=True).start()
                 return event
 """
-"""Code for `old`. ``when(condition)`` returns an event with which a worker stops."""
+"""Code for `old`, which polls often. ``when(condition)`` returns an event with which a worker stops."""
 
 on_each_store = pytest.mark.parametrize(
     "store",

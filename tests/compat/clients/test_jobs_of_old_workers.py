@@ -49,6 +49,7 @@ def test_worker_leaves_the_holds_and_the_detached_jobs_of_0_4_0_alone(settings, 
 
 
 @written_by(WITH_WORKERS[:1])
+@pytest.mark.usefixtures("short_intervals")
 def test_drain_that_0_5_0_has_begun_repeats_no_job(settings, old):
     saved, progress = [], []
 
@@ -75,6 +76,7 @@ def test_drain_that_0_5_0_has_begun_repeats_no_job(settings, old):
 
 
 @written_by(WITH_MARKERS)
+@pytest.mark.usefixtures("short_intervals")
 def test_handler_with_phases_continues_the_job_of_an_old_release(settings, old):
     saved = []
 

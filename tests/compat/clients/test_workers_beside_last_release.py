@@ -26,6 +26,8 @@ from support.workers import (
     until_aborted,
 )
 
+pytestmark = pytest.mark.usefixtures("short_intervals")
+
 
 @on_each_store
 def test_jobs_stay_accepted_when_the_release_changes_their_records(settings, old):
@@ -104,7 +106,11 @@ def test_steps_survive_an_adoption_by_the_release(settings, old):
 
 
 @on_each_store
-def test_old_worker_finishes_the_cleanup_of_a_new_one_and_repeats_no_step(settings, old):
+def test_old_worker_finishes_the_cleanup_of_a_new_one_and_repeats_no_step(
+    settings, old, monkeypatch
+):
+    monkeypatch.setattr("distjob.worker.stop.STEP_GRACE", 0.0)
+
     def copy():
         raise distjob.JobFailed("the pool is full")
 
@@ -198,8 +204,7 @@ class Guest:
 
 
 @on_each_store
-def test_jobs_that_an_old_worker_has_begun_get_true_outcomes(settings, old, monkeypatch):
-    monkeypatch.setattr("distjob.worker.rules.MAX_BACKOFF", 0.0)
+def test_jobs_that_an_old_worker_has_begun_get_true_outcomes(settings, old):
     vms = ["succeeds", "returns early", "step fails", "rolls back", "rollback fails"]
     program = {"guest": (guest := Guest()), "step": worker.step}
     exec(dedent(RESIZE), program)
