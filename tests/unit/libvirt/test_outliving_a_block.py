@@ -64,13 +64,14 @@ def test_block_inside_an_ended_block_refuses_calls_instead_of_taking_a_new_job(e
 def test_block_keeps_its_job_during_the_call_of_another_thread_or_task(env, api, ending):
     started, finish, left = threading.Event(), threading.Event(), threading.Event()
     env.raw.suspend = lambda: started.set() or finish.wait(30)
+    env.raw.resume = lambda: 0
 
     def blocking():
         try:
             with env.dom.job("modify"):
                 pool.submit(copy_context().run, env.dom.suspend)
                 assert started.wait(30)
-                env.dom.info()  # a second call, which returns first
+                env.dom.resume()  # a second call, which returns first
         finally:
             left.set()
 
@@ -80,7 +81,7 @@ def test_block_keeps_its_job_during_the_call_of_another_thread_or_task(env, api,
                 async with dom.job("modify"):
                     task = asyncio.create_task(dom.suspend())
                     assert await asyncio.to_thread(started.wait, 30)
-                    await dom.info()
+                    await dom.resume()
             finally:
                 left.set()
                 await task

@@ -23,11 +23,12 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.housekeeping import callback_loop, housekeeping_loop
 from distjob.protocol.state import MARGIN
+from distjob.protocol.update import read_record
 from distjob.protocol.wait import dispatch
 from distjob.rules.jobs import Job
 from distjob.rules.ticket import Progress
 from distjob.store import Ended, Missed
-from support.state import vm_key
+from support.state import KEY, vm_key
 from support.stepping import (
     BACKUP,
     DURABLE,
@@ -175,7 +176,8 @@ def test_eviction_is_noticed_while_another_job_of_the_vm_is_being_ended(a, b):
     backup, query = a.begin(BACKUP), a.begin(replace(MODIFY, job=Job.QUERY))
     a.start(lease.end, backup).before(Commit)
     b.evict()
-    a.catch_up()
+    b.begin()
+    a.run(read_record, KEY)
     assert not a.holds(query)
 
 
